@@ -4,7 +4,9 @@
 //! and queues the outputs. The *heir* of a removed peer takes over its addresses. A *donor* is another owner
 //! in reach, which can be asked for addresses.
 
+mod catch_up;
 mod claims;
+mod delays;
 mod departures;
 mod membership;
 mod messages;
@@ -15,7 +17,7 @@ mod unsaved;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -33,6 +35,7 @@ use crate::hash;
 use crate::rejection::{RejectionCounts, RestoreError};
 use crate::ring::MalformedRing;
 use crate::universe::{self, Universe};
+use catch_up::CatchUp;
 pub use membership::Membership;
 pub use requests::REQUEST_TIMEOUT;
 
@@ -40,18 +43,6 @@ pub use requests::REQUEST_TIMEOUT;
 const MIN_ADDRESSES: u128 = 4;
 /// Maximum size of a range. Counters have 64 bits.
 const MAX_ADDRESSES: u128 = 1 << 64;
-
-/// How long a peer waits after its start for a neighbour's state, before it gives out addresses. Its store
-/// may be an old copy, or it may have been removed.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a new peer waits for routes through the mesh before it asks for addresses. The ring arrives
-/// before these routes. Without the wait, every new peer would ask the first peer that it connected to, and
-/// cut that peer's share into small pieces.
-const ROUTES_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A new peer stops waiting for routes when at most this many owners are out of reach for each one in reach.
-const MAX_ABSENT_PER_PRESENT: u128 = 4;
 
 /// A reachable peer, as its advertisement describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -93,13 +84,7 @@ pub struct Ipam {
     heir: Option<PeerName>,
     /// Set once this peer has given all its addresses away to leave.
     departure: Option<departures::Departure>,
-    /// Set while this peer waits for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
-    catch_up_until: Option<Instant>,
-    /// Whether the stored ring is not compared with a neighbour's yet. Unlike `catch_up_until`, this has no
-    /// timeout.
-    may_have_old_ring: bool,
-    /// Set while a new peer reaches less than a fifth of the owners: see [`ROUTES_TIMEOUT`].
-    routes_until: Option<Instant>,
+    catch_up: CatchUp,
     rejections: RejectionCounts,
     outputs: VecDeque<Output>,
     last_free_hint: Option<u64>,
@@ -131,30 +116,22 @@ impl Ipam {
         if range.len() < MIN_ADDRESSES || range.len() > MAX_ADDRESSES {
             return Err(RestoreError::Size(range));
         }
-
-        let configured_split = match &config.mode {
-            Mode::Seed(founders) => Some(Founding { founders: founders.clone(), nonce: 0 }),
-            Mode::Decided(founding) => Some(founding.clone()),
-            Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => None,
-        };
-        if configured_split.as_ref().is_some_and(|founding| founding.founders.is_empty()) {
-            return Err(RestoreError::NoSeeds);
-        }
+        let configured_split = configured_split(&config.mode)?;
 
         let unsaved = unsaved::restore(&restored);
+        // Only a machine outside the cluster has unsaved addresses.
+        let outside = if unsaved.is_empty() { BTreeSet::new() } else { [config.me].into() };
         let mut ipam = Self {
             heir: restored.heir_of(config.me),
             departure: None,
-            catch_up_until: None,
-            may_have_old_ring: false,
-            routes_until: None,
+            catch_up: CatchUp::default(),
             phase: Phase::restore(&config, restored.state.take(), now)?,
             allocations: Allocations::new(range),
             pending: Vec::new(),
             space_requester: SpaceRequester::default(),
             granted_tokens: BTreeMap::new(),
             peers: BTreeMap::new(),
-            outside: if unsaved.is_empty() { BTreeSet::new() } else { [config.me].into() },
+            outside,
             membership: Membership::default(),
             unsaved,
             expected_peers: 0,
@@ -172,8 +149,8 @@ impl Ipam {
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         if has_others {
-            ipam.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
-            ipam.may_have_old_ring = true;
+            ipam.catch_up.await_state(now);
+            ipam.catch_up.may_have_old_ring = true;
         }
         ipam.allocations.restore(ipam.usable_ranges(), restored, now)?;
 
@@ -226,8 +203,8 @@ impl Ipam {
 
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
-        if digest == self.digest && self.may_have_old_ring {
-            self.catch_up_until = None;
+        if digest == self.digest && self.catch_up.may_have_old_ring {
+            self.catch_up.on_neighbour_state();
             self.note_current_ring();
             self.process(None, now);
         }
@@ -321,11 +298,7 @@ impl Ipam {
     fn process(&mut self, from: Option<PeerName>, now: Instant) {
         self.step_election(now);
         self.step_universe(now);
-
-        self.catch_up_until.take_if(|until| *until <= now);
-        let MeshCounts { present, absent, .. } = self.mesh_counts();
-        let reaches_enough = absent <= MAX_ABSENT_PER_PRESENT * present.max(1);
-        self.routes_until.take_if(|until| *until <= now || reaches_enough);
+        self.catch_up.update(self.mesh_counts(), now);
 
         self.process_pending(now);
         self.publish_free_hint();
@@ -357,12 +330,7 @@ impl Ipam {
         let has_new_checkpoint = founded.step(&mut self.rng);
         self.is_presence_stale = has_new_checkpoint;
         if had_changes || has_new_checkpoint {
-            self.donors.clear();
-            for (peer, owned) in founded.ring.sizes() {
-                if let Some(reachable) = self.peers.get(&peer) {
-                    self.donors.insert(peer, Donor { owned, free: reachable.free.min(saturate(owned)) });
-                }
-            }
+            self.donors = donors_of(founded, &self.peers);
         }
 
         if let Some(inheritance) = founded.effects.removed.get(&self.config.me) {
@@ -421,7 +389,7 @@ impl Ipam {
     /// another peer.
     fn is_in_doubt(&self) -> bool {
         self.awaits_member()
-            || self.catch_up_until.is_some()
+            || self.catch_up.awaits_state()
             || self.founded().is_none_or(Universe::may_have_lost_addresses)
     }
 
@@ -466,14 +434,7 @@ impl Phase {
         {
             return Err(RestoreError::Range { stored: state.universe, given: config.range });
         }
-        let role = match config.mode {
-            Mode::Consensus { founders: Some(founders) } => VoterRole::Informed(founders),
-            Mode::Consensus { founders: None } if config.alone => {
-                VoterRole::Informed(std::num::NonZeroU16::MIN)
-            }
-            Mode::Consensus { founders: None } => VoterRole::Uninformed,
-            Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => VoterRole::Observer,
-        };
+        let role = voter_role(config);
         let election = |candidacies| Self::Electing(Box::new(Election::new(config.me, role, candidacies)));
         let stored = match state.map(|state| state.phase) {
             None => return Ok(election(BTreeMap::new())),
@@ -483,6 +444,40 @@ impl Phase {
         };
         Ok(Self::Founded(Box::new(Universe::restore(config, stored, now)?)))
     }
+}
+
+/// Returns the first split if the configuration names it.
+fn configured_split(mode: &Mode) -> Result<Option<Founding>, RestoreError> {
+    let founding = match mode {
+        Mode::Seed(founders) => Founding { founders: founders.clone(), nonce: 0 },
+        Mode::Decided(founding) => founding.clone(),
+        Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => return Ok(None),
+    };
+    if founding.founders.is_empty() {
+        return Err(RestoreError::NoSeeds);
+    }
+    Ok(Some(founding))
+}
+
+const fn voter_role(config: &Config) -> VoterRole {
+    match config.mode {
+        Mode::Consensus { founders: Some(founders) } => VoterRole::Informed(founders),
+        Mode::Consensus { founders: None } if config.alone => VoterRole::Informed(std::num::NonZeroU16::MIN),
+        Mode::Consensus { founders: None } => VoterRole::Uninformed,
+        Mode::Seed(_) | Mode::Decided(_) | Mode::Observer | Mode::Join(_) => VoterRole::Observer,
+    }
+}
+
+/// Returns the owners among the reachable `peers`.
+fn donors_of(universe: &Universe, peers: &BTreeMap<PeerName, ReachablePeer>) -> BTreeMap<PeerName, Donor> {
+    let mut donors = BTreeMap::new();
+    for (peer, owned) in universe.ring.sizes() {
+        if let Some(reachable) = peers.get(&peer) {
+            // The peer may have reported its free addresses before its last donation.
+            donors.insert(peer, Donor { owned, free: reachable.free.min(saturate(owned)) });
+        }
+    }
+    donors
 }
 
 /// Converts a number of addresses for messages and the status. Only the size of a whole /64 does not fit, by

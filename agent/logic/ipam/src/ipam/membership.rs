@@ -14,7 +14,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 
-use super::{CATCH_UP_TIMEOUT, Ipam, Phase};
+use super::{Ipam, Phase};
 
 /// What the allocator needs of the member list. The default is a mesh that is not locked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,10 +36,10 @@ impl Ipam {
         if self.membership == membership {
             return;
         }
-        self.may_have_old_ring |= membership.is_restored;
+        self.catch_up.may_have_old_ring |= membership.is_restored;
         // A member's list arrives before its ring.
-        if self.membership.is_restored && self.may_have_old_ring {
-            self.catch_up_until = Some(now + CATCH_UP_TIMEOUT);
+        if self.membership.is_restored && self.catch_up.may_have_old_ring {
+            self.catch_up.await_state(now);
         }
         self.membership = membership;
         self.is_presence_stale = true;
@@ -75,7 +75,7 @@ impl Ipam {
         }
 
         let mut awaited = &self.absent_newcomers() | &founded.awaited_for_removal(&revoked);
-        if self.may_have_old_ring && self.membership.is_admin && awaited.is_empty() {
+        if self.catch_up.may_have_old_ring && self.membership.is_admin && awaited.is_empty() {
             awaited.extend(self.membership.members.iter().filter(|member| !self.reaches(**member)));
         }
         awaited
@@ -89,8 +89,8 @@ impl Ipam {
 
     /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.
     pub(super) fn note_current_ring(&mut self) {
-        if self.may_have_old_ring {
-            self.may_have_old_ring = false;
+        if self.catch_up.may_have_old_ring {
+            self.catch_up.may_have_old_ring = false;
             self.is_presence_stale = true;
         }
     }
@@ -100,7 +100,7 @@ impl Ipam {
         let mut revoked = self.revoked_owners();
         revoked.retain(|owner| !self.reaches(*owner));
         let may_inherit = self.membership.is_admin && self.heir.is_none() && self.departure.is_none();
-        let awaits_ring = self.may_have_old_ring && self.membership.members.len() > 1;
+        let awaits_ring = self.catch_up.may_have_old_ring && self.membership.members.len() > 1;
         if !may_inherit || awaits_ring || revoked.is_empty() || !self.absent_newcomers().is_empty() {
             return;
         }

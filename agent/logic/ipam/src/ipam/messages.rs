@@ -2,6 +2,7 @@
 //! answers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_proto::peer::checkpoint::{Base, CheckpointState};
@@ -9,7 +10,7 @@ use weave_proto::peer::ipam::{Candidacy, Donation, IpamPhase, IpamState, SpaceNe
 use weave_proto::peer::{SpaceMessage, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
-use super::{Ipam, Phase, ROUTES_TIMEOUT};
+use super::{Ipam, Phase};
 use crate::api::{Mode, Notice, Output};
 use crate::donation;
 use crate::hash;
@@ -97,12 +98,11 @@ impl Ipam {
         let result = match body {
             SpaceMessage::SpaceRequest { token, universe, want } => {
                 let result = self.check_universe(universe);
-                let body = if result.is_ok() && self.answer_space_request(from, token, want, now) {
-                    SpaceMessage::SpaceGranted { token, state: Box::new(self.state()) }
-                } else {
-                    SpaceMessage::SpaceDenied { token }
+                let answer = match result {
+                    Ok(()) => self.answer_space_request(from, token, want, now),
+                    Err(_) => SpaceMessage::SpaceDenied { token },
                 };
-                self.send(from, body);
+                self.send(from, answer);
                 result
             }
             SpaceMessage::SpaceGranted { state, .. } => {
@@ -143,22 +143,12 @@ impl Ipam {
         let id = hash::universe_id(self.config.range, &theirs.universe.founding);
         self.check_universe(id)?;
 
-        // A peer without a first split joins the sender's universe.
         if self.founded().is_none() {
-            let founded =
-                Universe::new(&self.config, theirs.universe.founding.clone(), theirs.base.clone(), now)?;
-            if let Mode::Join(wanted) = self.config.mode
-                && wanted != id
-            {
-                return Err(Rejection::Unwanted { theirs: id, wanted });
-            }
-            self.join_universe(founded);
-            self.routes_until = Some(now + ROUTES_TIMEOUT);
-            self.effects_mut().learned = true;
+            self.join_universe_of(&theirs, id, now)?;
         }
 
         self.confirm_departure(&theirs);
-        self.catch_up_until = None;
+        self.catch_up.on_neighbour_state();
         self.update_presence(now);
 
         let Phase::Founded(ours) = &mut self.phase else { return Ok(()) };
@@ -171,6 +161,26 @@ impl Ipam {
             self.note_current_ring();
         }
         result
+    }
+
+    /// Joins the universe `id` of another peer's state, unless this peer's join token names another one.
+    fn join_universe_of(
+        &mut self,
+        theirs: &CheckpointState,
+        id: UniverseId,
+        now: Instant,
+    ) -> Result<(), Rejection> {
+        let founded =
+            Universe::new(&self.config, theirs.universe.founding.clone(), theirs.base.clone(), now)?;
+        if let Mode::Join(wanted) = self.config.mode
+            && wanted != id
+        {
+            return Err(Rejection::Unwanted { theirs: id, wanted });
+        }
+        self.join_universe(founded);
+        self.catch_up.await_routes(now);
+        self.effects_mut().learned = true;
+        Ok(())
     }
 
     /// Merges the state of a peer that knows no first split.
@@ -191,18 +201,48 @@ impl Ipam {
         }
     }
 
-    /// Gives addresses to `from`, once per request: a repeated request has the same `token`. Returns false if
-    /// the request must be denied.
-    fn answer_space_request(&mut self, from: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
-        if let SpaceNeed::Address(address) = want {
-            // If this peer is not the owner, its state tells the sender who is. This also answers a repeated
-            // request.
-            return !self.allocations.space.owns(address)
-                || (self.may_move(address) && self.grant_space(from, want, now));
-        }
-        let is_granted = self.granted_tokens.get(&from) == Some(&token) || self.grant_space(from, want, now);
+    /// Gives addresses to `from` if this peer can, and returns the answer to its request.
+    fn answer_space_request(
+        &mut self,
+        from: PeerName,
+        token: u64,
+        want: SpaceNeed,
+        now: Instant,
+    ) -> SpaceMessage {
+        let is_granted = match want {
+            SpaceNeed::Address(address) => self.grant_address(from, address, now),
+            SpaceNeed::Share | SpaceNeed::Leftover | SpaceNeed::Balance { .. } => {
+                self.grant_once(from, token, want, now)
+            }
+        };
         if is_granted {
-            self.granted_tokens.insert(from, token);
+            SpaceMessage::SpaceGranted { token, state: Box::new(self.state()) }
+        } else {
+            SpaceMessage::SpaceDenied { token }
+        }
+    }
+
+    /// Gives one address to `to`. Returns false if this peer keeps it.
+    fn grant_address(&mut self, to: PeerName, address: IpAddr, now: Instant) -> bool {
+        // If this peer is not the owner, its state tells the sender who is. This also answers a repeated
+        // request.
+        if !self.allocations.space.owns(address) {
+            return true;
+        }
+        if !self.may_move(address) {
+            return false;
+        }
+        self.grant_space(to, SpaceNeed::Address(address), now)
+    }
+
+    /// As [`Self::grant_space`], but a repeated request, which has the same `token`, gets no more addresses.
+    fn grant_once(&mut self, to: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
+        if self.granted_tokens.get(&to) == Some(&token) {
+            return true;
+        }
+        let is_granted = self.grant_space(to, want, now);
+        if is_granted {
+            self.granted_tokens.insert(to, token);
         }
         is_granted
     }
@@ -226,6 +266,8 @@ impl Ipam {
     /// Gives `block` to another peer. Returns `None` if the ring does not permit it.
     pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> Option<Donation> {
         let Phase::Founded(founded) = &mut self.phase else { return None };
+        // Callers give only their own addresses. So an error means that the ring is full until the next
+        // checkpoint, and they need no other reason.
         let donation = founded.ring.grant(block, to, &founded.notary).ok()?;
         founded.effects.changed = true;
         founded.effects.ring_changed = true;

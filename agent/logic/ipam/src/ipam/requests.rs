@@ -13,11 +13,9 @@ use weave_proto::PeerName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{MAX_PEERS, SpaceMessage};
 
-use super::{Ipam, Phase};
+use super::Ipam;
 use crate::api::{Allocation, Answer, Notice, Output, PortPlan, Request, RequestError, RequestId};
 use crate::donation::{DonorView, OpenRequest, RequestAction, SpaceRequester};
-use crate::universe::Universe;
-use crate::waiting::WaitingFor;
 
 /// How long a request may wait. Long enough for an election among peers that start, and for a few donors that
 /// do not answer. Much shorter than the two to four minutes that the kubelet waits for a CNI call.
@@ -55,6 +53,7 @@ impl Ipam {
                 self.enqueue(id, Operation::Address { key, claimed: Some(address), port }, now);
             }
             Request::Free { key, generation } => {
+                // A generation names an earlier allocation, so it concerns no request that still waits.
                 self.cancel_pending(|waiting| *waiting == key && generation.is_none());
                 let selects = |held: &Allocation| {
                     held.key == key && generation.is_none_or(|last| held.generation <= last)
@@ -124,18 +123,23 @@ impl Ipam {
             (None, Operation::Leave) => ipam.leave(waiting, now),
         });
 
-        let has_left = self.departure.is_some() || self.heir.is_some();
-        if has_left || self.is_in_doubt() || self.lacks_room() {
-            // This peer asks nobody, and waits for no answer.
-            self.space_requester = SpaceRequester::default();
-        } else {
+        if self.may_allocate() {
             self.allocate_pending(now);
             self.request_space(now);
+        } else {
+            // This peer asks nobody, and waits for no answer.
+            self.space_requester = SpaceRequester::default();
         }
 
         self.answer_pending(|ipam, waiting| {
             if waiting.until <= now { Some(Err(ipam.timeout_error(&waiting.operation))) } else { None }
         });
+    }
+
+    /// Returns true if this peer may give addresses to containers, and ask other peers for more.
+    fn may_allocate(&self) -> bool {
+        let has_left = self.departure.is_some() || self.heir.is_some();
+        !has_left && !self.is_in_doubt() && !self.lacks_room()
     }
 
     /// Gives addresses to the waiting requests: first the claimed ones, then free ones while there are any.
@@ -173,13 +177,13 @@ impl Ipam {
     /// Gives the free `address` to the request that has waited longest, and to later requests of the same
     /// key.
     fn allocate_first(&mut self, address: IpAddr) {
-        let mut is_free = true;
+        let mut unused = Some(address);
         self.answer_pending(|ipam, waiting| {
-            if is_free
+            if let Some(address) = unused
                 && let Operation::Address { key, claimed: None, port } = &waiting.operation
                 && !ipam.allocations.by_key.contains_key(key)
             {
-                is_free = false;
+                unused = None;
                 let allocation = ipam.allocations.allocate(key.clone(), address, port.clone());
                 return Some(Ok(Answer::Allocated { allocation, fresh: true }));
             }
@@ -196,7 +200,12 @@ impl Ipam {
             self.space_requester = SpaceRequester::default();
             return;
         }
-        while self.routes_until.is_none() {
+        if self.catch_up.awaits_routes() {
+            return;
+        }
+
+        // An address from the quarantine serves only one request, so the next may need another step.
+        loop {
             let view = DonorView {
                 // A machine asks for no more addresses while it waits for its last ones.
                 donors: if self.unsaved.is_empty() { &self.donors } else { &BTreeMap::new() },
@@ -225,63 +234,5 @@ impl Ipam {
     pub(super) fn send_request(&mut self, OpenRequest { donor, token, want, .. }: OpenRequest) {
         let Some(universe) = self.universe_id() else { return };
         self.send(donor, SpaceMessage::SpaceRequest { token, universe, want });
-    }
-
-    fn timeout_error(&self, operation: &Operation) -> RequestError {
-        let waiting_for = self.waiting_for(operation);
-        let object = match operation {
-            Operation::Address { key, .. } if self.founded().is_none() => {
-                return RequestError::NotReady { object: key.to_string(), waiting_for };
-            }
-            Operation::Address { key, claimed: None, .. }
-                if self.space_requester.pending_donor().is_none() =>
-            {
-                return RequestError::NoSpace { object: key.to_string(), waiting_for };
-            }
-            Operation::Address { key, claimed: None, .. } => format!("an address for {key}"),
-            Operation::Address { key, claimed: Some(address), .. } => {
-                format!("the claim of {address} for {key}")
-            }
-            Operation::Remove(peer) => format!("the removal of {peer}"),
-            Operation::Leave => "the handover of this peer's addresses".to_owned(),
-        };
-        RequestError::TimedOut { object, waiting_for }
-    }
-
-    /// Returns what a request waits for.
-    pub(super) fn waiting_for(&self, operation: &Operation) -> WaitingFor {
-        match operation {
-            Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
-            Operation::Leave => WaitingFor::Ring,
-            Operation::Address { claimed, .. } => match claimed.and_then(|address| self.owner_of(address)) {
-                Some(owner) if owner == self.config.me => self.waiting_for_address(),
-                Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
-                Some(owner) => WaitingFor::Owner(owner),
-                None => self.waiting_for_address(),
-            },
-        }
-    }
-
-    /// Returns what a request for an address waits for.
-    pub(super) fn waiting_for_address(&self) -> WaitingFor {
-        let founded = match &self.phase {
-            Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),
-            Phase::Founded(founded) => founded,
-        };
-        if self.awaits_member() {
-            WaitingFor::Member
-        } else if self.is_in_doubt() {
-            WaitingFor::Neighbours
-        } else if !self.unsaved.is_empty() {
-            WaitingFor::Roster
-        } else if self.lacks_room() {
-            WaitingFor::Room
-        } else if let Some(donor) = self.space_requester.pending_donor() {
-            WaitingFor::Donor(donor)
-        } else {
-            let unreachable: Vec<_> =
-                founded.ring.owners().iter().copied().filter(|owner| !self.reaches(*owner)).collect();
-            if unreachable.is_empty() { WaitingFor::FreedAddress } else { WaitingFor::Space { unreachable } }
-        }
     }
 }

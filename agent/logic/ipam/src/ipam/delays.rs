@@ -1,0 +1,68 @@
+//! Explains what a request waits for, in the status and in the error after its timeout.
+
+use super::requests::Operation;
+use super::{Ipam, Phase};
+use crate::api::RequestError;
+use crate::universe::Universe;
+use crate::waiting::WaitingFor;
+
+impl Ipam {
+    /// Returns the error for a request that has waited too long.
+    pub(super) fn timeout_error(&self, operation: &Operation) -> RequestError {
+        let waiting_for = self.waiting_for(operation);
+        let object = match operation {
+            Operation::Address { key, .. } if self.founded().is_none() => {
+                return RequestError::NotReady { object: key.to_string(), waiting_for };
+            }
+            Operation::Address { key, claimed: None, .. }
+                if self.space_requester.pending_donor().is_none() =>
+            {
+                return RequestError::NoSpace { object: key.to_string(), waiting_for };
+            }
+            Operation::Address { key, claimed: None, .. } => format!("an address for {key}"),
+            Operation::Address { key, claimed: Some(address), .. } => {
+                format!("the claim of {address} for {key}")
+            }
+            Operation::Remove(peer) => format!("the removal of {peer}"),
+            Operation::Leave => "the handover of this peer's addresses".to_owned(),
+        };
+        RequestError::TimedOut { object, waiting_for }
+    }
+
+    /// Returns what a request waits for.
+    pub(super) fn waiting_for(&self, operation: &Operation) -> WaitingFor {
+        match operation {
+            Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
+            Operation::Leave => WaitingFor::Ring,
+            Operation::Address { claimed, .. } => match claimed.and_then(|address| self.owner_of(address)) {
+                Some(owner) if owner == self.config.me => self.waiting_for_address(),
+                Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
+                Some(owner) => WaitingFor::Owner(owner),
+                None => self.waiting_for_address(),
+            },
+        }
+    }
+
+    /// Returns what a request for an address waits for.
+    pub(super) fn waiting_for_address(&self) -> WaitingFor {
+        let founded = match &self.phase {
+            Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),
+            Phase::Founded(founded) => founded,
+        };
+        if self.awaits_member() {
+            WaitingFor::Member
+        } else if self.is_in_doubt() {
+            WaitingFor::Neighbours
+        } else if !self.unsaved.is_empty() {
+            WaitingFor::Roster
+        } else if self.lacks_room() {
+            WaitingFor::Room
+        } else if let Some(donor) = self.space_requester.pending_donor() {
+            WaitingFor::Donor(donor)
+        } else {
+            let unreachable: Vec<_> =
+                founded.ring.owners().iter().copied().filter(|owner| !self.reaches(*owner)).collect();
+            if unreachable.is_empty() { WaitingFor::FreedAddress } else { WaitingFor::Space { unreachable } }
+        }
+    }
+}
