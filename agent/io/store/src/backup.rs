@@ -22,6 +22,7 @@ use weave_state_files::data_dir::{FileKind, MESH_OPTIONS, RESTORE, SECRET};
 use weave_state_files::identity::{Identity, Machine};
 
 use super::rows::{self, FIRST_START, IdentityRow, LISTS, SELF, StoredRows};
+use super::snapshot::Snapshot;
 use super::table::{Changes, Table};
 use super::{FILE_NAME, Store, StoreError, file};
 
@@ -32,6 +33,52 @@ const KEY_PREFIX: &str = "weave-admin-secret-";
 /// The other tables describe the containers and paths of the lost machine.
 const TABLES: [Table; 6] =
     [Table::Meta, Table::Identity, Table::Ipam, Table::Targets, Table::Peers, Table::Members];
+
+/// Why a backup is refused. Callers get it inside an [`io::Error`], next to the errors of the file system.
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error("its first line is no admin key: use an unchanged file of `weave admin backup`")]
+    NoKey,
+    #[error("it is incomplete or damaged: use another copy")]
+    Damaged,
+    #[error(
+        "it has only the admin key, so it is cut off or from 0.3.0: name another backup or a copy of the lost \
+         data directory, or run `weave admin take-over FILE` on a member"
+    )]
+    OnlyKey,
+    #[error(
+        "this machine already has the node's state, with {0}: if the backup is the newer of the two, copy the \
+         data directory to a safe place, run `weave reset --force --delete-admin-key`, and restore again"
+    )]
+    Conflict(Difference),
+    #[error(
+        "this node has peers or containers: on a member, run `weave admin take-over FILE`; otherwise run `weave reset` first"
+    )]
+    NodeInUse,
+}
+
+impl From<BackupError> for Error {
+    fn from(error: BackupError) -> Self {
+        Self::other(error)
+    }
+}
+
+/// What a store of the backup's node has in place of a part of the backup.
+#[derive(Debug, thiserror::Error)]
+enum Difference {
+    #[error("another mesh secret than the backup")]
+    Secret,
+    #[error("an older member list than the backup, or another admin key")]
+    Members,
+}
+
+/// Whose store a data directory has.
+enum PresentStore {
+    /// The store is missing or unreadable. A restore replaces a damaged store, so that is no error.
+    Unusable,
+    SamePeer(StoredRows),
+    OtherPeer(StoredRows),
+}
 
 /// Returns the first line of a backup, which is also the content of a key's file.
 pub fn key_to_text(key: &Identity) -> String {
@@ -76,15 +123,16 @@ impl NodeState {
         serde_json::from_str(json).ok()
     }
 
+    /// Returns `None` if the row is missing or malformed. Either makes the state unfit for a backup.
     fn row<T: DeserializeOwned>(&self, table: Table, key: &str) -> Option<T> {
         serde_json::from_str(self.tables.get(table.name())?.get(key)?).ok()
     }
 
     fn from_store(path: &Path) -> Result<Self, StoreError> {
-        let store = Store::copy_of(path)?;
+        let snapshot = Snapshot::read(path)?;
         let mut state = Self::default();
         for table in TABLES {
-            let rows = store.read(table)?.into_iter();
+            let rows = snapshot.rows().raw(table)?.into_iter();
             let texts = rows.map(|(key, value)| (key, String::from_utf8_lossy(&value).into_owned()));
             state.tables.insert(table.name().to_owned(), texts.collect());
         }
@@ -112,6 +160,7 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// Returns `None` unless `state` has a valid identity, and a member list of this admin key.
     fn new(key: &Identity, state: NodeState) -> Option<Self> {
         let peer = state.row::<IdentityRow>(Table::Identity, SELF)?.name().ok()?;
         let stored: StoredLists = state.row(Table::Members, LISTS)?;
@@ -124,31 +173,38 @@ impl Backup {
     /// Reads a backup. If it has only the key, takes the state from `data_dir`, where an agent may be
     /// running.
     pub fn read(text: &str, data_dir: &Path) -> io::Result<Self> {
-        let key = parse_key(text).ok_or_else(|| {
-            Error::other("its first line is no admin key: use an unchanged file of `weave admin backup`")
-        })?;
-        if let Some((_, rest)) = text::trim(text).split_once(char::is_whitespace) {
-            let backup = NodeState::parse(rest).and_then(|state| Self::new(&key, state));
-            return backup.ok_or_else(|| Error::other("it is incomplete or damaged: use another copy"));
-        }
+        let key = parse_key(text).ok_or(BackupError::NoKey)?;
+        let Some((_, after_key)) = text::trim(text).split_once(char::is_whitespace) else {
+            return Self::from_data_dir(&key, data_dir);
+        };
+        let state = NodeState::parse(after_key).ok_or(BackupError::Damaged)?;
+        Ok(Self::new(&key, state).ok_or(BackupError::Damaged)?)
+    }
 
-        let mut error = Error::other(
-            "it has only the admin key, so it is cut off or from 0.3.0: name another backup or a copy of the lost \
-             data directory, or run `weave admin take-over FILE` on a member",
-        );
-        // An agent archives the store of another machine, so the archives count, too.
+    /// Takes the state from the first store in `data_dir` that trusts `key`. An agent archives the store of
+    /// another machine, so the archives count, too.
+    fn from_data_dir(key: &Identity, data_dir: &Path) -> io::Result<Self> {
+        let mut last_error = None;
         for path in file::files(data_dir) {
-            match NodeState::from_store(&path).map(|state| Self::new(&key, state)) {
-                Ok(Some(mut backup)) => {
-                    backup.state.secret = read_text(SECRET, data_dir)?;
-                    backup.state.mesh_options = read_text(MESH_OPTIONS, data_dir)?;
-                    return Ok(backup);
+            let state = match NodeState::from_store(&path) {
+                Ok(state) => state,
+                Err(error) => {
+                    last_error = Some(error);
+                    continue;
                 }
-                Ok(None) => {}
-                Err(unreadable) => error = Error::other(unreadable),
+            };
+            if let Some(mut backup) = Self::new(key, state) {
+                backup.state.secret = read_text(SECRET, data_dir)?;
+                backup.state.mesh_options = read_text(MESH_OPTIONS, data_dir)?;
+                return Ok(backup);
             }
         }
-        Err(error)
+
+        // An unreadable store may be the right one, so its error says more.
+        match last_error {
+            Some(unreadable) => Err(Error::other(unreadable)),
+            None => Err(BackupError::OnlyKey.into()),
+        }
     }
 
     /// Returns the content of the backup's file.
@@ -157,37 +213,33 @@ impl Backup {
         Ok(format!("{}{json}\n{}\n", key_to_text(&self.key), checksum(&json)))
     }
 
-    fn has_peer_of(&self, found: &StoredRows) -> bool {
-        found.identity.as_ref().and_then(|row| row.name().ok()) == Some(self.peer)
+    fn present_store(&self, data_dir: &Path) -> PresentStore {
+        let found = Snapshot::read(&data_dir.join(FILE_NAME)).and_then(|snapshot| snapshot.rows().load());
+        let Ok(found) = found else { return PresentStore::Unusable };
+        let is_same_peer =
+            found.identity.as_ref().is_some_and(|row| row.name().is_ok_and(|name| name == self.peer));
+        if is_same_peer { PresentStore::SamePeer(found) } else { PresentStore::OtherPeer(found) }
     }
 
     /// Returns whether the directory has a store of the same node, which a restore keeps. Fails if that would
     /// lose a part of the backup.
     pub fn check_present_store(&self, data_dir: &Path) -> io::Result<bool> {
-        let Some(found) = stored_rows(data_dir) else { return Ok(false) };
-        if !self.has_peer_of(&found) {
-            return Ok(false);
+        let PresentStore::SamePeer(found) = self.present_store(data_dir) else { return Ok(false) };
+        let present_secret = read_text(SECRET, data_dir)?;
+        if let (Some(own), Some(present)) = (&self.state.secret, &present_secret)
+            && own != present
+        {
+            return Err(BackupError::Conflict(Difference::Secret).into());
         }
-
-        let has_other_secret = match (&self.state.secret, read_text(SECRET, data_dir)?) {
-            (Some(own), Some(present)) => *own != present,
-            (None, _) | (_, None) => false,
-        };
-        let difference = if has_other_secret {
-            "another mesh secret than the backup"
-        } else if !self.is_included_in(&found.members.lists) {
-            "an older member list than the backup, or another admin key"
-        } else {
-            return Ok(true);
-        };
-        Err(Error::other(format!(
-            "this machine already has the node's state, with {difference}: if the backup is the newer of the two, copy the \
-             data directory to a safe place, run `weave reset --force --delete-admin-key`, and restore again"
-        )))
+        if !self.is_included_in(&found.members.lists) {
+            return Err(BackupError::Conflict(Difference::Members).into());
+        }
+        Ok(true)
     }
 
     /// Returns true if the `present` lists have every change of the backup's lists, under the same admin key.
     fn is_included_in(&self, present: &StoredLists) -> bool {
+        // `Self::new` has checked that the row can be read.
         let own: StoredLists = self.state.row(Table::Members, LISTS).unwrap_or_default();
         let mut stamps = own.lists.iter().flat_map(|signed| signed.list.seen.stamps());
         stamps.all(|stamp| {
@@ -199,13 +251,10 @@ impl Backup {
     /// Leaves the backup for the agent's next start. Fails if the directory belongs to another node that is
     /// in use.
     pub fn stage(&self, data_dir: &Path) -> io::Result<()> {
-        if let Some(found) = stored_rows(data_dir)
-            && !self.has_peer_of(&found)
+        if let PresentStore::OtherPeer(found) = self.present_store(data_dir)
             && has_peers_or_containers(&found)
         {
-            return Err(Error::other(
-                "this node has peers or containers: on a member, run `weave admin take-over FILE`; otherwise run `weave reset` first",
-            ));
+            return Err(BackupError::NodeInUse.into());
         }
         RESTORE.at(data_dir).write(self.to_text()?)
     }
@@ -216,15 +265,13 @@ impl Backup {
     /// The store of another peer is archived. One of the same peer stays, because
     /// [`Self::check_present_store`] has found it no older.
     pub fn install(&self, data_dir: &Path, machine: &Machine) -> io::Result<Store> {
-        let keeps_store = stored_rows(data_dir).is_some_and(|found| self.has_peer_of(&found));
-        let store = file::open_with_retry(data_dir, || {
-            let lock = file::lock(data_dir)?;
-            if !keeps_store && data_dir.join(FILE_NAME).exists() {
-                file::archive(data_dir, "replaced")?;
-            }
-            Store::open_or_create(data_dir, lock)
-        })
-        .map_err(Error::other)?;
+        let keeps_store = matches!(self.present_store(data_dir), PresentStore::SamePeer(_));
+        let store = if keeps_store {
+            file::open_with_retry(data_dir, || Store::open_or_create(data_dir, file::lock(data_dir)?))
+        } else {
+            file::open_with_retry(data_dir, || replace_store(data_dir))
+        };
+        let store = store.map_err(Error::other)?;
 
         for (kind, content) in [(SECRET, &self.state.secret), (MESH_OPTIONS, &self.state.mesh_options)] {
             let file = kind.at(data_dir);
@@ -237,26 +284,30 @@ impl Backup {
             }
         }
 
-        let changes = if keeps_store { Changes::new() } else { self.state.to_changes() };
-        store.apply(changes).map_err(Error::other)?;
+        if !keeps_store {
+            store.apply(self.state.to_changes()).map_err(Error::other)?;
+        }
         adopt(&store, machine).map_err(Error::other)?;
         Ok(store)
     }
+}
+
+/// Archives the store in `data_dir` if there is one, and creates an empty one.
+fn replace_store(data_dir: &Path) -> Result<Store, StoreError> {
+    let lock = file::lock(data_dir)?;
+    if data_dir.join(FILE_NAME).exists() {
+        file::archive(data_dir, "replaced")?;
+    }
+    Store::open_or_create(data_dir, lock)
 }
 
 fn has_peers_or_containers(found: &StoredRows) -> bool {
     !found.peers.is_empty() || found.ipam.allocations.iter().any(|allocation| allocation.port.is_some())
 }
 
-/// Returns `None` if the store is missing or unreadable.
-fn stored_rows(data_dir: &Path) -> Option<StoredRows> {
-    let store = Store::copy_of(&data_dir.join(FILE_NAME)).ok()?;
-    rows::load(&store).ok()
-}
-
 /// Binds a store to this machine, and marks its lists as restored.
 fn adopt(store: &Store, machine: &Machine) -> Result<(), StoreError> {
-    let mut found = rows::load(store)?;
+    let mut found = store.load()?;
     let mut changes = Changes::new();
     if let Some(identity) = &mut found.identity {
         identity.machine = machine.clone();

@@ -115,7 +115,8 @@ pub fn is_in_use(data_dir: &Path) -> bool {
 }
 
 /// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete
-/// ones.
+/// ones. Returns none if the directory is missing or unreadable. [`lock`] reports the latter when an agent
+/// starts.
 pub fn files(data_dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };
     let mut files = Vec::new();
@@ -143,20 +144,23 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
         }
         Err(error) => return Err(StoreError::unusable(path, error)),
     }
-    check(
-        path,
-        || tracing::info!(store = %path.display(), "store was not closed properly; no saved change is lost"),
-    )
+
+    let copy = check(path)?;
+    if copy.was_left_open {
+        tracing::info!(store = %path.display(), "store was not closed properly; no saved change is lost");
+    }
+    Ok(copy.database)
 }
 
-/// Returns a checked copy in memory of a file that an agent may have open.
+/// Returns a checked copy in memory of a file that an agent may have open. Only the error of the last
+/// attempt counts.
 pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
     for _ in 1..MAX_READ_ATTEMPTS {
-        if let Ok(copy) = check(path, || {}) {
-            return Ok(copy);
+        if let Ok(copy) = check(path) {
+            return Ok(copy.database);
         }
     }
-    check(path, || {})
+    Ok(check(path)?.database)
 }
 
 /// The result of [`open`].
@@ -176,9 +180,39 @@ pub(super) fn open(path: &Path) -> Result<Opened, StoreError> {
     }
 }
 
+/// A copy in memory of a file whose checksums are right.
+struct CheckedCopy {
+    database: Database,
+    /// Whether the file was not closed properly: its agent has crashed, or still runs.
+    was_left_open: bool,
+}
+
 /// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes
 /// of a node.
-fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError> {
+fn check(path: &Path) -> Result<CheckedCopy, StoreError> {
+    let backend = copy_to_memory(path)?;
+
+    // redb calls the repair callback if the file was not closed properly. In that case it verifies the
+    // checksums itself.
+    let is_repaired = Arc::new(AtomicBool::new(false));
+    let on_repair = Arc::clone(&is_repaired);
+    let mut database = builder()
+        .set_repair_callback(move |_| on_repair.store(true, Ordering::Relaxed))
+        .create_with_backend(backend)
+        .map_err(|error| StoreError::damaged(path, error))?;
+    let was_left_open = is_repaired.load(Ordering::Relaxed);
+
+    if !was_left_open {
+        let is_intact = database.check_integrity().map_err(|error| StoreError::damaged(path, error))?;
+        if !is_intact {
+            return Err(StoreError::damaged(path, "a checksum is wrong"));
+        }
+    }
+    Ok(CheckedCopy { database, was_left_open })
+}
+
+/// Reads the file into memory. Refuses the files that redb would misjudge.
+fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, StoreError> {
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
     // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content
     // was lost.
@@ -198,25 +232,7 @@ fn check(path: &Path, on_unclosed: impl FnOnce()) -> Result<Database, StoreError
     copy.set_len(bytes.len() as u64)
         .and_then(|()| copy.write(0, &bytes))
         .map_err(|error| StoreError::damaged(path, error))?;
-    drop(bytes);
-
-    // redb calls the repair callback if the file was not closed properly. In that case it verifies the
-    // checksums itself.
-    let crashed = Arc::new(AtomicBool::new(false));
-    let repaired = Arc::clone(&crashed);
-    let mut database = builder()
-        .set_repair_callback(move |_| repaired.store(true, Ordering::Relaxed))
-        .create_with_backend(copy)
-        .map_err(|error| StoreError::damaged(path, error))?;
-    if crashed.load(Ordering::Relaxed) {
-        on_unclosed();
-        return Ok(database);
-    }
-    match database.check_integrity() {
-        Ok(true) => Ok(database),
-        Ok(false) => Err(StoreError::damaged(path, "a checksum is wrong")),
-        Err(error) => Err(StoreError::damaged(path, error)),
-    }
+    Ok(copy)
 }
 
 /// Returns the file format if it is later than [`REDB_VERSION`]. redb itself reports such a file as damaged.

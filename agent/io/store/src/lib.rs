@@ -46,6 +46,8 @@ mod file;
 mod members;
 mod migrations;
 mod rows;
+mod snapshot;
+mod start;
 mod table;
 mod writer;
 
@@ -57,7 +59,9 @@ pub use error::StoreError;
 pub use file::{Presence, files, is_in_use};
 pub use members::{SavedMembership, SavedRequest};
 pub use rows::Loaded;
-use table::{Changes, Table};
+use rows::{RowReader, StoredRows};
+use snapshot::Snapshot;
+use table::Changes;
 use weave_os::sync::lock;
 use weave_proto::peer::members::PolicyBundle;
 pub use weave_router::StoreOp;
@@ -87,7 +91,7 @@ impl Store {
     pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
             file::open_with_retry(data_dir, || Self::open_or_create(data_dir, file::lock(data_dir)?))?;
-        let found = rows::load(&store)?;
+        let found = store.load()?;
         if let Some(identity) = &found.identity
             && !identity.machine.may_be(machine)
         {
@@ -95,10 +99,11 @@ impl Store {
             let lock = store.close();
             file::archive(data_dir, &old.to_string())?;
             let store = Self::open_or_create(data_dir, lock)?;
-            let found = rows::load(&store)?;
-            return rows::save_start(store, found, machine, Some(old));
+            let loaded = start::save(&store, store.load()?, machine, Some(old))?;
+            return Ok((store, loaded));
         }
-        rows::save_start(store, found, machine, None)
+        let loaded = start::save(&store, found, machine, None)?;
+        Ok((store, loaded))
     }
 
     /// Returns what [`Self::open`] would load, but changes no file. An agent may be using the store.
@@ -108,23 +113,14 @@ impl Store {
     pub fn preview(data_dir: &Path, machine: &Machine) -> Result<Loaded, StoreError> {
         let path = data_dir.join(FILE_NAME);
         if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-            return rows::StoredRows::default().preview(machine);
+            return StoredRows::default().preview(machine);
         }
-        rows::load(&Self::copy_of(&path)?)?.preview(machine)
+        Snapshot::read(&path)?.rows().load()?.preview(machine)
     }
 
     /// Returns the policies that the present ones have replaced. An agent may be using the store.
     pub fn previous_policies(data_dir: &Path) -> Result<Option<PolicyBundle>, StoreError> {
-        rows::read_one(&Self::copy_of(&data_dir.join(FILE_NAME))?, Table::Members, rows::PREVIOUS_POLICIES)
-    }
-
-    /// Returns a copy in memory of a store's file, without a lock.
-    fn copy_of(path: &Path) -> Result<Self, StoreError> {
-        let copy = file::read_in_use(path)?;
-        migrations::check_schema(&copy, path)?;
-        let writer = Writer::new(copy);
-        let unlocked = File::open(path).map_err(|error| StoreError::unusable(path, error))?;
-        Ok(Self { presence: Presence::new(path)?, writer: Mutex::new(writer), lock: unlocked })
+        Snapshot::read(&data_dir.join(FILE_NAME))?.rows().previous_policies()
     }
 
     /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
@@ -133,7 +129,7 @@ impl Store {
     /// identity anyway, and needs the stored ring.
     pub fn archive(data_dir: &Path) -> Result<Option<PathBuf>, StoreError> {
         let store = Self::open_or_create(data_dir, file::lock(data_dir)?)?;
-        let found = rows::load(&store)?;
+        let found = store.load()?;
         let name = found.identity.as_ref().map(rows::IdentityRow::name).transpose()?;
         if name.is_some_and(|name| found.ipam.heir_of(name).is_some()) {
             return Ok(None);
@@ -161,14 +157,15 @@ impl Store {
         lists.iter().map(|signed| signed.list.members.len()).max()
     }
 
-    /// Reads an existing store, without counting a start.
-    fn peek(data_dir: &Path) -> Option<rows::StoredRows> {
+    /// Reads an existing store, without counting a start. `None` if it is missing, in use or unreadable.
+    /// [`Self::open`] reports the cause when an agent starts.
+    fn peek(data_dir: &Path) -> Option<StoredRows> {
         if !data_dir.join(FILE_NAME).is_file() {
             return None;
         }
         let lock = file::lock(data_dir).ok()?;
         let store = Self::open_or_create(data_dir, lock).ok()?;
-        rows::load(&store).ok()
+        store.load().ok()
     }
 
     fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
@@ -209,18 +206,7 @@ impl Store {
     /// Like [`Self::commit`], but no later commit repeats `ops` after a failure.
     pub fn commit_or_discard(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         self.presence.check()?;
-        let mut writer = self.writer();
-        let was_locked = writer.is_locked;
-        let mut changes = writer.unsaved.clone();
-        for op in ops {
-            writer.add_changes(&mut changes, op)?;
-        }
-
-        let earlier = std::mem::replace(&mut writer.unsaved, changes);
-        let Err(reason) = writer.write(self.path()) else { return Ok(()) };
-        writer.unsaved = earlier;
-        writer.is_locked = was_locked;
-        Err(StoreError::commit(self.path(), reason))
+        self.writer().write_or_discard(ops, self.path())
     }
 
     /// Like [`Self::commit`], for this peer's request to join a locked mesh.
@@ -232,18 +218,17 @@ impl Store {
 
     fn apply(&self, changes: Changes) -> Result<(), StoreError> {
         let mut writer = self.writer();
-        writer.unsaved.extend(changes);
-        if writer.unsaved.is_empty() {
+        writer.queue(changes);
+        if !writer.has_unsaved() {
             return Ok(());
         }
 
         self.presence.check()?;
-        let Err(reason) = writer.write(self.path()) else { return Ok(()) };
-        // No answer depends on the saved peers and paths, so they can wait for the next commit.
-        if writer.unsaved.keys().all(|(table, _)| matches!(table, Table::Peers | Table::Paths)) {
-            return Ok(());
+        match writer.write(self.path()) {
+            Ok(()) => Ok(()),
+            Err(_) if writer.can_unsaved_wait() => Ok(()),
+            Err(reason) => Err(StoreError::commit(self.path(), reason)),
         }
-        Err(StoreError::commit(self.path(), reason))
     }
 
     fn writer(&self) -> MutexGuard<'_, Writer> {
@@ -259,12 +244,12 @@ impl Store {
         self.presence.clone()
     }
 
-    /// Returns the rows of a table, in the order of keys.
-    fn read(&self, table: Table) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+    fn load(&self) -> Result<StoredRows, StoreError> {
+        let path = self.path();
         let writer = self.writer();
-        let database = writer.database.as_ref();
-        let database = database.ok_or_else(|| StoreError::damaged(self.path(), "it could not be written"))?;
-        table::read(database, table).map_err(|error| StoreError::damaged(self.path(), error))
+        let database =
+            writer.database().ok_or_else(|| StoreError::damaged(path, "it could not be written"))?;
+        RowReader { database, path }.load()
     }
 }
 

@@ -1,11 +1,14 @@
 //! Converts between the agent's state and the rows of the store.
 
+use std::path::Path;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weave_ipam::Restored;
 use weave_paths::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamState};
+use weave_proto::peer::members::PolicyBundle;
 use weave_proto::{PeerName, PeerUid};
 use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_state_files::identity::{Identity, IdentityError, Machine};
@@ -13,7 +16,7 @@ use weave_topology::{SavedPeer, Target};
 
 use super::members::{SavedMembership, SavedRequest};
 use super::table::{self, Changes, Table};
-use super::{Store, StoreError, migrations};
+use super::{StoreError, migrations};
 
 // The keys of single rows. The parent module's header lists the tables.
 pub(super) const SELF: &str = "self";
@@ -26,7 +29,7 @@ const UNSAVED: &str = "unsaved";
 const ALL: &str = "all";
 pub(super) const LISTS: &str = "lists";
 const POLICIES: &str = "policies";
-pub(super) const PREVIOUS_POLICIES: &str = "previous-policies";
+const PREVIOUS_POLICIES: &str = "previous-policies";
 const REQUEST: &str = "request";
 
 /// The UID of a new identity. A UID counts the starts of its peer.
@@ -72,13 +75,19 @@ pub(super) struct StoredRows {
 impl StoredRows {
     /// Returns the state with which an agent would start on a machine.
     pub(super) fn preview(self, machine: &Machine) -> Result<Loaded, StoreError> {
-        let Self { identity, ipam, targets, peers, paths, outside, trust, members } = self;
-        let identity = match identity {
+        let identity = match &self.identity {
             Some(row) if row.machine.may_be(machine) => row.identity()?,
+            // The agent would archive the store of another machine.
             Some(_) => return Self::default().preview(machine),
             None => Identity::generate(FIRST_START)?,
         };
-        Ok(Loaded { identity, ipam, targets, peers, paths, outside, trust, members })
+        Ok(self.into_loaded(identity))
+    }
+
+    /// Returns the state of an agent that starts with `identity`.
+    pub(super) fn into_loaded(self, identity: Identity) -> Loaded {
+        let Self { identity: _, ipam, targets, peers, paths, outside, trust, members } = self;
+        Loaded { identity, ipam, targets, peers, paths, outside, trust, members }
     }
 }
 
@@ -91,12 +100,12 @@ pub(super) struct IdentityRow {
 }
 
 impl IdentityRow {
-    fn new(identity: &Identity, machine: Machine) -> Self {
+    pub(super) fn new(identity: &Identity, machine: Machine) -> Self {
         let seed = weave_proto::name::bytes_to_hex(identity.seed());
         Self { seed, uid: identity.uid().0, machine }
     }
 
-    fn identity(&self) -> Result<Identity, IdentityError> {
+    pub(super) fn identity(&self) -> Result<Identity, IdentityError> {
         let seed = weave_proto::name::bytes_from_hex(&self.seed).ok_or(IdentityError::Malformed)?;
         Identity::from_seed(seed, PeerUid(self.uid))
     }
@@ -106,98 +115,76 @@ impl IdentityRow {
     }
 }
 
-pub(super) fn load(store: &Store) -> Result<StoredRows, StoreError> {
-    Ok(StoredRows {
-        identity: read_one(store, Table::Identity, SELF)?,
-        ipam: Restored {
-            state: read_state(store)?,
-            allocations: read_all(store, Table::Allocations)?,
-            lost: read_all(store, Table::Lost)?,
-            freed: read_all(store, Table::Freed)?,
-            generation: read_one(store, Table::Ipam, GENERATION)?.unwrap_or(0),
-            removed: read_one(store, Table::Ipam, REMOVED)?,
-            unsaved: read_one(store, Table::Ipam, UNSAVED)?.unwrap_or_default(),
-        },
-        targets: read_one(store, Table::Targets, ALL)?,
-        peers: read_all(store, Table::Peers)?,
-        paths: read_all(store, Table::Paths)?,
-        outside: read_one(store, Table::Ipam, OUTSIDE)?.unwrap_or_default(),
-        trust: read_one(store, Table::Identity, TRUST)?.unwrap_or_default(),
-        members: SavedMembership {
-            lists: read_one(store, Table::Members, LISTS)?.unwrap_or_default(),
-            policies: read_one(store, Table::Members, POLICIES)?,
-            request: read_one(store, Table::Members, REQUEST)?,
-        },
-    })
+/// Reads the rows of an open file, or of its copy in memory.
+pub(super) struct RowReader<'a> {
+    pub(super) database: &'a redb::Database,
+    /// The file that errors name.
+    pub(super) path: &'a Path,
 }
 
-/// Determines this start's identity and saves it. `replaced` is the peer whose store has been archived.
-pub(super) fn save_start(
-    store: Store,
-    found: StoredRows,
-    machine: &Machine,
-    replaced: Option<PeerName>,
-) -> Result<(Store, Loaded), StoreError> {
-    let old = found.identity.as_ref().map(IdentityRow::identity).transpose()?;
-    // A peer has an heir if the mesh has removed it. Any other known peer keeps its key, and counts this
-    // start in its UID.
-    let identity = match &old {
-        Some(old) if found.ipam.heir_of(old.name()).is_some() => replace_removed(old.name())?,
-        Some(old) => old.clone().with_uid(PeerUid(old.uid().0.saturating_add(1))),
-        None => Identity::generate(FIRST_START)?,
-    };
-    let machine = match found.identity {
-        Some(row) => machine.clone().or(row.machine),
-        None => machine.clone(),
-    };
-
-    if let Some(old) = replaced {
-        tracing::warn!(
-            old = %old,
-            new = %identity.name(),
-            "the store was made on another machine, so it was archived, and this node is a new peer; if the old one \
-             no longer exists, run `weave rmpeer` with its name on any node to free its addresses"
-        );
-    }
-    if machine.is_unknown() {
-        tracing::warn!(
-            "cannot read /sys/class/dmi/id/product_uuid or /etc/machine-id, so a copy of this store on another machine \
-             would not be detected; start each agent with its own --machine-id"
-        );
+impl RowReader<'_> {
+    /// Reads all rows that an agent needs for its start.
+    pub(super) fn load(&self) -> Result<StoredRows, StoreError> {
+        Ok(StoredRows {
+            identity: self.one(Table::Identity, SELF)?,
+            ipam: Restored {
+                state: self.ipam_state()?,
+                allocations: self.all(Table::Allocations)?,
+                lost: self.all(Table::Lost)?,
+                freed: self.all(Table::Freed)?,
+                generation: self.one(Table::Ipam, GENERATION)?.unwrap_or(0),
+                removed: self.one(Table::Ipam, REMOVED)?,
+                unsaved: self.one(Table::Ipam, UNSAVED)?.unwrap_or_default(),
+            },
+            targets: self.one(Table::Targets, ALL)?,
+            peers: self.all(Table::Peers)?,
+            paths: self.all(Table::Paths)?,
+            outside: self.one(Table::Ipam, OUTSIDE)?.unwrap_or_default(),
+            trust: self.one(Table::Identity, TRUST)?.unwrap_or_default(),
+            members: SavedMembership {
+                lists: self.one(Table::Members, LISTS)?.unwrap_or_default(),
+                policies: self.one(Table::Members, POLICIES)?,
+                request: self.one(Table::Members, REQUEST)?,
+            },
+        })
     }
 
-    let is_known = old.as_ref().is_some_and(|old| old.key() == identity.key());
-    let mut changes = Changes::new();
-    put(&mut changes, Table::Identity, SELF, &IdentityRow::new(&identity, machine))?;
-    let mut members = found.members;
-    store.writer().is_locked = members.is_locked();
-    // This transaction deletes the old key, so it is the last chance to name a successor.
-    if let Some(old) = old
-        && !is_known
-        && members.lists.admin_key.is_some()
-    {
-        let request = members.successor_request(&old, &identity);
-        put_request(&mut changes, members.request.insert(request))?;
+    /// Returns the policies that the present ones have replaced.
+    pub(super) fn previous_policies(&self) -> Result<Option<PolicyBundle>, StoreError> {
+        self.one(Table::Members, PREVIOUS_POLICIES)
     }
 
-    match store.apply(changes) {
-        // A known peer must start even if the disk is full. It then uses its last start number again. The
-        // first contact with the mesh corrects that (`weave_topology::own_advertisement`).
-        Err(error @ StoreError::Commit { .. }) if is_known => {
-            tracing::warn!(%error, "cannot save the number of this start");
+    /// Returns the undecoded rows of a table, in the order of keys.
+    pub(super) fn raw(&self, table: Table) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+        table::read(self.database, table).map_err(|error| StoreError::damaged(self.path, error))
+    }
+
+    /// Reads the allocator's state, in the format of any release.
+    fn ipam_state(&self) -> Result<Option<IpamState>, StoreError> {
+        let Some(row) = self.one::<serde_json::Value>(Table::Ipam, STATE)? else { return Ok(None) };
+        match migrations::decode_state(row) {
+            Ok(state) => Ok(Some(state)),
+            Err(error) => {
+                Err(StoreError::damaged(self.path, format!("ipam {STATE:?} cannot be read: {error}")))
+            }
         }
-        saved => saved?,
     }
-    let StoredRows { ipam, targets, peers, paths, outside, trust, .. } = found;
-    Ok((store, Loaded { identity, ipam, targets, peers, paths, outside, trust, members }))
-}
 
-/// Generates the identity of the peer that replaces a removed one on this node. The new peer keeps the old
-/// one's ring, so that it cannot found another universe. It owns no addresses.
-fn replace_removed(old: PeerName) -> Result<Identity, IdentityError> {
-    let new = Identity::generate(FIRST_START)?;
-    tracing::warn!(%old, new = %new.name(), "this peer was removed from the mesh; the node joins again as a new peer");
-    Ok(new)
+    fn one<T: DeserializeOwned>(&self, table: Table, key: &str) -> Result<Option<T>, StoreError> {
+        let row = self.raw(table)?.into_iter().find(|(found, _)| found == key);
+        row.map(|(key, value)| self.parse(table, &key, &value)).transpose()
+    }
+
+    fn all<T: DeserializeOwned>(&self, table: Table) -> Result<Vec<T>, StoreError> {
+        self.raw(table)?.iter().map(|(key, value)| self.parse(table, key, value)).collect()
+    }
+
+    fn parse<T: DeserializeOwned>(&self, table: Table, key: &str, value: &[u8]) -> Result<T, StoreError> {
+        serde_json::from_slice(value).map_err(|error| {
+            let key = key.replace('\0', "/");
+            StoreError::damaged(self.path, format!("{} {key:?} cannot be read: {error}", table.name()))
+        })
+    }
 }
 
 /// Adds the changes of rows that an operation causes.
@@ -282,34 +269,4 @@ pub(super) fn put(
 
 fn delete(changes: &mut Changes, table: Table, key: String) {
     changes.insert((table, key), None);
-}
-
-fn read_state(store: &Store) -> Result<Option<IpamState>, StoreError> {
-    let Some(row) = read_one::<serde_json::Value>(store, Table::Ipam, STATE)? else { return Ok(None) };
-    match migrations::decode_state(row) {
-        Ok(state) => Ok(Some(state)),
-        Err(error) => {
-            Err(StoreError::damaged(store.path(), format!("ipam {STATE:?} cannot be read: {error}")))
-        }
-    }
-}
-
-pub(super) fn read_one<T: DeserializeOwned>(
-    store: &Store,
-    table: Table,
-    key: &str,
-) -> Result<Option<T>, StoreError> {
-    let row = store.read(table)?.into_iter().find(|(found, _)| found == key);
-    row.map(|(key, value)| parse(store, table, &key, &value)).transpose()
-}
-
-fn read_all<T: DeserializeOwned>(store: &Store, table: Table) -> Result<Vec<T>, StoreError> {
-    store.read(table)?.iter().map(|(key, value)| parse(store, table, key, value)).collect()
-}
-
-fn parse<T: DeserializeOwned>(store: &Store, table: Table, key: &str, value: &[u8]) -> Result<T, StoreError> {
-    serde_json::from_slice(value).map_err(|error| {
-        let key = key.replace('\0', "/");
-        StoreError::damaged(store.path(), format!("{} {key:?} cannot be read: {error}", table.name()))
-    })
 }

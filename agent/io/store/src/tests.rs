@@ -10,6 +10,7 @@ use weave_proto::peer::ipam::{Decision, Founding, IpamPhase, IpamState, Removal,
 use weave_proto::{Nickname, PeerKey, PeerName, PeerUid};
 use weave_topology::SavedPeer;
 
+use super::table::Table;
 use super::*;
 
 mod crash;
@@ -429,5 +430,12 @@ fn saved_peer(number: u8) -> SavedPeer {
         features: Features::FASTDP,
         overlay: Some(address(100 + number)),
         underlay: Some(([192, 168, 0, number], 6783).into()),
+    }
+}
+
+impl Store {
+    /// Returns the undecoded rows of a table.
+    fn read(&self, table: Table) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+        RowReader { database: self.writer().database().unwrap(), path: self.path() }.raw(table)
     }
 }

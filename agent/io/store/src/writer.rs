@@ -8,7 +8,7 @@ use redb::Database;
 use weave_proto::peer::ipam::IpamPhase;
 use weave_router::StoreOp;
 
-use super::table::{self, Changes};
+use super::table::{self, Changes, Table};
 use super::{StoreError, file, members, migrations, rows};
 
 /// Minimum time between a failed write and the next attempt. Each attempt opens the file again, which takes
@@ -18,12 +18,12 @@ pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The open file, and the changes that are not in it.
 pub(super) struct Writer {
     /// `None` after a failed write. A copy in memory if the file could not be written at the start.
-    pub(super) database: Option<Database>,
-    pub(super) unsaved: Changes,
+    database: Option<Database>,
+    unsaved: Changes,
     /// `None` if the last write has succeeded.
     pub(super) failure: Option<WriteFailure>,
     /// Whether the mesh is locked, which decides the schema.
-    pub(super) is_locked: bool,
+    is_locked: bool,
 }
 
 /// A failed write. Until the next attempt, each commit returns its error.
@@ -57,6 +57,46 @@ impl Writer {
     /// attempt.
     pub(super) fn read_only(copy: Database, error: std::io::Error) -> Self {
         Self { failure: Some(WriteFailure::new(WriteError::ReadOnly(error))), ..Self::new(copy) }
+    }
+
+    /// Returns the database to read from. `None` after a failed write.
+    pub(super) const fn database(&self) -> Option<&Database> {
+        self.database.as_ref()
+    }
+
+    /// Sets whether the stored mesh is locked.
+    pub(super) const fn set_locked(&mut self, is_locked: bool) {
+        self.is_locked = is_locked;
+    }
+
+    /// Keeps `changes` until a write succeeds.
+    pub(super) fn queue(&mut self, changes: Changes) {
+        self.unsaved.extend(changes);
+    }
+
+    pub(super) fn has_unsaved(&self) -> bool {
+        !self.unsaved.is_empty()
+    }
+
+    /// Returns true if the unsaved changes only describe other peers. No answer depends on those, so they can
+    /// wait for the next commit.
+    pub(super) fn can_unsaved_wait(&self) -> bool {
+        self.unsaved.keys().all(|(table, _)| matches!(table, Table::Peers | Table::Paths))
+    }
+
+    /// Writes `ops` together with the unsaved changes. If that fails, only the earlier changes are kept.
+    pub(super) fn write_or_discard(&mut self, ops: Vec<StoreOp>, path: &Path) -> Result<(), StoreError> {
+        let was_locked = self.is_locked;
+        let mut changes = self.unsaved.clone();
+        for op in ops {
+            self.add_changes(&mut changes, op)?;
+        }
+
+        let earlier = std::mem::replace(&mut self.unsaved, changes);
+        let Err(reason) = self.write(path) else { return Ok(()) };
+        self.unsaved = earlier;
+        self.is_locked = was_locked;
+        Err(StoreError::commit(path, reason))
     }
 
     /// Adds the rows that `op` changes, and the schema that they need.
