@@ -125,7 +125,8 @@ struct PeerConnections<C> {
     dialling: bool,
     backoff: Backoff,
     retry_at: Option<Instant>,
-    last_error: Option<String>,
+    /// The failure that has caused the backoff.
+    last_error: Option<NoConnection>,
     /// The newest last.
     open: Vec<OpenConnection<C>>,
 }
@@ -172,6 +173,28 @@ impl CloseReason {
             Self::Unwanted => "a better path is alive",
         }
     }
+}
+
+/// Why there is no connection with a peer. `weave status` shows the text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each reason explains it")]
+pub enum NoConnection {
+    #[error("there is no link with the peer, which a connection needs")]
+    NoLink,
+    #[error("no connection is opened while a better path is alive")]
+    Unwanted,
+    #[error("cannot open the connection: {0}")]
+    DialFailed(String),
+    #[error("cannot open the connection: the connection was lost: {0}")]
+    Lost(String),
+    #[error("the connection is being opened")]
+    Dialling,
+    #[error("the peer dialled the link, but has not opened the connection")]
+    AwaitsPeer,
+    #[error("the connection will be opened soon")]
+    AwaitsTurn,
+    #[error("the connection waits for the probes of better paths")]
+    AwaitsProbes,
 }
 
 /// The connections with all peers.
@@ -256,7 +279,7 @@ impl<C> QuicConnector<C> {
     pub fn failed(&mut self, peer: PeerName, reason: String, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         state.dialling = false;
-        state.fail(reason, now);
+        state.fail(NoConnection::DialFailed(reason), now);
     }
 
     /// Handles the loss of the connection for which `is_lost` returns true.
@@ -271,7 +294,7 @@ impl<C> QuicConnector<C> {
             if now >= lost.since + STABLE_AFTER {
                 state.backoff.reset();
             }
-            state.fail(format!("the connection was lost: {reason}"), now);
+            state.fail(NoConnection::Lost(reason.to_owned()), now);
         }
     }
 
@@ -287,12 +310,7 @@ impl<C> QuicConnector<C> {
         let mut actions = Vec::new();
         let mut dialling = self.peers.values().filter(|state| state.dialling).count();
         for state in self.peers.values_mut() {
-            for open in std::mem::take(&mut state.open) {
-                match state.close_reason(&open, now) {
-                    Some(reason) => actions.push(QuicAction::Close(open.connection, reason)),
-                    None => state.open.push(open),
-                }
-            }
+            state.close_due(&mut actions, now);
             if dialling < MAX_DIALS
                 && let Some(link) = state.link_to_dial(now)
             {
@@ -313,27 +331,24 @@ impl<C> QuicConnector<C> {
     }
 
     /// Returns why there is no connection with a peer.
-    pub fn unavailable_reason(&self, peer: PeerName) -> String {
+    pub fn unavailable_reason(&self, peer: PeerName) -> NoConnection {
         let Some(state) = self.peers.get(&peer).filter(|state| !state.links.is_empty()) else {
-            return "there is no link with the peer, which a connection needs".to_owned();
+            return NoConnection::NoLink;
         };
-        let Demand::Wanted { urgency, .. } = state.demand else {
-            return "no connection is opened while a better path is alive".to_owned();
-        };
+        let Demand::Wanted { urgency, .. } = state.demand else { return NoConnection::Unwanted };
         if let Some(error) = &state.last_error {
-            return format!("cannot open the connection: {error}");
+            return error.clone();
         }
 
-        let reason = if state.dialling {
-            "the connection is being opened"
+        if state.dialling {
+            NoConnection::Dialling
         } else if state.links.values().all(|link| link.role == Role::Responder) {
-            "the peer dialled the link, but has not opened the connection"
+            NoConnection::AwaitsPeer
         } else if urgency == Urgency::Immediate {
-            "the connection will be opened soon"
+            NoConnection::AwaitsTurn
         } else {
-            "the connection waits for the probes of better paths"
-        };
-        reason.to_owned()
+            NoConnection::AwaitsProbes
+        }
     }
 }
 
@@ -348,6 +363,16 @@ impl<C> OpenConnection<C> {
 }
 
 impl<C> PeerConnections<C> {
+    /// Removes the connections that must be closed now, and adds an action for each.
+    fn close_due(&mut self, actions: &mut Vec<QuicAction<C>>, now: Instant) {
+        for open in std::mem::take(&mut self.open) {
+            match self.close_reason(&open, now) {
+                Some(reason) => actions.push(QuicAction::Close(open.connection, reason)),
+                None => self.open.push(open),
+            }
+        }
+    }
+
     /// Returns why a connection must be closed now. `None` if it stays open.
     fn close_reason(&self, open: &OpenConnection<C>, now: Instant) -> Option<CloseReason> {
         if self.unlinked_since.is_some_and(|since| now >= since + UNLINKED_LIFETIME) {
@@ -377,7 +402,7 @@ impl<C> PeerConnections<C> {
         if is_due { Some(*link) } else { None }
     }
 
-    fn fail(&mut self, reason: String, now: Instant) {
+    fn fail(&mut self, reason: NoConnection, now: Instant) {
         self.retry_at = Some(now + self.backoff.next_delay());
         self.last_error = Some(reason);
     }
@@ -433,9 +458,9 @@ mod tests {
         assert_eq!(connector.poll_actions(now + secs(100)), []);
         connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Delayed)]), now);
         assert_eq!(connector.poll_actions(now), []);
-        assert!(connector.unavailable_reason(PEER).contains("waits for the probes"));
+        assert!(connector.unavailable_reason(PEER).to_string().contains("waits for the probes"));
         assert_eq!(dials(&connector.poll_actions(now + DIAL_DELAY)), 1);
-        assert!(connector.unavailable_reason(PEER).contains("is being opened"));
+        assert!(connector.unavailable_reason(PEER).to_string().contains("is being opened"));
         // One attempt at a time.
         assert_eq!(connector.poll_actions(now + secs(100)), []);
     }
@@ -502,7 +527,7 @@ mod tests {
             connector.failed(PEER, "no answer".to_owned(), now);
         }
         assert_eq!(pauses, [0, 1, 2, 4, 8, 16, 32, 60, 60]);
-        assert!(connector.unavailable_reason(PEER).contains("no answer"));
+        assert!(connector.unavailable_reason(PEER).to_string().contains("no answer"));
         now += secs(60);
         assert_eq!(dials(&connector.poll_actions(now)), 1);
         connector.opened(PEER, Role::Initiator, 1, now);

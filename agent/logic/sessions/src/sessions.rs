@@ -121,6 +121,22 @@ impl Unlinked {
     }
 }
 
+/// Orders the sessions with one peer, by these fields in turn. The highest is selected.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_confirmed: bool,
+    source: SourceRank,
+    number: u64,
+}
+
+/// Orders the sources of keys, the worst first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SourceRank {
+    UnlinkedSince(Instant),
+    Mesh,
+    Linked,
+}
+
 impl Session {
     /// Returns true if the peer has recently proved that it has the keys.
     pub fn is_live(&self, now: Instant) -> bool {
@@ -165,11 +181,13 @@ impl Session {
             || now >= silent_since + IDLE_TIMEOUT
     }
 
-    /// Returns the five criteria of the module's documentation. The session with the highest rank is
-    /// selected.
-    fn rank(&self) -> impl Ord + use<> {
-        let unlinked_since = self.unlinked_since();
-        (self.is_confirmed(), self.link().is_some(), unlinked_since.is_none(), unlinked_since, self.number)
+    const fn rank(&self) -> Rank {
+        let source = match self.state {
+            LinkState::Linked(_) => SourceRank::Linked,
+            LinkState::Mesh => SourceRank::Mesh,
+            LinkState::Unlinked(unlinked) => SourceRank::UnlinkedSince(unlinked.since),
+        };
+        Rank { is_confirmed: self.is_confirmed(), source, number: self.number }
     }
 }
 
@@ -307,14 +325,7 @@ impl Sessions {
     /// Removes the sessions that are over, and returns their own indices. First notes which sessions have
     /// received records: `received` returns their total number for an own index.
     pub fn expire(&mut self, received: impl Fn(u32) -> Option<u64>, now: Instant) -> Vec<u32> {
-        for (&index, session) in &mut self.all {
-            let count = received(index).unwrap_or(0);
-            if count != session.received {
-                session.received = count;
-                session.last_received = Some(now);
-            }
-        }
-
+        self.note_received(received, now);
         self.note_replaced(now);
         let over: Vec<u32> =
             self.all.iter().filter(|(_, session)| session.is_over(now)).map(|(&index, _)| index).collect();
@@ -322,6 +333,17 @@ impl Sessions {
             self.remove(index);
         }
         over
+    }
+
+    /// Notes the time for each session whose number of `received` records has changed.
+    fn note_received(&mut self, received: impl Fn(u32) -> Option<u64>, now: Instant) {
+        for (&index, session) in &mut self.all {
+            let count = received(index).unwrap_or(0);
+            if count != session.received {
+                session.received = count;
+                session.last_received = Some(now);
+            }
+        }
     }
 
     /// Notes for each unlinked session since when another one is selected for its peer.

@@ -11,6 +11,8 @@ use std::time::Instant;
 use weave_paths::{Method, Transport, TransportEvent};
 use weave_proto::PeerName;
 use weave_proto::peer::{Message, VxlanSource};
+use weave_sessions::offers::NegotiationError;
+use weave_sessions::quic_connector::NoConnection;
 use weave_sleeve::header::OVERHEAD;
 
 use super::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
@@ -24,14 +26,22 @@ const FASTDP: Transport = Transport::Direct(Method::FastDp);
 enum TransportDown {
     #[error("no session with this peer")]
     PeerGone,
-    /// With the reason from [`Driver::no_session_reason`].
+    /// With the text of the tunnel's error.
     #[error("{0}")]
-    NoSession(String),
+    NoTunnel(String),
+    /// With the text of the last handshake's error.
+    #[error("{0}")]
+    HandshakeFailed(String),
+    #[error(transparent)]
+    NegotiationFailed(NegotiationError),
+    #[error("keys are being negotiated")]
+    NegotiatingOnLink,
+    #[error("no link; keys are being negotiated through the mesh")]
+    NegotiatingThroughMesh,
     #[error("the address of the peer is unknown, because there is no link with it by UDP")]
     NoAddress,
-    /// With the reason from the QUIC connector.
-    #[error("{0}")]
-    NoQuicConnection(String),
+    #[error(transparent)]
+    NoQuicConnection(NoConnection),
     #[error("the peer accepts no QUIC datagrams")]
     NoQuicDatagrams,
     /// With the prober's error.
@@ -105,19 +115,29 @@ impl Driver {
         let up_to_date: &[_] = if concerns_all { &[] } else { &last.peers };
         for (peer, underlay) in difference(&peers, up_to_date) {
             let device = if underlay.is_ipv4() { &ipv4_device } else { &ipv6_device };
-            let max_packet = match device {
-                DeviceState::Unknown => continue,
-                // `max_packet` is the limit for a record, and VXLAN has less overhead.
-                DeviceState::Ready => Ok(self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD),
-                DeviceState::Failed(error) => Err(TransportDown::NoVxlanProbes(error.clone())),
-            };
-            let event = transport_event(peer, FASTDP, max_packet);
+            let Some(event) = self.vxlan_event(peer, underlay, device) else { continue };
             if last.events.get(&peer) != Some(&event) {
                 last.events.insert(peer, event.clone());
                 self.emit(DriverEvent::Transport(event));
             }
         }
         self.reported_vxlan = ReportedVxlan { peers, ipv4_device, ipv6_device, events: last.events };
+    }
+
+    /// Returns the state of `fastdp` to a peer. `None` while that of its `device` is unknown.
+    fn vxlan_event(
+        &mut self,
+        peer: PeerName,
+        underlay: IpAddr,
+        device: &DeviceState,
+    ) -> Option<TransportEvent> {
+        let max_packet = match device {
+            DeviceState::Unknown => return None,
+            // `max_packet` is the limit for a record, and VXLAN has less overhead.
+            DeviceState::Ready => Ok(self.underlay.max_packet(underlay) + SLEEVE_EXTRA_OVERHEAD),
+            DeviceState::Failed(error) => Err(TransportDown::NoVxlanProbes(error.clone())),
+        };
+        Some(transport_event(peer, FASTDP, max_packet))
     }
 
     /// Returns the largest packet that fits a record to a peer over UDP. `None` without a session or an
@@ -136,22 +156,18 @@ impl Driver {
         peers
     }
 
-    fn no_session_reason(&self, peer: PeerName) -> String {
+    fn no_session_reason(&self, peer: PeerName) -> TransportDown {
         if let Err(error) = &self.tunnel {
-            return error.to_string();
-        }
-        if let Some(error) = self.mesh_handshakes.last_error(peer) {
-            return error.to_owned();
-        }
-        if let Some(error) = self.links.last_error(peer) {
-            return error.to_string();
-        }
-        let reason = if self.mesh_handshakes.contains(peer) {
-            "no link; keys are being negotiated through the mesh"
+            TransportDown::NoTunnel(error.to_string())
+        } else if let Some(error) = self.mesh_handshakes.last_error(peer) {
+            TransportDown::HandshakeFailed(error.to_owned())
+        } else if let Some(error) = self.links.last_error(peer) {
+            TransportDown::NegotiationFailed(error)
+        } else if self.mesh_handshakes.contains(peer) {
+            TransportDown::NegotiatingThroughMesh
         } else {
-            "keys are being negotiated"
-        };
-        reason.to_owned()
+            TransportDown::NegotiatingOnLink
+        }
     }
 
     /// Reports the state of `quic`, `sleeve` and relays to a peer, where it has changed.
@@ -161,7 +177,7 @@ impl Driver {
         }
         if self.sessions.session_for(peer).is_none() {
             for transport in [Transport::Direct(Method::Sleeve), Transport::Relay] {
-                let down = TransportDown::NoSession(self.no_session_reason(peer));
+                let down = self.no_session_reason(peer);
                 self.report_transport(peer, transport, Err(down));
             }
             return;
@@ -196,7 +212,7 @@ impl Driver {
             return Err(TransportDown::NoQuicDatagrams);
         }
         if self.sessions.session_for(peer).is_none() {
-            return Err(TransportDown::NoSession(self.no_session_reason(peer)));
+            return Err(self.no_session_reason(peer));
         }
         Ok(u32::try_from(largest).unwrap_or(u32::MAX))
     }
