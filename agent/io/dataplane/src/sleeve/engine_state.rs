@@ -1,28 +1,28 @@
 //! Holds the configured peers and open sessions, and builds the tables of the packet threads from them.
 //!
-//! The state is behind a lock. The driver changes it, and so does a packet thread that sees a new epoch or a peer's new address.
-//! After a change, `take_table` builds the immutable `Table` that the threads read without the lock.
-//! To *seal* a record is to encrypt it, and to *open* a record is to decrypt it.
+//! The state is behind a lock. The driver changes it, and so does a packet thread that sees a new epoch or a
+//! peer's new address. After a change, `take_table` builds the immutable `Table` that the threads read without
+//! the lock.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use weave_proto::{Cidr, PeerName};
 use weave_sessions::address::RemoteAddress;
-use weave_sessions::ports::{PerPort, Port, PortChoice};
+use weave_sessions::ports::{Port, PortChoice};
 use weave_sessions::sessions::SessionSettings;
-use weave_sleeve::encapsulate::{Encapsulator, SendParams};
+use weave_sleeve::encapsulate::Encapsulator;
 use weave_sleeve::prefix_table::PrefixTable;
 use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
-use weave_sleeve::session::{Output, SealEpoch, Session};
 
 use super::counters::{PeerCounters, SessionCounts};
 use super::endpoint::{Egress, Endpoint, EndpointWriter, JoinedRecords, NextHop, SendVia};
+use super::session_state::{InitialPorts, SessionState};
 use super::socket::{Destination, Socket};
-use super::table::{PeerSlot, ReceiveKeys, ReceiveSession, RelayRoute, SendRoute, SharedSessionState, Table};
+use super::table::{PeerSlot, ReceiveSession, RelayRoute, SendRoute, Table};
 
 /// How to reach a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,25 +55,6 @@ pub(super) struct EngineState {
     pub(super) encapsulator: Encapsulator,
     /// Whether the packet threads need a new table.
     changed: bool,
-}
-
-struct SessionState {
-    protocol: Session,
-    peer: PeerName,
-    /// The session index in sent records.
-    remote_index: u32,
-    /// The peer's address for each local port.
-    remote: PerPort<RemoteAddress>,
-    port_choice: PortChoice,
-    /// The keys for sending, one per queue.
-    send_keys: Option<Arc<SealEpoch>>,
-    /// The keys for receiving, for each epoch that is accepted.
-    receive_keys: Vec<Arc<ReceiveKeys>>,
-    status: Arc<SharedSessionState>,
-    /// Number of probes that were encrypted with `send_keys`.
-    probes: u64,
-    /// Number of records with packets that were encrypted with earlier keys.
-    sealed_before: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -110,34 +91,27 @@ impl EngineState {
     }
 
     pub(super) fn open_session(&mut self, settings: SessionSettings, exported: &[u8], now: Instant) {
-        let SessionSettings { index, peer, remote, config } = settings;
-        let (link_address, port) = self.first_link_address_and_port(peer, remote);
-        let mut session = SessionState {
-            protocol: Session::new(config, exported, now),
-            peer,
-            remote_index: config.remote_index,
-            remote: PerPort([remote, link_address]),
-            port_choice: PortChoice::new(port),
-            send_keys: None,
-            receive_keys: Vec::new(),
-            status: Arc::new(SharedSessionState { count: self.counters.of(peer), ..Default::default() }),
-            probes: 0,
-            sealed_before: 0,
-        };
-        session.apply_outputs();
-        self.sessions.insert(index, session);
+        let SessionSettings { index, peer, remote, .. } = settings;
+        let ports = self.initial_ports(peer, remote);
+        let count = self.counters.of(peer);
+        self.sessions.insert(index, SessionState::new(settings, ports, exported, count, now));
         self.changed = true;
     }
 
-    /// Returns the address of the peer's links, and the port to start a new session on. Both are those of the busiest earlier
-    /// session with that machine. Without one, the peer probably has the same port for links as this node.
-    fn first_link_address_and_port(&self, peer: PeerName, remote: RemoteAddress) -> (RemoteAddress, Port) {
-        let Some(address) = remote.udp() else { return (remote, Port::Sleeve) };
+    /// Returns the ports of the busiest earlier session with the peer's machine. Without one, the peer
+    /// probably has the same port for links as this node.
+    fn initial_ports(&self, peer: PeerName, remote: RemoteAddress) -> InitialPorts {
+        let Some(address) = remote.udp() else {
+            return InitialPorts { link_address: remote, selected: Port::Sleeve };
+        };
         let earlier =
             self.sessions.values().filter(|it| it.peer == peer && it.has_link_port_at(address.ip()));
         match earlier.max_by_key(|it| it.status.received.load(Ordering::Relaxed)) {
-            Some(busiest) => (busiest.remote[Port::Link], busiest.port_choice.selected()),
-            None => (remote.with_port(self.link_port), Port::Sleeve),
+            Some(busiest) => InitialPorts {
+                link_address: busiest.remote[Port::Link],
+                selected: busiest.port_choice.selected(),
+            },
+            None => InitialPorts { link_address: remote.with_port(self.link_port), selected: Port::Sleeve },
         }
     }
 
@@ -168,10 +142,7 @@ impl EngineState {
     pub(super) fn on_tick(&mut self, now: Instant) {
         self.counters.forget_unused();
         for session in self.sessions.values_mut() {
-            let busiest = session.send_keys.iter().flat_map(|epoch| &epoch.keys).map(|key| key.used()).max();
-            session.protocol.handle_sealed(busiest.unwrap_or(0), now);
-            session.protocol.handle_timeout(now);
-            self.changed |= session.apply_outputs();
+            self.changed |= session.on_tick(now);
         }
     }
 
@@ -219,26 +190,32 @@ impl EngineState {
     pub(super) fn probe(&mut self, probe: ProbeRequest<'_>, socket: &Socket) -> bool {
         let ProbeRequest { session: index, egress, content, len } = probe;
         let Some(session) = self.sessions.get(&index) else { return false };
-        let Some(key) = session.send_keys.as_ref().and_then(|epoch| epoch.keys.first()) else { return false };
         let Some(ResolvedEgress { endpoint, relay_header }) = self.resolve_egress(session, egress) else {
             return false;
         };
         let relay_bytes = relay_header.map(RelayHeader::to_bytes);
-        let relay_header = relay_bytes.as_slice().as_flattened();
-        let confirmed = session.status.opened_epoch.load(Ordering::Relaxed);
-        let params = SendParams { key, confirmed, datagram_len: len, relay_header };
-        let count = &*session.status.count;
+        let Some(params) = session.probe_params(len, relay_bytes.as_slice().as_flattened()) else {
+            return false;
+        };
+
         // The transport returns no result. It only counts the records that it could not send.
+        let count = &*session.status.count;
         let unsent_before = count.unsent();
         let mut out = EndpointWriter { socket, endpoint: &endpoint, count };
-        let sealed = self.encapsulator.push_probe(content, len, &params, &mut out).is_ok();
-        let sent = sealed && count.unsent() == unsent_before;
-        if sealed && let Some(session) = self.sessions.get_mut(&index) {
-            session.probes += 1;
+        // A probe that cannot be encrypted counts as lost. The router repeats it.
+        if self.encapsulator.push_probe(content, len, &params, &mut out).is_err() {
+            return false;
         }
-        sent
+        let is_sent = count.unsent() == unsent_before;
+
+        if let Some(session) = self.sessions.get_mut(&index) {
+            session.on_probe_sealed();
+        }
+        is_sent
     }
 
+    /// Sends probes of `len` bytes each by UDP, as one batch. Sends none if one cannot be encrypted, because a
+    /// partial batch would look like a faulty NIC.
     pub(super) fn probe_in_batch(
         &mut self,
         index: u32,
@@ -246,33 +223,21 @@ impl EngineState {
         len: usize,
         socket: &Socket,
     ) {
-        let Some(session) = self.sessions.get(&index) else { return };
-        let Some(ResolvedEgress { endpoint, .. }) = self.resolve_egress(session, &Egress::Udp) else {
-            return;
-        };
         let Some(session) = self.sessions.get_mut(&index) else { return };
-        let Some(key) = session.send_keys.as_ref().and_then(|epoch| epoch.keys.first()) else { return };
-        let confirmed = session.status.opened_epoch.load(Ordering::Relaxed);
-        let params = SendParams { key, confirmed, datagram_len: len, relay_header: &[] };
         let mut records = JoinedRecords::default();
         for content in contents {
+            let Some(params) = session.probe_params(len, &[]) else { return };
             if self.encapsulator.push_probe(content.as_ref(), len, &params, &mut records).is_err() {
                 return;
             }
-            session.probes += 1;
+            session.on_probe_sealed();
         }
+        let endpoint = Endpoint::Udp(session.destination());
         endpoint.send(socket, &[records.batch(len)], &session.status.count);
     }
 
     pub(super) fn session_counts(&self, index: u32) -> Option<SessionCounts> {
-        let session = self.sessions.get(&index)?;
-        Some(SessionCounts {
-            sealed_records: session.sealed_records(),
-            opened_records: session.status.received.load(Ordering::Relaxed),
-            opened_packets: session.status.count.packets_opened.get(),
-            relayed: session.status.relayed.load(Ordering::Relaxed),
-            sending_epoch: session.protocol.sending_epoch(),
-        })
+        self.sessions.get(&index).map(SessionState::counts)
     }
 
     /// Returns a new table if anything has changed since the last call.
@@ -370,42 +335,5 @@ impl EngineState {
         };
         let status = Arc::clone(&session.status);
         Some(RelayRoute { next, receiver: session.remote_index, endpoint, status })
-    }
-}
-
-impl SessionState {
-    fn destination(&self) -> Destination {
-        let port = self.port_choice.selected();
-        Destination { port, address: self.remote[port].to_socket_addr() }
-    }
-
-    /// Returns whether the session knows the port of the peer's links at this address.
-    fn has_link_port_at(&self, ip: IpAddr) -> bool {
-        self.remote[Port::Link].udp().is_some_and(|address| address.ip() == ip)
-    }
-
-    /// Returns how many records with packets were sent.
-    fn sealed_records(&self) -> u64 {
-        let keys = self.send_keys.iter().flat_map(|epoch| &epoch.keys);
-        let all: u64 = keys.map(|key| key.used()).sum();
-        self.sealed_before + all.saturating_sub(self.probes)
-    }
-
-    /// Applies the key changes of the session protocol. Returns true if there were any.
-    fn apply_outputs(&mut self) -> bool {
-        let mut has_changed = false;
-        while let Some(output) = self.protocol.poll_output() {
-            has_changed = true;
-            match output {
-                Output::Open(epoch) => self.receive_keys.push(Arc::new(ReceiveKeys::new(epoch))),
-                Output::Forget(number) => self.receive_keys.retain(|keys| keys.epoch != number),
-                Output::Seal(epoch) => {
-                    self.sealed_before = self.sealed_records();
-                    self.send_keys = Some(Arc::new(epoch));
-                    self.probes = 0;
-                }
-            }
-        }
-        has_changed
     }
 }

@@ -54,6 +54,7 @@ mod outbound;
 mod quic;
 mod quic_connection;
 mod record_receiver;
+mod session_state;
 mod shared;
 mod socket;
 mod table;
