@@ -57,6 +57,9 @@ const UNANSWERED_TIMEOUT: Duration = Duration::from_millis(250);
 /// peers.
 const MAX_STARTS: usize = 32;
 
+/// Asks the initiator for a handshake. It belongs to no attempt, so the receiver ignores that field.
+const REQUEST: MeshHandshake = MeshHandshake { attempt: 0, step: HandshakeStep::Request };
+
 /// A message to send through the mesh, and its receiver.
 pub(super) type MeshMessage = (PeerName, MeshHandshake);
 
@@ -84,8 +87,8 @@ pub(super) struct MeshHandshakes {
 
 struct PeerHandshake {
     unlinked: UnlinkedPeer,
-    /// Whether this node has the lower name, and so starts the handshakes.
-    is_initiator: bool,
+    /// This node's role. The peer with the lower name is the initiator, and starts the handshakes.
+    role: Role,
     running: Option<HandshakeAttempt>,
     session: Option<OpenedSession>,
     /// The source address of VXLAN packets that was sent in the last handshake.
@@ -95,6 +98,7 @@ struct PeerHandshake {
     backoff: Backoff,
     /// When a handshake was last begun or answered.
     last_start: Option<Instant>,
+    /// Why the last handshake failed, as the log and the status show it.
     last_error: Option<String>,
 }
 
@@ -134,12 +138,12 @@ impl MeshHandshakes {
     }
 
     fn new_entry(&self, unlinked: UnlinkedPeer, now: Instant) -> PeerHandshake {
-        let is_initiator = self.me < unlinked.name;
+        let role = if self.me < unlinked.name { Role::Initiator } else { Role::Responder };
         let is_distant = unlinked.distant_uid.is_some();
-        let wait = if is_initiator || is_distant { Duration::ZERO } else { RESPONDER_DELAY };
+        let wait = if role == Role::Initiator || is_distant { Duration::ZERO } else { RESPONDER_DELAY };
         PeerHandshake {
             unlinked,
-            is_initiator,
+            role,
             running: None,
             session: None,
             vxlan_source: None,
@@ -192,7 +196,7 @@ impl MeshHandshakes {
         for entry in self.peers.values_mut() {
             entry.running = None;
             entry.session = None;
-            entry.restart(now);
+            entry.make_due(now);
         }
     }
 
@@ -212,7 +216,7 @@ impl MeshHandshakes {
             }
             // With the new secrets, a handshake that failed before may succeed.
             if entry.session.is_none() {
-                entry.restart(now);
+                entry.make_due(now);
             }
         }
         gone
@@ -242,12 +246,9 @@ impl MeshHandshakes {
         let mut messages = Vec::new();
         for (&peer, entry) in due.take(MAX_STARTS) {
             entry.next_start = Some(now + entry.backoff.next_delay());
-            let message = if entry.is_initiator {
-                let attempt = u64::from_ne_bytes(weave_os::random::random_bytes());
-                entry.begin(attempt, self.trust.connect(offer(&entry.unlinked)), now);
-                entry.next_flight()
-            } else {
-                Some(MeshHandshake { attempt: 0, step: HandshakeStep::Request })
+            let message = match entry.role {
+                Role::Initiator => entry.start(self.trust.connect(offer(&entry.unlinked)), now),
+                Role::Responder => Some(REQUEST),
             };
             if let Some(message) = message {
                 messages.push((peer, message));
@@ -268,23 +269,23 @@ impl MeshHandshakes {
             tracing::debug!(peer = %from, "ignoring a handshake of an unknown peer");
             return Progress::default();
         };
-        match message.step {
-            HandshakeStep::Request if entry.is_initiator => {
+        match (entry.role, &message.step) {
+            (Role::Initiator, HandshakeStep::Request) => {
                 entry.on_request(now);
                 Progress::default()
             }
-            HandshakeStep::Flight { dialer: is_from_initiator, number, ref tls }
-                if is_from_initiator != entry.is_initiator =>
-            {
-                let starts_handshake = is_from_initiator && number == 0;
-                let may_answer = entry.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL);
-                if starts_handshake && may_answer {
-                    entry.begin(message.attempt, self.trust.accept(offer(&entry.unlinked)), now);
+            (Role::Initiator, HandshakeStep::Flight { dialer: false, number, tls }) => {
+                entry.handle_flight(message.attempt, *number, tls)
+            }
+            (Role::Responder, HandshakeStep::Flight { dialer: true, number, tls }) => {
+                let is_first_flight = *number == 0;
+                if is_first_flight && entry.may_answer(now) {
+                    entry.replace_attempt(message.attempt, self.trust.accept(offer(&entry.unlinked)), now);
                 }
-                entry.handle_flight(message.attempt, number, tls)
+                entry.handle_flight(message.attempt, *number, tls)
             }
             // The sender has claimed the wrong role.
-            HandshakeStep::Request | HandshakeStep::Flight { .. } => Progress::default(),
+            (Role::Initiator | Role::Responder, _) => Progress::default(),
         }
     }
 }
@@ -303,13 +304,25 @@ impl PeerHandshake {
     }
 
     /// Makes the next handshake due at once, whatever has failed before.
-    const fn restart(&mut self, now: Instant) {
+    const fn make_due(&mut self, now: Instant) {
         self.next_start = Some(now);
         self.backoff = RETRY_DELAYS;
     }
 
+    /// Returns whether the last answered handshake is long enough ago to answer another.
+    fn may_answer(&self, now: Instant) -> bool {
+        self.last_start.is_none_or(|last| now >= last + MIN_ANSWER_INTERVAL)
+    }
+
+    /// Starts a handshake as the initiator, and returns its first flight.
+    fn start(&mut self, tls: Result<MeshTls, HandshakeError>, now: Instant) -> Option<MeshHandshake> {
+        let attempt = u64::from_ne_bytes(weave_os::random::random_bytes());
+        self.replace_attempt(attempt, tls, now);
+        self.next_flight()
+    }
+
     /// Replaces the running handshake, unless TLS could not be set up.
-    fn begin(&mut self, attempt: u64, tls: Result<MeshTls, HandshakeError>, now: Instant) {
+    fn replace_attempt(&mut self, attempt: u64, tls: Result<MeshTls, HandshakeError>, now: Instant) {
         self.last_start = Some(now);
         match tls {
             Ok(tls) => {
@@ -326,7 +339,8 @@ impl PeerHandshake {
         if tls.is_empty() {
             return None;
         }
-        let step = HandshakeStep::Flight { dialer: self.is_initiator, number: running.flights_sent, tls };
+        let dialer = self.role == Role::Initiator;
+        let step = HandshakeStep::Flight { dialer, number: running.flights_sent, tls };
         running.flights_sent = running.flights_sent.saturating_add(1);
         Some(MeshHandshake { attempt: running.attempt, step })
     }
@@ -372,12 +386,7 @@ impl PeerHandshake {
         self.backoff = RETRY_DELAYS;
         self.last_error = None;
         self.vxlan_source = own.vxlan_source;
-        Some(CompletedHandshake {
-            unlinked: self.unlinked.clone(),
-            role: if self.is_initiator { Role::Initiator } else { Role::Responder },
-            own,
-            verified,
-        })
+        Some(CompletedHandshake { unlinked: self.unlinked.clone(), role: self.role, own, verified })
     }
 }
 

@@ -39,6 +39,7 @@ mod traffic;
 mod tunnel;
 mod underlay_mtu;
 mod vxlan_prober;
+mod vxlan_traffic;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -73,6 +74,7 @@ pub use self::tunnel::{Tunnel, TunnelError};
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
 use self::underlay_mtu::UnderlayMtu;
 use self::vxlan_prober::{ReceivedProbe, VxlanProbers};
+use self::vxlan_traffic::VxlanTraffic;
 use super::sleeve::{Event, PeerConfig};
 
 /// Maximum number of commands that are handled before changes are published.
@@ -140,6 +142,7 @@ pub struct Driver {
     underlay_checked: Instant,
     last_tick: Instant,
     traffic: Traffic,
+    vxlan_traffic: VxlanTraffic,
     stats_reporter: StatsReporter,
 }
 
@@ -197,6 +200,7 @@ impl Driver {
             underlay_checked: Instant::now(),
             last_tick: Instant::now(),
             traffic: Traffic::default(),
+            vxlan_traffic: VxlanTraffic::default(),
             stats_reporter: StatsReporter::default(),
         }
     }
@@ -208,14 +212,7 @@ impl Driver {
         loop {
             match self.wait(&mut underlay_watch, &notes).await {
                 Wake::Command(None) => return,
-                Wake::Command(Some(command)) => {
-                    self.handle_command(command);
-                    // Handle all waiting commands before the changes are published.
-                    for _ in 0..COMMANDS_PER_TURN {
-                        let Ok(command) = self.commands.try_recv() else { break };
-                        self.handle_command(command);
-                    }
-                }
+                Wake::Command(Some(command)) => self.handle_commands(command),
                 Wake::Engine(Some(event)) => self.on_engine_event(event),
                 Wake::Engine(None) => self.on_device_lost(),
                 Wake::VxlanProbe(probe) => self.on_vxlan_probe(probe),
@@ -251,7 +248,7 @@ impl Driver {
             probe = self.probers.ipv4.recv() => Wake::VxlanProbe(probe),
             probe = self.probers.ipv6.recv() => Wake::VxlanProbe(probe),
             () = underlay_change => Wake::UnderlayChanged,
-            peers = self.traffic.kernel_sample(notes) => Wake::Traffic(peers),
+            peers = self.vxlan_traffic.next_sample(notes) => Wake::Traffic(peers),
             event = quic_event => Wake::QuicConnection(event),
             () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
             () = round => Wake::OffloadRound,
@@ -273,6 +270,16 @@ impl Driver {
         match self.mesh_handshakes.next_due() {
             Some(handshake) if self.tunnel.is_ok() => Some(tick.min(handshake)),
             Some(_) | None => Some(tick),
+        }
+    }
+
+    /// Handles `first` and the commands that wait behind it, so that their changes are published together.
+    fn handle_commands(&mut self, first: DriverCommand) {
+        self.handle_command(first);
+        for _ in 0..COMMANDS_PER_TURN {
+            // If the channel is closed, the next wait reports that.
+            let Ok(command) = self.commands.try_recv() else { break };
+            self.handle_command(command);
         }
     }
 
@@ -330,14 +337,7 @@ impl Driver {
         self.last_tick = now;
         self.sample_traffic(now);
         self.report_stats(now);
-
-        if let Ok(tunnel) = &self.tunnel {
-            tunnel.engine.on_tick(now);
-            let received = |index| Some(tunnel.engine.session_counts(index)?.opened_records);
-            for index in self.sessions.expire(received, now) {
-                tunnel.engine.close_session(index);
-            }
-        }
+        self.expire_sessions(now);
 
         for index in self.sessions.due_confirmations(now) {
             self.send_key_confirmation(index);
@@ -346,12 +346,28 @@ impl Driver {
         self.run_quic_actions(now);
         self.start_handshakes(now);
 
-        if now >= self.underlay_checked + self.underlay.refresh_interval() {
-            self.underlay_checked = now;
-            self.offload_tests.retain_peers(|peer| self.table.route(peer).is_some());
-            self.underlay.invalidate();
-        }
+        self.refresh_underlay_if_due(now);
         self.mark_dirty();
+    }
+
+    /// Changes the keys that are due, and closes the sessions that are over.
+    fn expire_sessions(&mut self, now: Instant) {
+        let Ok(Tunnel { engine, .. }) = &self.tunnel else { return };
+        engine.on_tick(now);
+        let received = |index| Some(engine.session_counts(index)?.opened_records);
+        for index in self.sessions.expire(received, now) {
+            engine.close_session(index);
+        }
+    }
+
+    /// Forgets the cached MTUs from time to time, and the offload tests of peers without a route.
+    fn refresh_underlay_if_due(&mut self, now: Instant) {
+        if now < self.underlay_checked + self.underlay.refresh_interval() {
+            return;
+        }
+        self.underlay_checked = now;
+        self.offload_tests.retain_peers(|peer| self.table.route(peer).is_some());
+        self.underlay.invalidate();
     }
 
     /// Creates the device and the engine again after the device was removed. Until then no packet leaves
@@ -362,6 +378,16 @@ impl Driver {
         self.quic_connector.clear();
         self.engine_peers.clear();
         self.mesh_handshakes.reset(Instant::now());
+        self.restart_tunnel();
+
+        self.apply_udp_offload();
+        let now = Instant::now();
+        self.reopen_link_sessions(now);
+        self.run_quic_actions(now);
+        self.mark_dirty();
+    }
+
+    fn restart_tunnel(&mut self) {
         let steering = self.tunnel.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
 
         // Drop the old engine first, because it uses the UDP port.
@@ -371,12 +397,6 @@ impl Driver {
         if let Err(error) = &self.tunnel {
             tracing::error!(reason = error.to_string(), "encrypted tunnels are disabled");
         }
-
-        self.apply_udp_offload();
-        let now = Instant::now();
-        self.reopen_link_sessions(now);
-        self.run_quic_actions(now);
-        self.mark_dirty();
     }
 }
 
@@ -390,6 +410,7 @@ async fn open_underlay_watch(notes: &Notes) -> Option<UnderlayWatch> {
             notes.set(ProblemKind::UnderlayMtu, Some(warning));
             None
         }
+        // The runtime is shutting down, or the thread has panicked.
         Err(_cancelled) => None,
     }
 }

@@ -32,6 +32,26 @@ pub(super) struct OffloadFixes {
     reported_failure: Option<TestedPath>,
 }
 
+impl OffloadFixes {
+    /// Returns the description of the NIC for which an earlier agent has turned UDP segmentation off.
+    fn saved_udp_fault(&self) -> Option<String> {
+        // The file is normally missing. If it is unreadable, the next test finds the fault again.
+        fs::read_to_string(&self.udp_file).ok()
+    }
+
+    fn save_udp_fault(&self, nic: &str) {
+        if let Err(error) = fs::write(&self.udp_file, nic) {
+            // The next agent then finds the fault by its own test.
+            tracing::warn!(%error, "cannot save that UDP segmentation is off");
+        }
+    }
+
+    fn forget_udp_fault(&self) {
+        // Fails only if the file could not be written.
+        let _ = fs::remove_file(&self.udp_file);
+    }
+}
+
 impl Driver {
     /// Restores the changes of an earlier agent. Needs a tokio runtime.
     pub(super) fn start_offload_fixes(&mut self, notes: &Notes) -> OffloadFixes {
@@ -41,8 +61,7 @@ impl Driver {
             udp_file: self.settings.run_dir.join(NO_UDP_OFFLOAD),
             reported_failure: None,
         };
-        // The file is normally missing. If it is unreadable, the next test finds the fault again.
-        if let Ok(nic) = fs::read_to_string(&fixes.udp_file) {
+        if let Some(nic) = fixes.saved_udp_fault() {
             self.turn_udp_offload_off(&nic, &fixes);
         }
         fixes
@@ -85,7 +104,7 @@ impl Driver {
             }
             (OffloadAction::TurnOff, Some(underlay)) => {
                 let device = if underlay.is_ipv4() { VXLAN } else { VXLAN6 };
-                fixes.vxlan.turn_off(device, nic_towards(Some(underlay)));
+                fixes.vxlan.turn_off(device, describe_nic(Some(underlay)));
             }
             (OffloadAction::Revert, _) => fixes.vxlan.revert(),
             // The peer has lost its VTEP during the test.
@@ -108,22 +127,11 @@ impl Driver {
             }
             OffloadAction::SendRound { nonce } => self.send_udp_round(path.peer, nonce),
             OffloadAction::TurnOff => {
-                let nic = nic_towards(self.table.route(path.peer).and_then(|route| route.underlay));
-                if let Err(error) = fs::write(&fixes.udp_file, &nic) {
-                    // The next agent then finds the fault by its own test.
-                    tracing::warn!(%error, "cannot save that UDP segmentation is off");
-                }
+                let nic = describe_nic(self.table.route(path.peer).and_then(|route| route.underlay));
+                fixes.save_udp_fault(&nic);
                 self.turn_udp_offload_off(&nic, fixes);
             }
-            OffloadAction::Revert => {
-                self.udp_turn_offs = self.udp_turn_offs.saturating_sub(1);
-                if self.udp_turn_offs == 0 {
-                    // Fails only if the file could not be written.
-                    let _ = fs::remove_file(&fixes.udp_file);
-                    self.apply_udp_offload();
-                    fixes.notes.set(ProblemKind::UdpOffload, None);
-                }
-            }
+            OffloadAction::Revert => self.revert_udp_offload(fixes),
         }
     }
 
@@ -162,6 +170,16 @@ impl Driver {
         fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
     }
 
+    /// Undoes one [`Self::turn_udp_offload_off`]. UDP segmentation stays off while another test needs that.
+    fn revert_udp_offload(&mut self, fixes: &OffloadFixes) {
+        self.udp_turn_offs = self.udp_turn_offs.saturating_sub(1);
+        if self.udp_turn_offs == 0 {
+            fixes.forget_udp_fault();
+            self.apply_udp_offload();
+            fixes.notes.set(ProblemKind::UdpOffload, None);
+        }
+    }
+
     /// Makes all sockets use UDP segmentation, unless a test has turned it off.
     pub(super) fn apply_udp_offload(&self) {
         let uses_gso = self.udp_turn_offs == 0;
@@ -178,7 +196,8 @@ fn requests(nonce: u64, numbers: Range<u32>) -> Vec<[u8; PROBE_LEN]> {
     numbers.map(|number| ProbePacket::request(nonce, number).to_bytes()).collect()
 }
 
-fn nic_towards(underlay: Option<IpAddr>) -> String {
+/// Names the NIC towards an address, as warnings show it.
+fn describe_nic(underlay: Option<IpAddr>) -> String {
     match underlay.and_then(output_device) {
         Some(name) => format!("the NIC {name}"),
         None => "a NIC".to_owned(),

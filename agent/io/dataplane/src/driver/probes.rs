@@ -23,6 +23,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The two ends of a session in a LAN open it within this time of each other.
 const REPEAT_WINDOW: Duration = Duration::from_millis(50);
 
+/// The length that asks for the smallest probe packet. Other lengths test the path MTU.
+const UNPADDED: usize = 0;
+
 /// A sent probe that waits for its reply.
 pub(super) struct PendingProbe {
     probe: Probe,
@@ -42,22 +45,13 @@ impl Driver {
         if !matches!(packet.kind, Kind::Reply { .. }) {
             self.report_contact(peer, from);
         }
-        // Only the smallest probes select the port, because larger ones may exceed the MTU.
-        if let RecordSource::Udp(port, _) = from
-            && packet.len == 0
-        {
-            self.update_port_choice(session, |choice| match packet.kind {
-                Kind::Request { .. } => choice.handle_request(port),
-                Kind::Reply { .. } => choice.handle_reply(port),
-                Kind::KeyConfirmation => {}
-            });
-        }
+        self.note_port(session, from, packet);
 
         match packet.kind {
             Kind::Request { urgent } => {
                 let Some(egress) = self.return_egress(from) else { return };
                 // If the reply cannot be sent, the peer repeats its probe.
-                self.send_in_session(session, &egress, packet.reply(), 0);
+                self.send_in_session(session, &egress, packet.reply(), UNPADDED);
                 if urgent {
                     self.emit(DriverEvent::UrgentProbe(peer));
                 }
@@ -72,6 +66,20 @@ impl Driver {
             Kind::KeyConfirmation => {}
         }
         self.confirm_if_first_record(peer, session);
+    }
+
+    /// Tells the session's choice of port where a probe packet has arrived. Only the smallest probes count,
+    /// because larger ones may exceed the MTU.
+    fn note_port(&self, session: u32, from: RecordSource, packet: ProbePacket) {
+        let RecordSource::Udp(port, _) = from else { return };
+        if packet.len as usize != UNPADDED {
+            return;
+        }
+        self.update_port_choice(session, |choice| match packet.kind {
+            Kind::Request { .. } => choice.handle_request(port),
+            Kind::Reply { .. } => choice.handle_reply(port),
+            Kind::KeyConfirmation => {}
+        });
     }
 
     /// Returns the transport back to where a record came from. `None` if its QUIC connection is gone.
@@ -89,7 +97,8 @@ impl Driver {
         // Running it now saves the wait for the next tick. Packets also wait for the first record after a
         // silence.
         let was_silent = self.sessions.get(session).is_some_and(|session| !session.is_live(Instant::now()));
-        if !self.sessions.is_confirmed(session) || (was_silent && self.table.is_on_demand(peer)) {
+        let packets_may_wait = was_silent && self.table.is_on_demand(peer);
+        if !self.sessions.is_confirmed(session) || packets_may_wait {
             self.on_tick();
             // The peer may have opened the session only now, and missed all records so far. Its packets wait
             // for one.
@@ -103,8 +112,9 @@ impl Driver {
         let recent =
             self.pending_probes.values().rev().take_while(|pending| pending.sent.elapsed() < REPEAT_WINDOW);
         for &PendingProbe { probe, .. } in recent {
-            if probe.peer == peer && probe.packet_len == 0 && probe.path.method.is_encrypted() {
-                self.probe_session(probe, request_packet(probe), 0);
+            if probe.peer == peer && probe.packet_len as usize == UNPADDED && probe.path.method.is_encrypted()
+            {
+                self.probe_session(probe, request_packet(probe), UNPADDED);
             }
         }
     }
@@ -115,7 +125,7 @@ impl Driver {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == from) else { return };
         match packet.kind {
             Kind::Request { urgent } => {
-                if let Err(error) = self.probers.towards(vtep.underlay).send(from, packet.reply(), 0) {
+                if let Err(error) = self.probers.towards(vtep.underlay).send(from, packet.reply(), UNPADDED) {
                     tracing::debug!(peer = %from, %error, "cannot answer a VXLAN probe");
                 }
                 if urgent {
@@ -145,6 +155,7 @@ impl Driver {
         let now = Instant::now();
         let tested = TestedPath { peer, method };
         let Some(&PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else {
+            // The tests of offloads have their own nonces.
             return self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
         };
         let has_same_encryption = probe.path.method.is_encrypted() == method.is_encrypted();
@@ -153,16 +164,14 @@ impl Driver {
         }
         self.pending_probes.remove(&packet.nonce);
 
-        if probe.path == Path::direct(method) && self.can_test_offloads(tested, packet) {
-            let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
-            let has_failed = self.offload_tests.failed().contains(&tested);
-            if is_selected || has_failed {
-                self.offload_tests.handle_alive(tested, now);
-            }
-            if has_failed {
-                // Without replies, the router selects another path.
-                return;
-            }
+        let is_testable = probe.path == Path::direct(method) && self.can_test_offloads(tested, packet);
+        let damages_packets = is_testable && self.offload_tests.failed().contains(&tested);
+        if damages_packets {
+            // The reply is withheld, so that the router selects another path.
+            return self.offload_tests.handle_alive(tested, now);
+        }
+        if is_testable && self.table.route(peer).is_some_and(|route| route.path == probe.path) {
+            self.offload_tests.handle_alive(tested, now);
         }
         let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
         self.emit(DriverEvent::ProbeReply(reply));
@@ -181,12 +190,7 @@ impl Driver {
 
     pub(super) fn send_probe(&mut self, probe: Probe) {
         let now = Instant::now();
-        // Nonces increase, so the first probe is the oldest.
-        while let Some(oldest) = self.pending_probes.first_entry()
-            && now >= oldest.get().sent + REPLY_TIMEOUT
-        {
-            oldest.remove();
-        }
+        self.forget_old_probes(now);
 
         let Probe { nonce, packet_len, .. } = probe;
         let packet = request_packet(probe);
@@ -200,11 +204,21 @@ impl Driver {
         }
     }
 
+    fn forget_old_probes(&mut self, now: Instant) {
+        // Nonces increase, so the first probe is the oldest.
+        while let Some(oldest) = self.pending_probes.first_entry()
+            && now >= oldest.get().sent + REPLY_TIMEOUT
+        {
+            oldest.remove();
+        }
+    }
+
+    /// Sends a probe on a VXLAN device. Returns whether it was sent.
     fn probe_vxlan(&mut self, peer: PeerName, packet: ProbePacket, len: usize) -> bool {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
         let prober = self.probers.towards(vtep.underlay);
         // Routers never fragment IPv6.
-        let sent = if len > 0 && vtep.underlay.is_ipv4() {
+        let sent = if len != UNPADDED && vtep.underlay.is_ipv4() {
             prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, len)
         } else {
             prober.send(peer, packet, len)
@@ -215,13 +229,15 @@ impl Driver {
         sent.is_ok()
     }
 
+    /// Sends a probe in the peer's session. Returns whether it was sent.
     fn probe_session(&self, probe: Probe, packet: ProbePacket, len: usize) -> bool {
         let Some((index, _)) = self.sessions.session_for(probe.peer) else { return false };
         let Some(egress) = self.egress(probe.peer, probe.path) else { return false };
-        if egress != Egress::Udp || len > 0 {
+        if egress != Egress::Udp || len != UNPADDED {
             return self.send_in_session(index, &egress, packet, len);
         }
 
+        // A small probe by UDP also selects the port, so it may be sent on both.
         let mut ports: &[Port] = &[];
         self.update_port_choice(index, |choice| ports = choice.start_request());
         let mut is_sent = false;
@@ -255,13 +271,13 @@ impl Driver {
 
         // If this confirmation is lost, the next one serves as well.
         for port in Port::ALL {
-            self.send_in_session(index, &Egress::UdpPort(port), confirmation, 0);
+            self.send_in_session(index, &Egress::UdpPort(port), confirmation, UNPADDED);
         }
         if let Some(quic) = self.quic_connection(session.peer) {
-            self.send_in_session(index, &Egress::Quic(quic.clone()), confirmation, 0);
+            self.send_in_session(index, &Egress::Quic(quic.clone()), confirmation, UNPADDED);
         }
         for &relay in self.mesh_handshakes.relays(session.peer) {
-            self.send_in_session(index, &Egress::Relay(relay), confirmation, 0);
+            self.send_in_session(index, &Egress::Relay(relay), confirmation, UNPADDED);
         }
     }
 

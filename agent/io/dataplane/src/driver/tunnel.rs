@@ -12,7 +12,7 @@ use weave_kernel::tun::{Steering, Tun, TunError};
 use weave_proto::ports::SLEEVE_PORT;
 
 use super::DriverSettings;
-use crate::sleeve::{Engine, EngineError, Event};
+use crate::sleeve::{Engine, EngineError, Event, EventSink};
 
 /// Maximum number of received probes in the queue. Others are dropped; their senders repeat them.
 const MAX_QUEUED_PROBES: usize = 1024;
@@ -77,26 +77,12 @@ impl Tunnel {
     ) -> Result<Self, TunnelError> {
         let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))?;
         let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
-
-        if let Some(steering) = &steering
-            && let Err(error) = steering.move_to(&tun)
-        {
-            tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
-        }
-        let mut steering = steering.or_else(|| tun.steering());
-        if !settings.has_express_queue {
-            steering = None;
-        }
+        let steering = take_over_steering(steering, &tun);
+        let steering = if settings.has_express_queue { steering } else { None };
 
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
-        let sink = Box::new(move |event| {
-            if matches!(event, Event::Probe { .. }) {
-                let _queue_full = to_probes.try_send(event);
-            } else {
-                let _driver_ended = to_changes.send(event);
-            }
-        });
+        let sink = event_sink(to_probes, to_changes);
 
         let listen = SocketAddr::new(settings.host.unwrap_or_else(any_address), SLEEVE_PORT);
         let engine =
@@ -129,6 +115,28 @@ impl Tunnel {
             probe = self.probes.recv() => probe,
         }
     }
+}
+
+/// Moves the steering program of a deleted device to `tun`. Without one, returns the new device's own handle.
+fn take_over_steering(former: Option<Steering>, tun: &Tun) -> Option<Steering> {
+    let Some(steering) = former else { return tun.steering() };
+    if let Err(error) = steering.move_to(tun) {
+        tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
+    }
+    Some(steering)
+}
+
+/// Returns a sink that sorts the engine's events into two queues, and never blocks.
+fn event_sink(probes: mpsc::Sender<Event>, changes: mpsc::UnboundedSender<Event>) -> EventSink {
+    Box::new(move |event| {
+        if matches!(event, Event::Probe { .. }) {
+            // Fails if the queue is full. The peer repeats its probe.
+            let _ = probes.try_send(event);
+        } else {
+            // Fails only if the driver has ended.
+            let _ = changes.send(event);
+        }
+    })
 }
 
 /// Returns the number of queues for streams: half of the CPUs, because pods need the others.
