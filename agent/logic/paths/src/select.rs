@@ -183,11 +183,7 @@ impl Overlay {
             };
 
             possible_relays.extend(&info.relays);
-            let state = self.peers.entry(name).or_default();
-            self.relays.replace_candidates(&state.info, &info);
-            let is_rerouted = state.info.is_distant != info.is_distant || state.info.relays != info.relays;
-            self.is_table_stale |= is_rerouted && !self.remote_peers.is_empty();
-            self.is_table_stale |= state.set_info(info);
+            self.set_peer_info(name, info);
             updated.push(name);
         }
 
@@ -205,6 +201,18 @@ impl Overlay {
         }
     }
 
+    /// Stores what the mesh knows of a peer, without selecting its path.
+    fn set_peer_info(&mut self, name: PeerName, info: PeerInfo) {
+        let state = self.peers.entry(name).or_default();
+        self.relays.replace_candidates(&state.info, &info);
+        // Only a mesh with remote peers has routes along links in its table.
+        let is_rerouted = state.info.is_distant != info.is_distant || state.info.relays != info.relays;
+        let changes_relay_route = is_rerouted && !self.remote_peers.is_empty();
+        let changes_route = state.set_info(info);
+        self.is_table_stale |= changes_route || changes_relay_route;
+    }
+
+    /// Takes over what was reported about a peer before the mesh knew it.
     fn adopt_early_state(&mut self, name: PeerName) {
         let Some(early) = self.early.remove(&name) else { return };
         let Some(state) = self.peers.get_mut(&name) else { return };

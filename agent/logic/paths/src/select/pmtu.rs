@@ -1,12 +1,5 @@
 //! Finds the largest packet that fits a path, by probes as in RFC 8899. ICMP is not used.
 //!
-//! | state | how the fields show it | what the probes do |
-//! |---|---|---|
-//! | trusting | `too_large` is `None`, and `max_packet` is in use | they verify it at intervals |
-//! | raising | `too_large` is `None`, and a smaller size is in use | they confirm that size, and then try `max_packet` |
-//! | searching | sizes are left between `confirmed` and `too_large` | they narrow that gap. With traffic, they verify the size in use after each loss |
-//! | settled | no size is left between the two | they verify the confirmed size at intervals |
-//!
 //! At first `max_packet` is used, the size that the devices allow. If probes of that size are lost while
 //! small ones are answered, the size falls to a confirmed one or to [`BASE`]. So a black hole lasts one or
 //! two seconds, and the search can only raise the size. After a search, the *raise timer* makes the path try
@@ -81,6 +74,24 @@ impl SizeTest {
     fn has_path_replied(&self, health: &Health) -> bool {
         self.sent.values().any(|&sent| health.last_answered_probe > Some(sent))
     }
+}
+
+/// How far the search is. It follows from the sizes that have arrived and that were lost.
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    /// No size is known to be lost, and `max_packet` is in use. Probes verify it at intervals.
+    Trusting,
+    /// No size is known to be lost, but a smaller one is in use. Probes confirm it, and then try `max_packet`.
+    Raising,
+    /// Probes narrow the gap between the two sizes. With traffic, they verify the size in use after each loss.
+    Narrowing {
+        /// The largest size that has arrived, or 0.
+        low: u32,
+        /// The smallest size that was lost.
+        high: u32,
+    },
+    /// No size is left to try. Probes verify the size in use at intervals.
+    Complete,
 }
 
 #[derive(Debug, Clone)]
@@ -159,8 +170,12 @@ impl Pmtu {
         self.max_packet = max_packet;
         self.confirmed = self.confirmed.map(|confirmed| confirmed.min(max_packet));
         self.too_large = self.too_large.filter(|too_large| *too_large <= max_packet);
-        self.current = if is_trusted { max_packet } else { self.current.min(max_packet) };
-        self.last_result = if is_trusted { max_packet } else { self.last_result };
+        if is_trusted {
+            self.current = max_packet;
+            self.last_result = max_packet;
+        } else {
+            self.current = self.current.min(max_packet);
+        }
 
         self.raise_at = if self.too_large.is_some() { Some(now) } else { None };
         self.test = None;
@@ -278,25 +293,34 @@ impl Pmtu {
         }
     }
 
-    /// Returns whether a larger size than the one in use is still to be tried.
-    fn is_searching(&self) -> bool {
-        let Some(high) = self.too_large else { return self.current < self.max_packet };
+    fn phase(&self) -> Phase {
+        let Some(high) = self.too_large else {
+            return if self.current < self.max_packet { Phase::Raising } else { Phase::Trusting };
+        };
         let low = self.confirmed.unwrap_or(0);
-        high > low + SEARCH_PRECISION && high > MIN_PLPMTU
+        let has_gap = high > low + SEARCH_PRECISION && high > MIN_PLPMTU;
+        if has_gap { Phase::Narrowing { low, high } } else { Phase::Complete }
     }
 
-    /// Returns the next size to test: a likely one between the bounds, or their middle.
-    fn next_size(&self) -> u32 {
-        let Some(high) = self.too_large else {
-            return if self.confirmed.is_some() { self.max_packet } else { self.current };
-        };
-        if !self.is_searching() || self.needs_confirmation {
-            return self.current;
-        }
-        let low = self.confirmed.unwrap_or(0);
-        let likely: &[u32] = if high > BASE { &[BASE, COMMON_PLPMTU] } else { &[MIN_PLPMTU] };
-        likely.iter().copied().find(|&size| low < size && size < high).unwrap_or_else(|| low.midpoint(high))
+    /// Returns whether a larger size than the one in use is still to be tried.
+    fn is_searching(&self) -> bool {
+        matches!(self.phase(), Phase::Raising | Phase::Narrowing { .. })
     }
+
+    /// Returns the next size to test.
+    fn next_size(&self) -> u32 {
+        match self.phase() {
+            Phase::Trusting | Phase::Raising if self.confirmed.is_some() => self.max_packet,
+            Phase::Narrowing { low, high } if !self.needs_confirmation => size_between(low, high),
+            Phase::Trusting | Phase::Raising | Phase::Narrowing { .. } | Phase::Complete => self.current,
+        }
+    }
+}
+
+/// Returns a likely size between the bounds, or their middle.
+fn size_between(low: u32, high: u32) -> u32 {
+    let likely: &[u32] = if high > BASE { &[BASE, COMMON_PLPMTU] } else { &[MIN_PLPMTU] };
+    likely.iter().copied().find(|&size| low < size && size < high).unwrap_or_else(|| low.midpoint(high))
 }
 
 /// Returns the time until a settled size is tested again.

@@ -43,14 +43,9 @@ use crate::reason::Unusable;
 use crate::{Method, Path};
 
 impl PeerState {
+    /// Applies the rules of this module, and stores the result in `self.selected`.
     pub(crate) fn select_path(&mut self, context: &SelectionContext<'_>, now: Instant) {
-        for (id, state) in &mut self.paths {
-            state.health.update_state(now);
-            if state.health.alive_since().is_some_and(|since| now >= since + MAX_HOLD) {
-                self.failures.remove(id);
-            }
-        }
-
+        self.update_health(now);
         if self.selected.is_some_and(|selected| self.must_give_up(selected, context)) {
             self.selected = None;
         }
@@ -62,11 +57,22 @@ impl PeerState {
         self.refresh_selected();
     }
 
+    /// Marks silent paths as down, and forgets the failures of those that have been alive for long.
+    fn update_health(&mut self, now: Instant) {
+        for (id, state) in &mut self.paths {
+            state.health.update_state(now);
+            if state.health.alive_since().is_some_and(|since| now >= since + MAX_HOLD) {
+                self.failures.remove(id);
+            }
+        }
+    }
+
     /// Replaces the selected path if a better one is stable, or if it is down.
     fn reconsider(&mut self, selected: SelectedPath, context: &SelectionContext<'_>, now: Instant) {
         if let Some(better) = self.find_upgrade(selected.id, context) {
             self.select_alive(better);
         } else if let Some(fallback) = self.find_fallback(selected, context, now) {
+            // A path that only stood in until the first reply has not failed.
             if !self.awaits_path() {
                 *self.failures.entry(selected.id).or_default() += 1;
             }
@@ -188,17 +194,14 @@ impl PeerState {
         if selected.basis == SelectionBasis::LastResort {
             return others.find(|id| self.reply_time_left(*id, MIN_HOLD).is_none());
         }
+        // Across NAT or without UDP, the first path that replies is better than an assumed one.
         if self.is_remote() && selected.basis == SelectionBasis::Assumed {
             let has_replied = self.alive_paths().any(|id| id == selected.id);
             return if has_replied { None } else { others.next() };
         }
 
         let Some(failed) = self.paths.get(&selected.id) else {
-            // The path cannot be probed. The kernel may still forward by fastdp, unless it is known to fail.
-            let is_down = selected.id.is_encrypted()
-                || self.is_transport_down(selected.id)
-                || self.permitted(selected.id, context).is_err();
-            return if is_down { others.next() } else { None };
+            return if self.is_unprobed_path_down(selected.id, context) { others.next() } else { None };
         };
         if !failed.health.is_down() {
             return None;
@@ -207,6 +210,12 @@ impl PeerState {
             return others.find(|id| self.agent_proven_since.contains_key(id));
         }
         others.find(|&id| self.proves_fastdp_down(id, failed, now))
+    }
+
+    /// Returns whether a path that cannot be probed counts as down. The kernel may still forward by `fastdp`,
+    /// unless that is known to fail.
+    fn is_unprobed_path_down(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
+        id.is_encrypted() || self.is_transport_down(id) || self.permitted(id, context).is_err()
     }
 
     /// Returns whether the path `other` has replied for so long that the silence of `fastdp` is no restart of
