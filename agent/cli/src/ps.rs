@@ -5,7 +5,7 @@ use weave_settings::values::list_items;
 use weave_status::render;
 
 use super::client::AgentClient;
-use super::error::{CommandError, CommandResult};
+use super::error::CommandResult;
 use super::resolver::Resolver;
 use super::terminal::{JsonArgs, Terminal};
 
@@ -44,10 +44,10 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
         for name in names {
             let found = resolver.local_ids(name);
             if found.is_empty() {
-                return Err(CommandError::failed(format!(
-                    "no container {name:?} has an address on this node: `weave ps` lists those that have{}",
-                    resolver.hint_for_local(name)
-                )));
+                let message = format!(
+                    "no container {name:?} has an address on this node: `weave ps` lists those that have"
+                );
+                return Err(resolver.not_local_error(message, name));
             }
             ids.extend(found);
         }

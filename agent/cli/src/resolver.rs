@@ -3,25 +3,29 @@
 //! The resolver first reduces a text to the form that agents know ([`Resolver::normalise`]). It then looks in
 //! this node's status, asks the other agents, and at last looks for a network namespace or process of this
 //! node. [`containers`] has the rules by which a name matches.
+//!
+//! [`local`] selects the one container of this node that a command changes. [`errors`] explains a name that
+//! stands for no container, or for several.
 
-use std::collections::BTreeSet;
+mod errors;
+mod local;
+
 use std::net::IpAddr;
 
-use weave_cni::netns::PodNetns;
 use weave_os::text::trim;
 use weave_proto::local::control::PeerQuery;
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
-use weave_proto::text::abridged_with;
 use weave_proto::{Cidr, PeerName};
-use weave_settings::values::{Url, did_you_mean};
-use weave_status::containers::{self, Match, best_matches, match_allocation};
-use weave_status::peers::{NoSuchPeer, host_names, resolve_running};
+use weave_settings::values::Url;
+use weave_status::containers::{self, best_matches, match_allocation};
+use weave_status::peers::{NoSuchPeer, resolve_running};
 use weave_status::render;
 
+pub(super) use self::errors::ambiguous;
 use super::client::AgentClient;
-use super::container::{self, Container};
+use super::container;
 use super::error::{CommandError, CommandResult};
 
 /// How many peers are asked for a container at the same time. The limit protects this agent's few links,
@@ -29,8 +33,6 @@ use super::error::{CommandError, CommandResult};
 const PARALLEL_FINDS: u32 = 500;
 /// Seconds for the answer of each of these peers.
 const FIND_TIMEOUT: u32 = 10;
-/// Limits the lines of the error for an ambiguous name.
-const MAX_LISTED_CANDIDATES: usize = 20;
 
 /// An address of a container that a name may stand for.
 pub(super) struct Candidate {
@@ -57,6 +59,11 @@ impl Candidate {
             .map(|identity| format!("{}/{}", identity.namespace, identity.workload))
     }
 
+    fn has_name_outside_dns(&self, name: &str) -> bool {
+        containers::is_called(&self.allocation, name)
+            && !self.allocation.names.contains(&name.to_ascii_lowercase())
+    }
+
     fn has_dns_name_of_workload(&self) -> bool {
         let AllocationStatus { identity, names, .. } = &self.allocation;
         identity.as_ref().is_some_and(|identity| names.contains(&identity.workload.to_ascii_lowercase()))
@@ -79,7 +86,7 @@ pub(super) struct Resolver<'a> {
 
 impl Resolver<'_> {
     /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
-    /// range's prefix length.
+    /// range's prefix length. For a name with a dot, this can ask the agent: see [`Self::dns_domain`].
     pub(super) fn normalise(&self, text: &str) -> String {
         let text = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
         if let Some(address) = self.address_in(text) {
@@ -87,12 +94,14 @@ impl Resolver<'_> {
         }
         let name = text.strip_suffix('.').unwrap_or(text);
         // The name that a runtime has for a container can end with the domain.
-        if name.contains('/')
-            || containers::all(self.status).any(|allocation| containers::is_called(allocation, name))
-        {
+        if name.contains('/') || self.has_container_called(name) {
             return name.to_owned();
         }
         self.without_domain(name).unwrap_or_else(|| name.to_owned())
+    }
+
+    fn has_container_called(&self, name: &str) -> bool {
+        containers::all(self.status).any(|allocation| containers::is_called(allocation, name))
     }
 
     /// Returns a name without the mesh's DNS domain. `None` if it is not in that domain.
@@ -100,8 +109,16 @@ impl Resolver<'_> {
         if !name.contains('.') {
             return None;
         }
-        let domain = self.agent.dns(DnsRequest::Settings).ok()?.domain?;
+        let domain = self.dns_domain()?;
         Some(name.to_ascii_lowercase().strip_suffix(&domain)?.strip_suffix('.')?.to_owned())
+    }
+
+    /// Asks the agent for the mesh's DNS domain, which the status lacks. `None` if DNS is off.
+    ///
+    /// A failed request also gives `None`. The domain only allows a further spelling of a name, so the search
+    /// goes on with the name as it is written.
+    fn dns_domain(&self) -> Option<String> {
+        self.agent.dns(DnsRequest::Settings).ok()?.domain
     }
 
     /// Reads `ADDRESS`, the `ADDRESS/PREFIX` of `weave ps`, and the `NAME@ADDRESS` of `weave status policy`.
@@ -127,59 +144,6 @@ impl Resolver<'_> {
         resolve_running(self.status, &self.normalise(text))
     }
 
-    /// Returns the IDs under which this node's status lists the named containers.
-    pub(super) fn local_ids(&self, text: &str) -> Vec<String> {
-        let listed = containers::find(self.status, &self.search_key(text));
-        let ids = if listed.is_empty() { container::ids_on_node(self.status, text) } else { listed };
-        ids.into_iter().map(str::to_owned).collect()
-    }
-
-    /// Returns the allocations of the one container of this node that a command may change. Empty if there is
-    /// none. The mere beginning of an ID is not enough, because a mistyped name or process ID must not select
-    /// another container.
-    pub(super) fn one_local(&self, text: &str) -> CommandResult<Vec<AllocationStatus>> {
-        let key = self.search_key(text);
-        let rate = |candidate: &Candidate| {
-            match_allocation(&candidate.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
-        };
-        let found = best_matches(self.own_candidates(containers::all(self.status)), rate);
-        if found.iter().any(|candidate| candidate.allocation.container != found[0].allocation.container) {
-            return Err(CommandError::failed(self.ambiguity(text, &found)));
-        }
-        Ok(found.into_iter().map(|candidate| candidate.allocation).collect())
-    }
-
-    /// Opens a container of this node, which need not be attached. So the node's own names come first.
-    pub(super) fn open(&self, text: &str) -> CommandResult<(Container, PodNetns)> {
-        let on_node = container::open_on_node(text);
-        let is_settled = match &on_node {
-            // A runtime also takes `db` for the beginning of an ID. A name that the agent knows wins over
-            // that.
-            Ok((found, _)) => {
-                !found.id.starts_with(text) || found.id == text || found.names.iter().any(|name| name == text)
-            }
-            Err(error) => !matches!(error, CommandError::NoSuchContainer(_)),
-        };
-        if is_settled {
-            return on_node;
-        }
-
-        let Some(allocation) = self.one_local(text)?.into_iter().next() else {
-            return on_node
-                .map_err(|error| CommandError::failed(format!("{error}{}", self.hint_for_local(text))));
-        };
-        // A restarted container has lost the interface of its allocation.
-        if on_node.as_ref().is_ok_and(|(found, _)| found.id == containers::id(&allocation)) {
-            return on_node;
-        }
-        container::open_attached(&allocation).ok_or_else(|| {
-            CommandError::NoSuchContainer(format!(
-                "{text} has the address {}, but neither podman, Docker nor `ip netns` knows it: name one of its processes",
-                allocation.address
-            ))
-        })
-    }
-
     /// Returns the containers that `sender` means by a name. A service without a namespace is that of its own
     /// namespace.
     pub(super) fn replicas_for(&self, sender: IpAddr, text: &str) -> CommandResult<Vec<Candidate>> {
@@ -188,15 +152,7 @@ impl Resolver<'_> {
             return self.replicas(text);
         }
 
-        let identity = self
-            .in_mesh(&sender.to_string())?
-            .into_iter()
-            .find_map(|candidate| candidate.allocation.identity);
-        let Some(namespace) =
-            identity.map(|identity| identity.namespace).filter(|namespace| namespace != "default")
-        else {
-            return self.replicas(text);
-        };
+        let Some(namespace) = self.namespace_at(sender)? else { return self.replicas(text) };
         let own = self.replicas(&format!("{namespace}/{name}"))?;
         if !own.is_empty() {
             return Ok(own);
@@ -216,6 +172,13 @@ impl Resolver<'_> {
         Ok(found)
     }
 
+    /// Returns the namespace of the container with this address. `None` if it is unknown, or the default one.
+    fn namespace_at(&self, address: IpAddr) -> CommandResult<Option<String>> {
+        let found = self.in_mesh(&address.to_string())?;
+        let identity = found.into_iter().find_map(|candidate| candidate.allocation.identity);
+        Ok(identity.map(|identity| identity.namespace).filter(|namespace| namespace != "default"))
+    }
+
     /// Returns the named containers of all nodes, those of this node first. Several are an error unless they
     /// are of one workload.
     pub(super) fn replicas(&self, text: &str) -> CommandResult<Vec<Candidate>> {
@@ -223,7 +186,7 @@ impl Resolver<'_> {
         if found.is_empty()
             && let Some(&id) = container::ids_on_node(self.status, text).first()
         {
-            found = self.own_candidates(render::allocations(self.status, &[id.to_owned()]));
+            found = self.local_candidates(render::allocations(self.status, &[id.to_owned()]));
         }
         // A container of `compose run` belongs to its service, but clients do not get it from DNS.
         found.sort_by_key(|candidate| !candidate.has_dns_name_of_workload());
@@ -233,7 +196,7 @@ impl Resolver<'_> {
         Ok(found)
     }
 
-    fn own_candidates<'a>(
+    fn local_candidates<'a>(
         &self,
         allocations: impl IntoIterator<Item = &'a AllocationStatus>,
     ) -> Vec<Candidate> {
@@ -247,13 +210,10 @@ impl Resolver<'_> {
     fn in_mesh(&self, text: &str) -> CommandResult<Vec<Candidate>> {
         let status = self.status;
         let key = self.search_key(text);
-        let mut found = self.own_candidates(render::allocations(status, std::slice::from_ref(&key)));
+        let mut found = self.local_candidates(render::allocations(status, std::slice::from_ref(&key)));
         // A DNS name can belong to other workloads on other nodes. For the other exact names, this node's
         // container wins.
-        let is_final = |Candidate { allocation, .. }: &Candidate| {
-            containers::is_called(allocation, &key) && !allocation.names.contains(&key.to_ascii_lowercase())
-        };
-        if !found.iter().any(is_final) {
+        if !found.iter().any(|candidate| candidate.has_name_outside_dns(&key)) {
             found.extend(self.ask_other_nodes(&key)?);
         }
 
@@ -274,67 +234,14 @@ impl Resolver<'_> {
 
         let mut found = Vec::new();
         self.agent.ask(query, |answer| {
-            // An agent that does not answer may have the container. Then the operator can name its address.
+            // An agent without a readable answer may have the container. Then the operator can name its
+            // address.
             let Ok(json) = answer.result else { return };
-            let allocations: Vec<AllocationStatus> = serde_json::from_value(json).unwrap_or_default();
+            let Ok(allocations) = serde_json::from_value::<Vec<AllocationStatus>>(json) else { return };
             for allocation in allocations {
                 found.push(Candidate { peer: answer.peer, allocation });
             }
         })?;
         Ok(found)
     }
-
-    fn ambiguity(&self, text: &str, candidates: &[Candidate]) -> String {
-        let nodes = host_names(self.status);
-        let line = |candidate: &Candidate| {
-            let node = nodes.get(&candidate.peer).cloned().unwrap_or_else(|| candidate.peer.to_string());
-            format!("{} ({} on {node})", candidate.name(), candidate.allocation.address)
-        };
-        ambiguous(text, &candidates.iter().map(line).collect())
-    }
-
-    /// Returns the end of a message about a name that this node lacks: the node that has it, or the nearest
-    /// name.
-    pub(super) fn hint_for_local(&self, text: &str) -> String {
-        match self.in_mesh(text).unwrap_or_default().first() {
-            Some(found) if found.peer == self.status.name => String::new(),
-            Some(found) => {
-                let node =
-                    host_names(self.status).remove(&found.peer).unwrap_or_else(|| found.peer.to_string());
-                format!(". {} is on the node {node}: run the command there", found.name())
-            }
-            None => self.offer(text, []),
-        }
-    }
-
-    /// Returns the end of a message that offers the nearest of `further` names, this node's containers, and
-    /// the mesh's DNS names.
-    pub(super) fn offer(&self, text: &str, further: impl IntoIterator<Item = String>) -> String {
-        let mut names = BTreeSet::from_iter(further);
-        for own in self.own_candidates(containers::all(self.status)) {
-            names.extend(own.workload());
-            names.insert(own.name());
-        }
-        let in_dns = self.agent.dns(DnsRequest::List).unwrap_or_default().names;
-        names
-            .extend(in_dns.into_iter().filter(|listed| listed.container.is_some()).map(|listed| listed.name));
-        let short_names = names.iter().filter_map(|name| Some(name.split_once('/')?.1));
-        let known: Vec<_> = names.iter().map(String::as_str).chain(short_names).collect();
-
-        let text = self.normalise(text);
-        let offer = did_you_mean(&text, &known);
-        match text.split_once('.') {
-            // `web.shop` is compared as `shop/web`, too.
-            Some((name, namespace)) if offer.is_empty() => {
-                did_you_mean(&format!("{namespace}/{name}"), &known)
-            }
-            Some(_) | None => offer,
-        }
-    }
-}
-
-/// Returns the message for a name that stands for several things.
-pub(super) fn ambiguous(text: &str, candidates: &BTreeSet<String>) -> String {
-    let listed = abridged_with("\n  ", candidates, MAX_LISTED_CANDIDATES);
-    format!("{text:?} is ambiguous. Write one of these:\n  {listed}")
 }

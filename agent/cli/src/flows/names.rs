@@ -99,10 +99,8 @@ fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> Co
     if name.parse::<IpAddr>().is_ok() || name.parse::<Cidr>().is_ok() {
         return Ok(name);
     }
-    let offer = resolver.offer(text, ends.iter().map(|end| filter_text(end)));
-    Err(CommandError::usage(format!(
-        "nothing in the flow log or on a reachable node is called {text:?}{offer}"
-    )))
+    let message = format!("nothing in the flow log or on a reachable node is called {text:?}");
+    Err(resolver.unknown_name_error(message, text, ends.iter().map(|end| filter_text(end))))
 }
 
 /// Returns a text by which a filter selects this end.

@@ -74,12 +74,12 @@ impl<'a> Objects<'a> {
         })
     }
 
-    /// Returns the end of a message that offers the nearest name.
-    fn offer(&self, name: &str) -> String {
+    /// Returns the error for an unknown name. It adds the nearest name to `message`, if there is one.
+    fn unknown_name_error(&self, message: String, name: &str) -> CommandError {
         let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
         match self.origin {
-            Origin::Agent { resolver, .. } => resolver.offer(name, names),
-            Origin::Manifests { .. } => did_you_mean(name, names),
+            Origin::Agent { resolver, .. } => resolver.unknown_name_error(message, name, names),
+            Origin::Manifests { .. } => CommandError::usage(message + &did_you_mean(name, names)),
         }
     }
 
@@ -95,7 +95,7 @@ impl<'a> Objects<'a> {
                 format!("Kubernetes has no pod or workload {name:?}; write NAMESPACE/NAME or an address")
             }
         };
-        CommandError::usage(message + &self.offer(name))
+        self.unknown_name_error(message, name)
     }
 
     /// Returns the error for a destination that does not exist.
@@ -126,7 +126,7 @@ impl<'a> Objects<'a> {
                 )
             }
         };
-        CommandError::usage(message + &self.offer(name))
+        self.unknown_name_error(message, name)
     }
 }
 
@@ -199,22 +199,29 @@ fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<
         return Vec::new();
     };
 
-    let is_selected = |pod: &&Pod| {
-        &*pod.namespace == namespace
+    let mut ends = Vec::new();
+    for pod in objects.cluster.pods.values().map(Arc::as_ref) {
+        let is_selected = &*pod.namespace == namespace
             && !pod.finished
-            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value.as_str()))
-    };
-    let pods = objects.cluster.pods.values().map(Arc::as_ref).filter(is_selected).filter_map(|pod| {
-        let number = match &service_port.target_port {
-            None => port.number,
-            Some(IntOrString::Int(number)) => (*number).try_into().ok()?,
-            Some(IntOrString::String(name)) => {
-                pod.ports.iter().find(|named| named.name == *name && named.protocol == port.protocol)?.number
-            }
-        };
-        Some(End { name: pod.to_string(), endpoint: pod.into(), port: number })
-    });
-    pods.collect()
+            && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value.as_str()));
+        if is_selected && let Some(number) = target_port(service_port, port, pod) {
+            ends.push(End { name: pod.to_string(), endpoint: pod.into(), port: number });
+        }
+    }
+    ends
+}
+
+/// Returns the port of `pod` to which a Service translates `port`. `None` if the pod has no such port.
+fn target_port(service_port: &ServicePort, port: PortArg, pod: &Pod) -> Option<u16> {
+    match &service_port.target_port {
+        None => Some(port.number),
+        Some(IntOrString::Int(number)) => u16::try_from(*number).ok(),
+        Some(IntOrString::String(name)) => {
+            let named =
+                pod.ports.iter().find(|named| named.name == *name && named.protocol == port.protocol)?;
+            Some(named.number)
+        }
+    }
 }
 
 /// Returns whether an agent has these objects from Kubernetes, and not from `--policy-dir`.

@@ -9,7 +9,7 @@ use weave_status::containers::split_name;
 
 use super::ends::{is_kubernetes, named_pods};
 use crate::client::AgentClient;
-use crate::error::{CommandError, CommandResult};
+use crate::error::CommandResult;
 use crate::resolver::Resolver;
 
 pub(super) const NO_POLICIES: &str = "There are no network policies, so all connections are allowed.";
@@ -98,7 +98,7 @@ pub(super) fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<Obj
         (true, false) => format!("no reachable node has a pod {text} in the pod network"),
         (false, _) => format!("this node knows the labels of no container {text}"),
     };
-    Err(CommandError::usage(message + &resolver.offer(text, [])))
+    Err(resolver.unknown_name_error(message, text, []))
 }
 
 /// Returns the pod with this address, or the first one that matches this name.

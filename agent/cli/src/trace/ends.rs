@@ -18,7 +18,7 @@ use super::{Destination, TraceArgs};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::policy::is_kubernetes;
-use crate::resolver::Resolver;
+use crate::resolver::{Candidate, Resolver};
 use crate::terminal::Terminal;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,31 +77,49 @@ pub(super) fn find_both(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<([TraceEnd; 2], PacketContent)> {
     let resolver = Resolver { agent, status };
-    let from = find(&resolver, &args.from, None, terminal)?;
+    let from = find_end(&resolver, &args.from, None, terminal)?;
 
     // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
     let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
     let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
-    let (to, content) = match resolved_address(agent, &from, &args.to.name, wants_ipv6) {
-        Some(address) => (with_address(status, address), args.to.content()),
-        None => match find_service(agent, status, &args.to, wants_ipv6)? {
-            Some(service) => service,
-            None => (find(&resolver, &args.to.name, Some(from.address), terminal)?, args.to.content()),
-        },
-    };
+    let (to, content) = find_destination(&resolver, &from, &args.to, wants_ipv6, terminal)?;
 
-    let uses_ipv6 = wants_ipv6 || to.address.is_ipv6();
-    let mut ends = [from, to];
-    for end in ends.iter_mut().filter(|end| uses_ipv6 && end.address.is_ipv4()) {
-        let Some(address) = status.node.ipv6_twin(end.address) else {
-            return Err(CommandError::usage(format!(
-                "{} has no IPv6 address, or pods of this node have none",
-                end.name
-            )));
-        };
-        end.address = address;
+    if wants_ipv6 || to.address.is_ipv6() {
+        return Ok(([in_ipv6(status, from)?, in_ipv6(status, to)?], content));
     }
-    Ok((ends, content))
+    Ok(([from, to], content))
+}
+
+/// Tries the destination as a domain name that the source has resolved, as a Service, and as any other end.
+fn find_destination(
+    resolver: &Resolver<'_>,
+    from: &TraceEnd,
+    to: &Destination,
+    wants_ipv6: bool,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<(TraceEnd, PacketContent)> {
+    let &Resolver { agent, status } = resolver;
+    if let Some(address) = resolved_address(agent, from, &to.name, wants_ipv6) {
+        return Ok((with_address(status, address), to.content()));
+    }
+    if let Some(service) = find_service(agent, status, to, wants_ipv6)? {
+        return Ok(service);
+    }
+    Ok((find_end(resolver, &to.name, Some(from.address), terminal)?, to.content()))
+}
+
+/// Returns the end with its IPv6 address.
+fn in_ipv6(status: &Status, end: TraceEnd) -> CommandResult<TraceEnd> {
+    if end.address.is_ipv6() {
+        return Ok(end);
+    }
+    match status.node.ipv6_twin(end.address) {
+        Some(address) => Ok(TraceEnd { address, ..end }),
+        None => Err(CommandError::usage(format!(
+            "{} has no IPv6 address, or pods of this node have none",
+            end.name
+        ))),
+    }
 }
 
 /// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
@@ -113,6 +131,7 @@ fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6:
     // Without a namespace, the name would select the pods of all namespaces.
     let (namespace, short_name) = containers::split_name(&pod.name);
     let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
+    // An agent without policies can refuse the request. The name is then tried as the other kinds of end.
     let objects = agent.policies(PodSelection::Named(names)).ok()?;
     let resolutions = objects.resolved.into_values().flatten().filter(|resolution| resolution.name == domain);
     resolutions
@@ -161,8 +180,8 @@ fn find_service(
     Ok(Some((with_address(status, address), content)))
 }
 
-/// Finds the source, or the destination of `sender`.
-fn find(
+/// Finds an address, a container or a node: the source, or the destination of `sender`.
+fn find_end(
     resolver: &Resolver<'_>,
     text: &str,
     sender: Option<IpAddr>,
@@ -175,39 +194,58 @@ fn find(
 
     // Only the exact name of a node wins over that of a container.
     let is_node = host_names(status).iter().any(|(peer, name)| name == text || peer.to_string() == text);
+    if is_node {
+        return node_end(resolver, text, resolve_running(status, text));
+    }
+
     let replicas = match sender {
-        _ if is_node => Vec::new(),
         Some(sender) => resolver.replicas_for(sender, text)?,
         None => resolver.replicas(text)?,
     };
-    if let Some(found) = replicas.first() {
-        let name = found.name();
-        let address = found.allocation.address;
-        let peer = found.peer;
-        if replicas.len() > 1 {
-            terminal.print_notes([format!(
-                "{text} has {} addresses: tracing {name} at {address}",
-                replicas.len()
-            )]);
-        }
-        let name = containers::label(&found.allocation).unwrap_or(name);
-        return Ok(TraceEnd { name, address, kind: EndKind::Pod(MeshNode::of(status, peer)) });
+    let Some(first) = replicas.first() else { return node_end(resolver, text, resolver.node(text)) };
+    if replicas.len() > 1 {
+        terminal.print_notes([format!(
+            "{text} has {} addresses: tracing {} at {}",
+            replicas.len(),
+            first.name(),
+            first.allocation.address
+        )]);
     }
+    Ok(pod_end(status, first))
+}
 
-    let peer = if is_node { resolve_running(status, text) } else { resolver.node(text) };
-    let peer = peer.map_err(|error| match error {
+fn pod_end(status: &Status, pod: &Candidate) -> TraceEnd {
+    TraceEnd {
+        name: containers::label(&pod.allocation).unwrap_or_else(|| pod.name()),
+        address: pod.allocation.address,
+        kind: EndKind::Pod(MeshNode::of(status, pod.peer)),
+    }
+}
+
+/// Returns the end for the node that a search for `text` has `found`, or explains why there is none.
+fn node_end(
+    resolver: &Resolver<'_>,
+    text: &str,
+    found: Result<PeerName, NoSuchPeer>,
+) -> CommandResult<TraceEnd> {
+    let status = resolver.status;
+    let peer = found.map_err(|error| match error {
         NoSuchPeer::Ambiguous { .. } => CommandError::usage(error.to_string()),
         NoSuchPeer::Unknown { .. } => unknown_end(resolver, text),
     })?;
-    let message =
-        format!("{} has no address in the overlay yet, or cannot be reached", host_name(status, peer));
-    let address = overlay_address(status, peer).ok_or_else(|| CommandError::usage(message))?;
+    let Some(address) = overlay_address(status, peer) else {
+        return Err(CommandError::usage(format!(
+            "{} has no address in the overlay yet, or cannot be reached",
+            host_name(status, peer)
+        )));
+    };
     Ok(with_address(status, address))
 }
 
 fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
     let mut message =
         format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
+    // If this request fails, the error only lacks a hint.
     let objects = resolver.agent.policies(PodSelection::Named(Vec::new()));
     if objects.is_ok_and(|objects| is_kubernetes(&objects.cluster)) {
         message +=
@@ -216,7 +254,7 @@ fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
     if text.parse::<DomainName>().is_ok() {
         message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
     }
-    CommandError::usage(message + &resolver.offer(text, host_names(resolver.status).into_values()))
+    resolver.unknown_name_error(message, text, host_names(resolver.status).into_values())
 }
 
 /// Returns the end with this address: a node if it is a node's address in the overlay, a pod if a peer owns

@@ -1,0 +1,73 @@
+//! Finds and opens the containers of this node.
+//!
+//! The agent and the node have different names for a container. The agent knows its addresses, DNS names and
+//! workload. The node knows network namespaces, processes, and the names of podman and Docker.
+
+use weave_cni::netns::PodNetns;
+use weave_proto::local::status::AllocationStatus;
+use weave_status::containers::{self, Match, best_matches, match_allocation};
+
+use super::{Candidate, Resolver};
+use crate::container::{self, Container};
+use crate::error::{CommandError, CommandResult};
+
+impl Resolver<'_> {
+    /// Returns the IDs under which this node's status lists the named containers.
+    pub(crate) fn local_ids(&self, text: &str) -> Vec<String> {
+        let listed = containers::find(self.status, &self.search_key(text));
+        let ids = if listed.is_empty() { container::ids_on_node(self.status, text) } else { listed };
+        ids.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Returns the allocations of the one container of this node that a command may change. Empty if there is
+    /// none. The mere beginning of an ID is not enough, because a mistyped name or process ID must not select
+    /// another container.
+    pub(crate) fn one_local(&self, text: &str) -> CommandResult<Vec<AllocationStatus>> {
+        let key = self.search_key(text);
+        let rate = |candidate: &Candidate| {
+            match_allocation(&candidate.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
+        };
+        let found = best_matches(self.local_candidates(containers::all(self.status)), rate);
+        if found.iter().any(|candidate| candidate.allocation.container != found[0].allocation.container) {
+            return Err(CommandError::failed(self.ambiguity(text, &found)));
+        }
+        Ok(found.into_iter().map(|candidate| candidate.allocation).collect())
+    }
+
+    /// Opens a container of this node, which need not be attached. So the node's own names come first.
+    pub(crate) fn open(&self, text: &str) -> CommandResult<(Container, PodNetns)> {
+        match container::open_on_node(text) {
+            // A runtime also takes `db` for the beginning of an ID. A name that the agent knows wins over
+            // that.
+            Ok((found, netns)) if matches_only_id_prefix(&found, text) => match self.one_local(text)?.first()
+            {
+                Some(allocation) if containers::id(allocation) != found.id => {
+                    open_allocation(allocation, text)
+                }
+                // The container is open already. After a restart, it lacks the interface by which
+                // `open_allocation` would recognise it.
+                Some(_) | None => Ok((found, netns)),
+            },
+            Err(CommandError::NoSuchContainer(message)) => match self.one_local(text)?.first() {
+                Some(allocation) => open_allocation(allocation, text),
+                None => Err(self.not_local_error(message, text)),
+            },
+            result => result,
+        }
+    }
+}
+
+fn matches_only_id_prefix(found: &Container, text: &str) -> bool {
+    let is_exact = found.id == text || found.names.iter().any(|name| name == text);
+    found.id.starts_with(text) && !is_exact
+}
+
+/// Opens the container of an allocation, which the operator has named by `text`.
+fn open_allocation(allocation: &AllocationStatus, text: &str) -> CommandResult<(Container, PodNetns)> {
+    container::open_attached(allocation).ok_or_else(|| {
+        CommandError::NoSuchContainer(format!(
+            "{text} has the address {}, but neither podman, Docker nor `ip netns` knows it: name one of its processes",
+            allocation.address
+        ))
+    })
+}
