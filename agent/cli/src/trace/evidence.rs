@@ -12,6 +12,7 @@ use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
 use super::firewalls::{FirewallSteps, Firewalls, has_failed};
+use super::policies::{Policies, PolicyDecision};
 use super::steps::{LossProof, StepResult, TraceStep};
 
 /// The report about a ping, or why its agent could not send it.
@@ -41,17 +42,6 @@ pub(super) struct Evidence {
     pub(super) firewalls: Firewalls,
 }
 
-#[derive(Debug)]
-pub(super) struct Policies {
-    pub(super) is_allowed: bool,
-    pub(super) egress: String,
-    pub(super) ingress: String,
-    /// The lookup that would allow the connection.
-    pub(super) hint: Option<String>,
-    /// The pod may have made that lookup.
-    pub(super) is_uncertain: bool,
-}
-
 impl Evidence {
     pub(super) fn is_answered(&self) -> bool {
         self.whole.answer == TraceAnswer::Accepted
@@ -61,15 +51,17 @@ impl Evidence {
     /// the whole path has reached its destination. `help` is the advice for a failure.
     fn ping_step(&self, step: &'static str, text: String, report: &PingResult, help: &str) -> TraceStep {
         let is_reached = matches!(self.whole.answer, TraceAnswer::Accepted | TraceAnswer::Refused);
-        let (result, reason) = match report {
-            Ok(report) if report.answer == TraceAnswer::Accepted => (StepResult::Ok, String::new()),
-            Ok(_) if is_reached => (StepResult::Unclear, ": no answer to a ping".to_owned()),
-            Ok(_) => (StepResult::Failed, ": no answer to a ping".to_owned()),
-            Err(failure) => (StepResult::Unclear, format!(": not tested, {}", failure.message)),
+        let (result, text) = match report {
+            Ok(report) if report.answer == TraceAnswer::Accepted => (StepResult::Ok, text),
+            Ok(_) => {
+                let result = if is_reached { StepResult::Unclear } else { StepResult::Failed };
+                (result, format!("{text}: no answer to a ping"))
+            }
+            Err(failure) => (StepResult::Unclear, format!("{text}: not tested, {}", failure.message)),
         };
         let next = if result == StepResult::Failed { Some(help.to_owned()) } else { None };
         let round_trip_us = report.as_ref().ok().and_then(|report| report.round_trip_us);
-        TraceStep { result, step, text: text + &reason, round_trip_us, next, proof: LossProof::Ping }
+        TraceStep { result, step, text, round_trip_us, next, proof: LossProof::Ping }
     }
 }
 
@@ -119,19 +111,21 @@ fn describe_end(end: &TraceEnd) -> String {
     }
 }
 
-fn policy_step(Policies { is_allowed, egress, ingress, hint, is_uncertain }: &Policies) -> TraceStep {
+fn policy_step(Policies { decision, egress, ingress, hint }: &Policies) -> TraceStep {
     let mut text = format!("egress: {egress}; ingress: {ingress}");
     if let Some(hint) = hint {
         text += &format!(". {hint}");
     }
-    if *is_allowed {
-        return fact("policy", text);
+    let step = fact("policy", text);
+    match decision {
+        PolicyDecision::Allowed => step,
+        PolicyDecision::Uncertain => TraceStep { result: StepResult::Unclear, ..step },
+        PolicyDecision::Denied => {
+            let next =
+                "change the policy that the text names, or add one that allows the connection".to_owned();
+            TraceStep { result: StepResult::Failed, next: Some(next), ..step }
+        }
     }
-    if *is_uncertain {
-        return TraceStep { result: StepResult::Unclear, ..fact("policy", text) };
-    }
-    let next = "change the policy that the text names, or add one that allows the connection".to_owned();
-    TraceStep { result: StepResult::Failed, next: Some(next), ..fact("policy", text) }
 }
 
 fn describe_route(evidence: &Evidence) -> String {

@@ -55,22 +55,10 @@ pub(super) fn watch(
     let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
     let receiver = ends::with_address(status, destination).peer().filter(|peer| *peer != sender);
 
-    let mut is_answered = false;
-    let mut firewalls = thread::scope(|scope| {
-        let watch = move |peer| ask(agent, peer, Query::Watch { source, content: packet.content });
-        let first = scope.spawn(move || watch(sender));
-        let last = receiver.map(|receiver| scope.spawn(move || watch(receiver)));
-
-        thread::sleep(REPEAT_INTERVAL);
-        while !first.is_finished() || last.as_ref().is_some_and(|last| !last.is_finished()) {
-            match ask::<TraceReport>(agent, sender, Query::Send(packet)) {
-                Ok(repeated) => is_answered |= repeated.answer == TraceAnswer::Accepted,
-                Err(failure) => return Firewalls { first: Some(Err(failure)), last: None },
-            }
-            thread::sleep(REPEAT_INTERVAL);
-        }
-        Firewalls { first: first.join().ok(), last: last.and_then(|last| last.join().ok()) }
-    });
+    let Repetitions { mut firewalls, is_answered } = match repeat(agent, packet, source, sender, receiver) {
+        Ok(repetitions) => repetitions,
+        Err(failure) => return Firewalls::untested(failure),
+    };
 
     // A Service may have sent the repetitions to a pod on a third node.
     if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
@@ -80,9 +68,44 @@ pub(super) fn watch(
         // The reports may describe the repetition that was answered, so they do not explain the loss.
         let message =
             "a repetition was answered. The fault comes and goes, or only some pods of the Service have it";
-        return Firewalls { first: Some(Err(Failure::new(FailureCode::Other, message))), last: None };
+        return Firewalls::untested(Failure::new(FailureCode::Other, message));
     }
     firewalls
+}
+
+/// The result of repeating a packet while the nodes watch.
+struct Repetitions {
+    firewalls: Firewalls,
+    /// Whether any repetition was answered.
+    is_answered: bool,
+}
+
+/// Lets the nodes watch for packets from `source`, and repeats the packet until both have reported. Returns
+/// an error if the sender cannot repeat it.
+fn repeat(
+    agent: &AgentClient,
+    packet: TracePacket,
+    source: SocketAddr,
+    sender: PeerName,
+    receiver: Option<PeerName>,
+) -> Result<Repetitions, Failure> {
+    thread::scope(|scope| {
+        let watch = move |peer| ask(agent, peer, Query::Watch { source, content: packet.content });
+        let first = scope.spawn(move || watch(sender));
+        let last = receiver.map(|receiver| scope.spawn(move || watch(receiver)));
+
+        let mut is_answered = false;
+        thread::sleep(REPEAT_INTERVAL);
+        while !first.is_finished() || last.as_ref().is_some_and(|last| !last.is_finished()) {
+            let repeated: TraceReport = ask(agent, sender, Query::Send(packet))?;
+            is_answered |= repeated.answer == TraceAnswer::Accepted;
+            thread::sleep(REPEAT_INTERVAL);
+        }
+
+        // Joining fails only after a panic, which has printed its message. That node counts as not asked.
+        let firewalls = Firewalls { first: first.join().ok(), last: last.and_then(|last| last.join().ok()) };
+        Ok(Repetitions { firewalls, is_answered })
+    })
 }
 
 fn report(watched: &Watched) -> Option<&FirewallReport> {
@@ -98,6 +121,10 @@ fn has_seen_reply(watched: &Watched) -> bool {
 }
 
 impl Firewalls {
+    const fn untested(reason: Failure) -> Self {
+        Self { first: Some(Err(reason)), last: None }
+    }
+
     /// Returns the packet's destination after the first node's translations.
     pub(super) fn destination(&self) -> Option<SocketAddr> {
         report(&self.first)?.destination

@@ -2,12 +2,13 @@
 //!
 //! [`ends`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]).
 //! One travels the whole path. Pings test its parts: from each node to its pod, and from node to node. If the
-//! first packet is not answered, [`firewalls`] finds the rule that drops it. [`evidence`] turns the results
-//! into the steps that are printed.
+//! first packet is not answered, [`firewalls`] finds the rule that drops it. [`policies`] evaluates the
+//! network policies. [`evidence`] turns the results into the steps that are printed.
 
 mod ends;
 mod evidence;
 mod firewalls;
+mod policies;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -16,21 +17,19 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::de::DeserializeOwned;
 use weave_os::random::random_bytes;
-use weave_policy::{ClusterState, Connection, Endpoint, Protocol};
+use weave_policy::Protocol;
 use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode, PeerQuery, PodSelection};
+use weave_proto::local::control::{Failure, FailureCode, PeerQuery};
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::trace::{PacketContent, TracePacket, TraceReport};
 use weave_settings::values::PortArg;
-use weave_status::answers::policies::PolicyObjects;
 
 use self::ends::{EndKind, TraceEnd};
-use self::evidence::{Evidence, Policies};
+use self::evidence::Evidence;
 use super::client::{AgentClient, ClientError};
 use super::destination::Destination;
 use super::error::{CommandError, CommandResult, Exit};
-use super::policy::{Bypass, Judgement, judge};
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -119,19 +118,9 @@ fn collect(
     to: TraceEnd,
     content: PacketContent,
 ) -> CommandResult<Evidence> {
-    let Some(sender) = from.peer() else {
-        let message = format!(
-            "{} is neither a pod nor a node, so no packet can start there; `weave policy why` says which connections from \
-             outside are allowed",
-            from.name
-        );
-        return Err(CommandError::usage(message));
-    };
-
     // First, one packet travels the whole path.
-    let pod = if matches!(from.kind, EndKind::Pod(_)) { Some(from.address) } else { None };
-    let flow = Some(u64::from_ne_bytes(random_bytes()));
-    let packet = TracePacket { from: pod, to: to.address, content, flow };
+    let sender = sending_peer(&from)?;
+    let packet = whole_path_packet(&from, to.address, content);
     let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
         let message = format!("{}: {}", from.place(), failure.message);
         ClientError::Refused(Failure { message, ..failure })
@@ -149,10 +138,7 @@ fn collect(
 
     // Then pings test the parts of the path.
     let receiver = to.peer().filter(|&receiver| receiver != sender);
-    let mut last_node = receiver.and_then(|receiver| ends::overlay_address(status, receiver));
-    if to.address.is_ipv6() {
-        last_node = last_node.and_then(|address| status.node.ipv6_twin(address));
-    }
+    let last_node = receiver.and_then(|receiver| node_address(status, receiver, &to));
     let between = last_node.map(|address| ping(agent, sender, address));
     // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only
     // some peers, but it includes the destination of the last test packet.
@@ -160,8 +146,30 @@ fn collect(
     let from_pod = ping_pod(agent, &from);
     let to_pod = ping_pod(agent, &to);
 
-    let policies = verdict(agent, status, &from, &to, content);
+    let policies = policies::evaluate(agent, status, &from, &to, content);
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
+}
+
+fn sending_peer(from: &TraceEnd) -> CommandResult<PeerName> {
+    from.peer().ok_or_else(|| {
+        CommandError::usage(format!(
+            "{} is neither a pod nor a node, so no packet can start there; `weave policy why` says which connections from \
+             outside are allowed",
+            from.name
+        ))
+    })
+}
+
+/// Returns the packet from end to end. Its flow number gives all repetitions the same source port.
+fn whole_path_packet(from: &TraceEnd, to: IpAddr, content: PacketContent) -> TracePacket {
+    let pod = if matches!(from.kind, EndKind::Pod(_)) { Some(from.address) } else { None };
+    TracePacket { from: pod, to, content, flow: Some(u64::from_ne_bytes(random_bytes())) }
+}
+
+/// Returns a node's address in the overlay, in the family of the destination `to`.
+fn node_address(status: &Status, peer: PeerName, to: &TraceEnd) -> Option<IpAddr> {
+    let ipv4 = ends::overlay_address(status, peer)?;
+    if to.address.is_ipv6() { status.node.ipv6_twin(ipv4) } else { Some(ipv4) }
 }
 
 /// Lets the node of `peer` ping an address.
@@ -191,58 +199,8 @@ const fn with_port(content: PacketContent, port: u16) -> PacketContent {
     }
 }
 
-/// Returns the decisions of the network policies. `None` if there are no policies.
-fn verdict(
-    agent: &AgentClient,
-    status: &Status,
-    from: &TraceEnd,
-    to: &TraceEnd,
-    content: PacketContent,
-) -> Option<Policies> {
-    let addresses =
-        [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
-    let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
-    // The request fails without Kubernetes, where there are no policies.
-    let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
-    if cluster.policies.is_empty() {
-        return None;
-    }
-
-    let connection = Connection {
-        source: endpoint(cluster, status, from.address),
-        destination: endpoint(cluster, status, to.address),
-        protocol: match content {
-            PacketContent::Ping => Protocol::Other,
-            PacketContent::Tcp(_) => Protocol::Tcp,
-            PacketContent::Udp(_) => Protocol::Udp,
-        },
-        port: port_of(content),
-    };
-    let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
-
-    let mut ingress = verdict.ingress.to_string();
-    if !verdict.ingress.is_allowed()
-        && let Some(bypass) = Bypass::find(agent, cluster, &connection)
-    {
-        ingress = format!("{ingress}; but {bypass}");
-    }
-    Some(Policies {
-        is_allowed: verdict.is_allowed(),
-        egress: verdict.egress.to_string(),
-        ingress,
-        hint,
-        is_uncertain,
-    })
-}
-
-/// Returns what the policies know about an address. The API server may report only one of a pod's addresses.
-fn endpoint<'a>(cluster: &'a ClusterState, status: &Status, address: IpAddr) -> Endpoint<'a> {
-    let found = cluster.endpoint(address);
-    let twin = cluster.endpoint(status.node.to_ipv4(address));
-    Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
-}
-
-/// Returns the method that carries packets from one peer to another.
+/// Returns the method that carries packets from one peer to another. `None` if the sender's status lacks it,
+/// or does not arrive. The trace then shows it as unknown.
 fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) -> Option<MethodStatus> {
     let method_in = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
     if from == status.name {

@@ -2,6 +2,7 @@ use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, Trac
 use weave_status::samples::{peer, sample};
 
 use super::ends::MeshNode;
+use super::policies::{Policies, PolicyDecision};
 use super::*;
 
 fn report(answer: TraceAnswer) -> TraceReport {
@@ -68,8 +69,7 @@ fn first_failed_step_is_the_place_of_the_loss() {
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
     lost.policies = Some(Policies {
         hint: None,
-        is_uncertain: false,
-        is_allowed: false,
+        decision: PolicyDecision::Denied,
         egress: "allowed, no policy decides".to_owned(),
         ingress: "denied, no rule allows it in NetworkPolicy shop/db".to_owned(),
     });

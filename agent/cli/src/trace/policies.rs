@@ -1,0 +1,84 @@
+//! Evaluates the network policies for the packet of `weave trace`.
+
+use std::net::IpAddr;
+
+use weave_policy::{ClusterState, Connection, Endpoint, Protocol};
+use weave_proto::local::control::PodSelection;
+use weave_proto::local::status::Status;
+use weave_proto::peer::trace::PacketContent;
+use weave_status::answers::policies::PolicyObjects;
+
+use super::ends::TraceEnd;
+use super::port_of;
+use crate::client::AgentClient;
+use crate::policy::{Bypass, Judgement, judge};
+
+/// What the policies decide on the packet, with the reason for each direction.
+#[derive(Debug)]
+pub(super) struct Policies {
+    pub(super) decision: PolicyDecision,
+    pub(super) egress: String,
+    pub(super) ingress: String,
+    /// The lookup that would allow the connection.
+    pub(super) hint: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PolicyDecision {
+    Allowed,
+    /// The connection is denied, unless the pod has made a lookup of which this node does not know.
+    Uncertain,
+    Denied,
+}
+
+/// Returns the decisions of the network policies. `None` if there are no policies.
+pub(super) fn evaluate(
+    agent: &AgentClient,
+    status: &Status,
+    from: &TraceEnd,
+    to: &TraceEnd,
+    content: PacketContent,
+) -> Option<Policies> {
+    let addresses =
+        [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
+    let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
+    // The request fails without Kubernetes, where there are no policies.
+    let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
+    if cluster.policies.is_empty() {
+        return None;
+    }
+
+    let connection = Connection {
+        source: endpoint(cluster, status, from.address),
+        destination: endpoint(cluster, status, to.address),
+        protocol: match content {
+            PacketContent::Ping => Protocol::Other,
+            PacketContent::Tcp(_) => Protocol::Tcp,
+            PacketContent::Udp(_) => Protocol::Udp,
+        },
+        port: port_of(content),
+    };
+    let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
+
+    let mut ingress = verdict.ingress.to_string();
+    if !verdict.ingress.is_allowed()
+        && let Some(bypass) = Bypass::find(agent, cluster, &connection)
+    {
+        ingress = format!("{ingress}; but {bypass}");
+    }
+    let decision = if verdict.is_allowed() {
+        PolicyDecision::Allowed
+    } else if is_uncertain {
+        PolicyDecision::Uncertain
+    } else {
+        PolicyDecision::Denied
+    };
+    Some(Policies { decision, egress: verdict.egress.to_string(), ingress, hint })
+}
+
+/// Returns what the policies know about an address. The API server may report only one of a pod's addresses.
+fn endpoint<'a>(cluster: &'a ClusterState, status: &Status, address: IpAddr) -> Endpoint<'a> {
+    let found = cluster.endpoint(address);
+    let twin = cluster.endpoint(status.node.to_ipv4(address));
+    Endpoint { pod: found.pod.or(twin.pod), node: found.node.or(twin.node), ..found }
+}
