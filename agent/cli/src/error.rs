@@ -26,6 +26,18 @@ pub(super) enum Exit {
     Problems = 6,
 }
 
+impl From<FailureCode> for Exit {
+    fn from(code: FailureCode) -> Self {
+        if code == FailureCode::NotReady {
+            Self::NotReady
+        } else if code == FailureCode::Denied {
+            Self::NotPermitted
+        } else {
+            Self::Failed
+        }
+    }
+}
+
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(exit as u8)
@@ -78,12 +90,7 @@ impl CommandError {
         match self {
             Self::Client(ClientError::NotRunning(_)) => Exit::NotRunning,
             Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
-            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::NotReady => {
-                Exit::NotReady
-            }
-            Self::Client(ClientError::Refused(failure)) if failure.code == FailureCode::Denied => {
-                Exit::NotPermitted
-            }
+            Self::Client(ClientError::Refused(failure)) => failure.code.into(),
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
             Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,

@@ -5,6 +5,7 @@ use std::panic::resume_unwind;
 use clap::Args;
 use serde::Serialize;
 use weave_proto::local::control::{Done, Failure, FailureCode, Request};
+use weave_proto::local::status::Status;
 use weave_settings::values::{List, ListOf, parse_peer};
 use weave_settings::{Target, advice};
 use weave_status::peers::{locked_membership, split_lists};
@@ -172,12 +173,40 @@ fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, C
     results
 }
 
-/// One entry of `weave rmpeer --json`.
+/// The agent's response for one peer, and an entry of `weave rmpeer --json`.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Removal<'a> {
     Done { done: Done, peer: &'a str },
     Failed { failed: Failure, peer: &'a str },
+}
+
+impl<'a> Removal<'a> {
+    /// Returns an error if the agent has neither removed the peer nor refused that.
+    fn new(peer: &'a str, result: Result<Done, ClientError>) -> Result<Self, ClientError> {
+        match result {
+            Ok(done) => Ok(Self::Done { done, peer }),
+            Err(ClientError::Refused(failed)) => Ok(Self::Failed { failed, peer }),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn print(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+        match self {
+            Self::Done { done, .. } => terminal.print_line(&done.message)?,
+            Self::Failed { failed, peer } => {
+                terminal.print_message(&format!("weave: cannot remove {peer:?}: {}", failed.message));
+            }
+        }
+        Ok(())
+    }
+
+    fn exit(&self) -> Exit {
+        match self {
+            Self::Done { .. } => Exit::Done,
+            Self::Failed { failed, .. } => failed.code.into(),
+        }
+    }
 }
 
 pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -186,38 +215,40 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
         writeln!(terminal.err, "note: {note}")?;
     }
 
-    let mut outcomes = Vec::new();
-    let mut worst = Exit::Done;
-    let mut has_removed = false;
     let status = agent.status()?;
     let peers = split_lists(&status, &args.peers);
+    let mut removals = Vec::new();
     for (peer, result) in peers.iter().zip(request_removals(agent, &peers)) {
-        match result {
-            Ok(done) if args.output.json => outcomes.push(Removal::Done { done, peer }),
-            Ok(done) => {
-                print_done(&done, args.output, terminal)?;
-                has_removed = true;
-            }
-            Err(ClientError::Refused(failure)) => {
-                worst = worst.max(CommandError::Client(ClientError::Refused(failure.clone())).exit());
-                if args.output.json {
-                    outcomes.push(Removal::Failed { failed: failure, peer });
-                } else {
-                    terminal.print_message(&format!("weave: cannot remove {peer:?}: {}", failure.message));
-                }
-            }
-            Err(error) => return Err(error.into()),
+        let removal = Removal::new(peer, result)?;
+        if !args.output.json {
+            removal.print(terminal)?;
         }
+        removals.push(removal);
     }
 
     if args.output.json {
-        terminal.print_json(&outcomes)?;
-    } else if locked_membership(&status).is_some() {
+        terminal.print_json(&removals)?;
+    } else {
+        print_return_note(&status, &removals, terminal)?;
+    }
+    match removals.iter().map(Removal::exit).max() {
+        None | Some(Exit::Done) => Ok(()),
+        Some(worst) => Err(CommandError::Printed(worst)),
+    }
+}
+
+/// Says how to keep a removed node from joining again.
+fn print_return_note(
+    status: &Status,
+    removals: &[Removal<'_>],
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    if locked_membership(status).is_some() {
         terminal.print_notes([STAYS_MEMBER]);
-    } else if has_removed {
+    } else if removals.iter().any(|removal| matches!(removal, Removal::Done { .. })) {
         writeln!(terminal.err, "note: {CAN_RETURN}")?;
     }
-    if worst == Exit::Done { Ok(()) } else { Err(CommandError::Printed(worst)) }
+    Ok(())
 }
 
 /// The note in a locked mesh, also after a refusal.
