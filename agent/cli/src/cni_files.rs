@@ -12,7 +12,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use serde_json::Value;
 use weave_cni_server::Paths;
-use weave_cni_server::conflist::{self, Conflist};
+use weave_cni_server::conflist::{self, ChainedPlugin, Conflist};
 use weave_diagnose::{doctor, weave_net};
 use weave_proto::Names;
 use weave_proto::names;
@@ -93,40 +93,17 @@ pub(super) fn install(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let replaces_weave_net = !names.are_second();
-    if replaces_weave_net {
-        weave_net::ensure_stopped(&args.data_dir)?;
-        if args.no_network && !args.replace_weave_net {
-            ensure_no_weave_net()?;
-        }
-    }
-
     let CniDirs { bin_dir, conf_dir } = &args.dirs;
-    // Files that are up to date are not written. Without this check, the command could succeed for any user.
-    ensure_writable(bin_dir)?;
-    if !args.no_network {
-        ensure_writable(conf_dir)?;
-    }
-
+    ensure_installable(args, names)?;
     install_plugins(args, names, terminal)?;
     install_drivers(args, names, run_dir, terminal)?;
 
-    let (chained, missing) = conflist::find_standard_plugins(bin_dir);
-    // Docker does not use the standard plugins.
-    if cfg!(test) || !doctor::has_only_docker(Path::new("/")) {
-        for consequence in missing {
-            writeln!(terminal.err, "note: {consequence}")?;
-        }
-    }
+    let chained = find_chained_plugins(bin_dir, terminal)?;
     if !args.hairpin_mode {
         writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
     }
-
-    if replaces_weave_net {
-        for old in weave_net::programs(bin_dir) {
-            fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
-            writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
-        }
+    if replaces_weave_net(names) {
+        remove_legacy_plugins(bin_dir, terminal)?;
     }
     if args.no_network {
         return remove_legacy_network(names, conf_dir, terminal);
@@ -135,9 +112,42 @@ pub(super) fn install(
     for link in conflist::broken_links(bin_dir) {
         writeln!(terminal.err, "note: {link}")?;
     }
-    let absolute = |dir: &Path| std::path::absolute(dir).map_err(failed_to("find the directory", dir));
     let paths = Paths { run_dir: absolute(run_dir)?, data_dir: absolute(&args.data_dir)?, names };
     install_network(&Conflist { paths, chained }, conf_dir, terminal)
+}
+
+fn replaces_weave_net(names: &Names) -> bool {
+    !names.are_second()
+}
+
+/// Refuses an installation that would break Weave Net, or for which the user lacks the rights.
+fn ensure_installable(args: &SetupCniArgs, names: &Names) -> CommandResult {
+    if replaces_weave_net(names) {
+        weave_net::ensure_stopped(&args.data_dir)?;
+        if args.no_network && !args.replace_weave_net {
+            ensure_no_weave_net()?;
+        }
+    }
+
+    // Files that are up to date are not written. Without this check, the command could succeed for any user.
+    ensure_writable(&args.dirs.bin_dir)?;
+    if !args.no_network {
+        ensure_writable(&args.dirs.conf_dir)?;
+    }
+    Ok(())
+}
+
+/// Returns the installed standard plugins, and prints a note for each missing one.
+fn find_chained_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult<Vec<ChainedPlugin>> {
+    let (chained, missing) = conflist::find_standard_plugins(bin_dir);
+    // Docker does not use the standard plugins. Unit tests do not depend on the runtimes of their machine.
+    let are_needed = cfg!(test) || !doctor::has_only_docker(Path::new("/"));
+    if are_needed {
+        for consequence in missing {
+            writeln!(terminal.err, "note: {consequence}")?;
+        }
+    }
+    Ok(chained)
 }
 
 /// Installs the CNI plugins, and `portmap` if the node has none.
@@ -222,38 +232,66 @@ fn report_driver(
     Ok(())
 }
 
+/// How the network file on the node compares with the desired one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NetworkFile {
+    Missing,
+    UpToDate,
+    /// An earlier `weave setup-cni` or Weave Net has written it.
+    Outdated,
+    /// The operator has changed it.
+    Edited,
+}
+
+impl NetworkFile {
+    fn examine(path: &Path, desired: &Conflist) -> io::Result<Self> {
+        let bytes = match fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::Missing),
+            Err(error) => return Err(error),
+        };
+        // Neither program writes invalid JSON.
+        let Ok(found) = serde_json::from_slice::<Value>(&bytes) else { return Ok(Self::Edited) };
+        Ok(if found == desired.render() {
+            Self::UpToDate
+        } else if desired.is_earlier(&found) || weave_net::is_stock_network(&found) {
+            Self::Outdated
+        } else {
+            Self::Edited
+        })
+    }
+}
+
 /// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the
 /// file exists.
 fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
     let names = network.paths.names;
     remove_legacy_network(names, conf_dir, terminal)?;
     let path = conflist::path(names, conf_dir);
-    let found = match fs::read(&path) {
-        Ok(found) => Some(serde_json::from_slice::<Value>(&found).unwrap_or_default()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(failed_to("read the network", &path)(error)),
-    };
-
-    match found {
-        Some(found) if found == network.render() => {
-            writeln!(terminal.out, "{} is up to date", path.display())?;
-        }
-        Some(found) if !network.is_earlier(&found) && !weave_net::is_stock_network(&found) => {
-            writeln!(
-                terminal.out,
-                "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",
-                path.display()
-            )?;
-        }
-        found => {
+    match NetworkFile::examine(&path, network).map_err(failed_to("read the network", &path))? {
+        NetworkFile::UpToDate => writeln!(terminal.out, "{} is up to date", path.display())?,
+        NetworkFile::Edited => writeln!(
+            terminal.out,
+            "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",
+            path.display()
+        )?,
+        file @ (NetworkFile::Missing | NetworkFile::Outdated) => {
             network.install(conf_dir).map_err(failed_to("write the network", &path))?;
-            let done = if found.is_some() { "updated" } else { "installed" };
+            let done = if file == NetworkFile::Missing { "installed" } else { "updated" };
             writeln!(terminal.out, "{done} {}", path.display())?;
         }
     }
 
     if let Some(hidden) = conflist::hidden_by(names, conf_dir) {
         writeln!(terminal.err, "note: {hidden}")?;
+    }
+    Ok(())
+}
+
+fn remove_legacy_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
+    for old in weave_net::programs(bin_dir) {
+        fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
+        writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
     }
     Ok(())
 }
@@ -294,7 +332,7 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
 /// Returns the programs that `weave setup-cni` has installed.
 fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
     let mut programs = vec![bin_dir.join(names.plugin)];
-    if !names.are_second() {
+    if replaces_weave_net(names) {
         programs.push(bin_dir.join(IPAM_PLUGIN));
     }
     programs.extend(conflist::own_loopback(names, bin_dir));
@@ -305,6 +343,10 @@ fn plugin_next_to_this_program() -> CommandResult<PathBuf> {
     let program =
         std::env::current_exe().map_err(failed_to("find the directory of", Path::new("this program")))?;
     Ok(program.with_file_name(names::USUAL.plugin))
+}
+
+fn absolute(dir: &Path) -> CommandResult<PathBuf> {
+    std::path::absolute(dir).map_err(failed_to("find the directory", dir))
 }
 
 fn failed_to(action: &str, path: &Path) -> impl Fn(io::Error) -> CommandError {

@@ -20,7 +20,7 @@ use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER, NO_UDP_OFFLOAD, POD_PLU
 use weave_status::render;
 use weave_store::Store;
 
-use self::departure::{end_agent, removal_advice};
+use self::departure::{Departure, end_agent, removal_advice};
 use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
 use super::client::AgentClient;
 use super::cni_files::{self, CniDirs};
@@ -87,12 +87,12 @@ pub(super) fn reset(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     if args.output.json {
-        return report(args.output, terminal, |terminal| remove(agent, args, paths, backend, terminal));
+        return report(args.output, terminal, |terminal| reset_node(agent, args, paths, backend, terminal));
     }
-    remove(agent, args, paths, backend, terminal)?.error.map_or(Ok(()), Err)
+    reset_node(agent, args, paths, backend, terminal)?.error.map_or(Ok(()), Err)
 }
 
-fn remove(
+fn reset_node(
     agent: &AgentClient,
     args: &ResetArgs,
     paths: &ResetPaths,
@@ -107,25 +107,30 @@ fn remove(
     }
 
     ensure_removable(agent, args, paths)?;
-    let is_locked = LOCKED.at(&args.data_dir).exists();
-    let departure = end_agent(agent, args.force, is_locked, &paths.run_dir)?;
-    let is_late = departure.as_ref().is_some_and(|departure| departure.is_late);
-    let message = match departure {
-        Some(departure) => Some(departure.text),
-        None => Store::mesh_member(&args.data_dir).map(|name| removal_advice(name, is_locked)),
-    };
-
+    let departure = depart(agent, args, &paths.run_dir)?;
     let items = remove_objects(args, paths, backend, terminal);
+
     print_items(&items, terminal)?;
-    if let Some(message) = &message {
-        writeln!(terminal.out, "{message}")?;
+    let mut outcome = outcome_of(&items);
+    if let Some(Departure { text, is_late }) = &departure {
+        writeln!(terminal.out, "{text}")?;
+        if *is_late {
+            outcome.error.get_or_insert(CommandError::Printed(Exit::NotReady));
+        }
     }
-    let mut outcome =
-        outcome_of(&items).with_details(Details::Reset { message, objects: objects_of(&items) });
-    if is_late {
-        outcome.error.get_or_insert(CommandError::Printed(Exit::NotReady));
+    let message = departure.map(|departure| departure.text);
+    Ok(outcome.with_details(Details::Reset { message, objects: objects_of(&items) }))
+}
+
+/// Ends a running agent, and returns what becomes of the node's addresses. `None` if it was in no mesh.
+fn depart(agent: &AgentClient, args: &ResetArgs, run_dir: &Path) -> CommandResult<Option<Departure>> {
+    let is_locked = LOCKED.at(&args.data_dir).exists();
+    if let Some(departure) = end_agent(agent, args.force, is_locked, run_dir)? {
+        return Ok(Some(departure));
     }
-    Ok(outcome)
+    // No agent has handed the addresses over, so the operator must free them.
+    let name = Store::mesh_member(&args.data_dir);
+    Ok(name.map(|name| Departure { text: removal_advice(name, is_locked), is_late: false }))
 }
 
 /// Refuses a reset that would break Weave Net, or take the admin key from other nodes.
@@ -185,6 +190,7 @@ fn is_admin_of_others(agent: &AgentClient, data_dir: &Path) -> bool {
     }
     let members = match agent.status() {
         Ok(status) => status.membership.map(|membership| membership.members.len()),
+        // Without a response of the agent, its store has the list.
         Err(_) => Store::member_count(data_dir),
     };
     // Without a list, nothing shows that the key is no longer needed.
@@ -237,6 +243,7 @@ fn print_items(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResul
             Ok(ResetOutcome::Kept) => writeln!(terminal.out, "would remove {what}")?,
             Ok(ResetOutcome::Absent) => {}
             Err(reason) => {
+                // The outcome has the failure, even if standard error is closed.
                 let _ =
                     writeln!(terminal.err, "weave: cannot remove {what}: {}", render::clean_lines(reason));
             }
