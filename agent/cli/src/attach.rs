@@ -103,24 +103,11 @@ pub(super) fn attach(
     if *without_dns {
         attachments.container.names.clear();
     }
-    for stale in &attachments.stale {
-        attachments.del(stale)?;
-    }
+    attachments.remove_stale()?;
 
     let addresses = Vec::from_iter(attachments.present.iter().map(|allocation| allocation.address));
     let earlier_policies = policies_at(agent, &addresses);
-    let count_before = attachments.present.len();
-    let attached = match attachments.attach_all(agent, &wanted, labels) {
-        Ok(attached) => attached,
-        Err(error) => {
-            // Attach all or none. The first error is the one that explains the failure.
-            for new in attachments.present.iter().skip(count_before) {
-                let _ = attachments.del(new);
-            }
-            return Err(error);
-        }
-    };
-
+    let attached = attachments.attach_all_or_none(agent, &wanted, labels)?;
     for policy in earlier_policies.difference(&policies_at(agent, &addresses)) {
         terminal.print_notes([format!(
             "{policy} no longer applies to this container, because --label replaces all its earlier labels"
@@ -179,12 +166,20 @@ fn ensure_selectable(wanted: &[AddressChoice], present: &[AllocationStatus], nam
     Ok(())
 }
 
-/// Returns the interfaces of a container that have an address of this node, and the container's DNS names.
+/// A container with an address of this node.
+pub(super) struct AttachedContainer {
+    /// The interfaces that have such an address.
+    pub(super) interfaces: Vec<AttachmentKey>,
+    /// The DNS names that the container has from its runtime.
+    pub(super) names: Vec<String>,
+}
+
+/// Finds a container. Returns an error if it has no address of this node.
 pub(super) fn find_attached(
     agent: &AgentClient,
     name: &str,
     run_dir: &Path,
-) -> CommandResult<(Vec<AttachmentKey>, Vec<String>)> {
+) -> CommandResult<AttachedContainer> {
     let (present, names) = match Attachments::open(agent, name, run_dir) {
         Ok(Attachments { present, container, .. }) => (present, container.names),
         // The agent also knows the containers of runtimes that this command cannot ask.
@@ -200,10 +195,11 @@ pub(super) fn find_attached(
     if present.is_empty() {
         return Err(CommandError::failed(format!("{name} has no address of weave: attach it first")));
     }
-    let keys = present
-        .into_iter()
-        .map(|allocation| AttachmentKey { container: allocation.container, interface: allocation.interface });
-    Ok((keys.collect(), names))
+    Ok(AttachedContainer { interfaces: present.iter().map(key_of).collect(), names })
+}
+
+fn key_of(allocation: &AllocationStatus) -> AttachmentKey {
+    AttachmentKey { container: allocation.container.clone(), interface: allocation.interface.clone() }
 }
 
 /// The interfaces by which one container is attached to the network.
@@ -248,6 +244,28 @@ impl<'a> Attachments<'a> {
         })
     }
 
+    fn remove_stale(&self) -> CommandResult {
+        self.stale.iter().try_for_each(|stale| self.del(stale))
+    }
+
+    /// Like [`Self::attach_all`], but removes the new interfaces again after an error.
+    fn attach_all_or_none(
+        &mut self,
+        agent: &AgentClient,
+        wanted: &[AddressChoice],
+        labels: &[(String, String)],
+    ) -> CommandResult<Vec<AllocationStatus>> {
+        let count_before = self.present.len();
+        let result = self.attach_all(agent, wanted, labels);
+        if result.is_err() {
+            for new in self.present.iter().skip(count_before) {
+                // The first error is the one that explains the failure.
+                let _ = self.del(new);
+            }
+        }
+        result
+    }
+
     /// Returns an interface for each choice, and adds those that are missing. `labels` join those of the
     /// container's runtime.
     fn attach_all(
@@ -267,33 +285,24 @@ impl<'a> Attachments<'a> {
         }
         // This comes last, so that a refused address leaves the labels as they were.
         if !labels.is_empty() {
-            self.relabel(earlier)?;
+            self.relabel(&earlier)?;
         }
         Ok(attached)
     }
 
     /// Gives the container's labels to these interfaces.
-    fn relabel(&self, interfaces: Vec<AllocationStatus>) -> CommandResult {
+    fn relabel(&self, interfaces: &[AllocationStatus]) -> CommandResult {
         let Container { names, labels, .. } = &self.container;
-        for AllocationStatus { container, interface, .. } in interfaces {
+        for interface in interfaces {
             let description = ContainerDescription { name: names.first().cloned(), labels: labels.clone() };
-            let describe = Describe { key: AttachmentKey { container, interface }, description };
+            let describe = Describe { key: key_of(interface), description };
             perform(self.run_dir, Call::Describe(describe), &[])?;
         }
         Ok(())
     }
 
     fn add(&mut self, agent: &AgentClient, choice: AddressChoice) -> CommandResult<AllocationStatus> {
-        // Network policies would not apply to a further address of a pod.
-        if let Some(other) =
-            self.present.iter().find(|allocation| !is_attached_interface(&allocation.interface))
-        {
-            let address = other.address;
-            return Err(CommandError::failed(format!(
-                "the container has {address} from its runtime: choose its address there"
-            )));
-        }
-
+        self.ensure_no_runtime_interface()?;
         let interface = self.free_interface_name();
         let address = if let AddressChoice::Fixed(address) = choice { Some(address) } else { None };
         let add = Add {
@@ -310,14 +319,28 @@ impl<'a> Attachments<'a> {
         };
         request_or_refuse(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
 
-        let mut allocations = agent.status()?.ipam.into_iter().flat_map(|ipam| ipam.allocations);
-        let Some(new) = allocations
-            .find(|allocation| allocation.interface == interface && is_inside(allocation, &self.netns))
-        else {
-            return Err(CommandError::failed("the agent does not list the new address"));
-        };
+        let new = self.listed_allocation(agent, &interface)?;
         self.present.push(new.clone());
         Ok(new)
+    }
+
+    /// Refuses a container that its runtime has attached. Network policies would not apply to a further
+    /// address of a pod.
+    fn ensure_no_runtime_interface(&self) -> CommandResult {
+        match self.present.iter().find(|allocation| !is_attached_interface(&allocation.interface)) {
+            Some(AllocationStatus { address, .. }) => Err(CommandError::failed(format!(
+                "the container has {address} from its runtime: choose its address there"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns what the agent lists for a new interface of the container.
+    fn listed_allocation(&self, agent: &AgentClient, interface: &str) -> CommandResult<AllocationStatus> {
+        let mut allocations = agent.status()?.ipam.into_iter().flat_map(|ipam| ipam.allocations);
+        allocations
+            .find(|allocation| allocation.interface == interface && is_inside(allocation, &self.netns))
+            .ok_or_else(|| CommandError::failed("the agent does not list the new address"))
     }
 
     /// Returns the first of `ethwe`, `ethwe1`, `ethwe2` and so on that the container does not have.
@@ -332,9 +355,7 @@ impl<'a> Attachments<'a> {
     }
 
     fn del(&self, attachment: &AllocationStatus) -> CommandResult {
-        let AllocationStatus { container, interface, .. } = attachment.clone();
-        let key = AttachmentKey { container, interface };
-        let del = Del { key, network: NETWORK.to_owned(), begun: now() };
+        let del = Del { key: key_of(attachment), network: NETWORK.to_owned(), begun: now() };
         Ok(perform(self.run_dir, Call::Del(del), &self.netns.descriptors())?)
     }
 }

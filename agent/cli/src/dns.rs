@@ -13,7 +13,7 @@ use weave_settings::values::Url;
 use weave_status::peers::host_names;
 use weave_status::render::Table;
 
-use super::attach::find_attached;
+use super::attach::{AttachedContainer, find_attached};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::resolver::Resolver;
@@ -85,22 +85,27 @@ pub(super) fn remove(
     let selections = named_objects(agent, args, run_dir)?.selections;
     let mut has_removed = false;
     for selection in &selections {
-        has_removed |= !agent.dns(DnsRequest::Remove(selection.clone()))?.unchanged;
+        let response = agent.dns(DnsRequest::Remove(selection.clone()))?;
+        has_removed |= !response.unchanged;
     }
     if has_removed {
         return Ok(());
     }
 
+    ensure_absent(agent, &selections)?;
+    // The name is absent, as the operator wants. Weave Net and all releases exit with 0 here, and scripts
+    // rely on that.
+    terminal.print_notes(["nothing was removed, because there is no such name"]);
+    Ok(())
+}
+
+/// Returns an error if the mesh still has a selected name. The error says how to remove it.
+fn ensure_absent(agent: &AgentClient, selections: &[NameSelection]) -> CommandResult {
     let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
     let domain = domain.unwrap_or_default();
-    let Some(kept) =
-        names.iter().find(|listed| selections.iter().any(|selection| selects(selection, listed, &domain)))
-    else {
-        // The name is absent, as the operator wants. Weave Net and all releases exit with 0 here, and scripts
-        // rely on that.
-        terminal.print_notes(["nothing was removed, because there is no such name"]);
-        return Ok(());
-    };
+    let is_selected =
+        |listed: &&NameStatus| selections.iter().any(|selection| selects(selection, listed, &domain));
+    let Some(kept) = names.iter().find(is_selected) else { return Ok(()) };
 
     let node = host_names(&agent.status()?).remove(&kept.peer).unwrap_or_else(|| kept.peer.to_string());
     let with_container = match &kept.container {
@@ -141,11 +146,11 @@ fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comman
     match other_words {
         [] => Ok(NamedObjects { selections: vec![selection], container_names: Vec::new() }),
         [container] => {
-            let (attachments, container_names) = find_attached(agent, container, run_dir)?;
+            let AttachedContainer { interfaces, names } = find_attached(agent, container, run_dir)?;
             let for_interface = |key| NameSelection { attachment: Some(key), ..selection.clone() };
             Ok(NamedObjects {
-                selections: attachments.into_iter().map(for_interface).collect(),
-                container_names,
+                selections: interfaces.into_iter().map(for_interface).collect(),
+                container_names: names,
             })
         }
         [word, ..] => Err(CommandError::usage(format!(
@@ -161,21 +166,9 @@ fn absolute_if_dotted(name: &str) -> String {
 
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
 pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
-    let (server, _) = server(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
+    let server = DnsServer::request(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
     let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
-    let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
-
-    let mut addresses = Vec::new();
-    // A DNS name gets only the server's answer, because the operator tests the server with this command.
-    let is_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_id || !is_dns_name {
-        addresses = container_addresses(agent, name)?;
-    }
-    if is_dns_name && addresses.is_empty() {
-        addresses = ask_server(server, name)
-            .map_err(|error| CommandError::failed(format!("cannot look up {name:?} at {server}: {error}")))?;
-    }
-
+    let addresses = find_addresses(agent, &server, name)?;
     if addresses.is_empty() {
         writeln!(terminal.err, "note: {name:?} has no address")?;
     }
@@ -183,6 +176,27 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
         writeln!(terminal.out, "{address}")?;
     }
     Ok(())
+}
+
+/// Returns the addresses of a DNS name, or of the containers with another kind of name.
+///
+/// A DNS name gets only the server's answer, because the operator tests the server with this command.
+fn find_addresses(agent: &AgentClient, server: &DnsServer, name: &str) -> CommandResult<Vec<IpAddr>> {
+    let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
+    if !is_dns_name {
+        return container_addresses(agent, name);
+    }
+
+    let may_be_id = name.len() >= MIN_ID_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if may_be_id {
+        let addresses = container_addresses(agent, name)?;
+        if !addresses.is_empty() {
+            return Ok(addresses);
+        }
+    }
+    server.look_up(name).map_err(|error| {
+        CommandError::failed(format!("cannot look up {name:?} at {}: {error}", server.address))
+    })
 }
 
 /// Returns the addresses of the named containers, in both families.
@@ -197,13 +211,10 @@ fn container_addresses(agent: &AgentClient, name: &str) -> CommandResult<Vec<IpA
     Ok(addresses)
 }
 
-fn ask_server(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(weave_dns::lookup(server, name))
-}
-
 pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
-    let Some((_, domain)) = server(agent)? else { return Ok(writeln!(terminal.err, "note: {OFF}")?) };
+    let Some(DnsServer { domain, .. }) = DnsServer::request(agent)? else {
+        return Ok(writeln!(terminal.err, "note: {OFF}")?);
+    };
     if agent.status()?.node.hidden {
         writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
     }
@@ -212,16 +223,29 @@ pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandR
     Ok(writeln!(terminal.out, "--dns={DNS_ADDRESS} --dns-search={domain}. --dns-option=ndots:1")?)
 }
 
-/// Returns the server's address and its domain. `None` if DNS is off.
-fn server(agent: &AgentClient) -> CommandResult<Option<(IpAddr, String)>> {
-    let DnsStatus { domain, address, .. } = agent.dns(DnsRequest::Settings)?;
-    let Some(domain) = domain else { return Ok(None) };
-    let Some(address) = address else {
-        return Err(CommandError::not_ready(
-            "the DNS server does not listen: `weave status` shows the reason",
-        ));
-    };
-    Ok(Some((address, domain)))
+/// The DNS server of this node's agent.
+struct DnsServer {
+    address: IpAddr,
+    domain: String,
+}
+
+impl DnsServer {
+    /// Asks the agent for its server. `None` if DNS is off.
+    fn request(agent: &AgentClient) -> CommandResult<Option<Self>> {
+        let DnsStatus { domain, address, .. } = agent.dns(DnsRequest::Settings)?;
+        let Some(domain) = domain else { return Ok(None) };
+        let Some(address) = address else {
+            return Err(CommandError::not_ready(
+                "the DNS server does not listen: `weave status` shows the reason",
+            ));
+        };
+        Ok(Some(Self { address, domain }))
+    }
+
+    fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(weave_dns::lookup(self.address, name))
+    }
 }
 
 /// Lists the names of all nodes, in the columns of Weave Net.

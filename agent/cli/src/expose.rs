@@ -11,7 +11,7 @@ use serde::Serialize;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::Request;
 use weave_proto::local::directory::DnsRequest;
-use weave_proto::local::status::{NodeStatus, Status};
+use weave_proto::local::status::Status;
 
 use super::address::{self, AddressArg, AddressChoice};
 use super::client::{AgentClient, ClientError};
@@ -59,25 +59,30 @@ firewall: published ports and the node's other addresses stay open, and containe
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
     let named = named_or(&[own], agent, args, own)?;
-
-    let mut added = Vec::new();
-    for &address in named.iter().filter(|&address| *address != own) {
-        if !extra.contains(&address) {
-            added.push(address);
-        }
-        if let Err(error) = agent.execute(&Request::AddAddress { address }) {
-            // Add all or none. The first error is the one that explains the failure.
-            for address in added {
-                let _ = agent.execute(&Request::RemoveAddress { address });
-            }
-            return Err(error.into());
-        }
-    }
-
+    let named_extra: Vec<_> = named.iter().copied().filter(|&address| address != own).collect();
+    add_all_or_none(agent, &named_extra, &extra)?;
     if named.contains(&own) {
         agent.execute(&Request::Expose {})?;
     }
     print(named, args, terminal)
+}
+
+/// Gives the node extra addresses. After an error, removes those again that were not `present` before.
+fn add_all_or_none(agent: &AgentClient, addresses: &[IpAddr], present: &[IpAddr]) -> Result<(), ClientError> {
+    let mut added = Vec::new();
+    for &address in addresses {
+        if !present.contains(&address) {
+            added.push(address);
+        }
+        if let Err(error) = agent.execute(&Request::AddAddress { address }) {
+            for address in added {
+                // The first error is the one that explains the failure.
+                let _ = agent.execute(&Request::RemoveAddress { address });
+            }
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -90,25 +95,32 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
         writeln!(terminal.err, "weave: this node does not have {address}; `weave ps` lists its addresses")?;
     }
 
-    // After an error, still close the other addresses.
-    let mut first_error = None;
-    for &address in &present {
-        let request = if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
-        if let Err(error) = agent.execute(&request) {
-            first_error.get_or_insert(error);
-        }
-    }
-    if let Some(error) = first_error {
-        return Err(error.into());
-    }
-
-    if present.contains(&own) && agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some()) {
+    close_all(agent, &present, own)?;
+    if present.contains(&own) && has_dns(agent) {
         writeln!(
             terminal.err,
             "note: containers that ask this node's DNS server resolve no names now; `weave expose` opens it again"
         )?;
     }
     print(present, args, terminal)
+}
+
+/// Closes the node's `own` address, and removes the extra ones. Continues after an error, and returns the
+/// first.
+fn close_all(agent: &AgentClient, addresses: &[IpAddr], own: IpAddr) -> Result<(), ClientError> {
+    let mut first_error = None;
+    for &address in addresses {
+        let request = if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
+        if let Err(error) = agent.execute(&request) {
+            first_error.get_or_insert(error);
+        }
+    }
+    first_error.map_or(Ok(()), Err)
+}
+
+/// Returns whether the agent serves DNS. Only a note depends on that, so a failed request counts as no.
+fn has_dns(agent: &AgentClient) -> bool {
+    agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some())
 }
 
 /// Returns the addresses on the command line, or `default` if there are none. `net:default` stands for the
@@ -143,26 +155,31 @@ struct NodeAddresses {
     extra: Vec<IpAddr>,
 }
 
+impl NodeAddresses {
+    /// Returns `None` if the node has no address yet.
+    fn from_status(status: &Status) -> Option<Self> {
+        let own = status.node.address?;
+        // The allocator also knows addresses that the kernel does not have yet.
+        let node = AttachmentKey::expose().container;
+        let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
+        let extra =
+            allocations.filter(|allocation| allocation.container == node && allocation.address != own);
+        Some(Self { own, extra: extra.map(|allocation| allocation.address).collect() })
+    }
+}
+
 /// Returns the node's addresses. Waits for an agent that is starting.
 fn wait_for_addresses(agent: &AgentClient) -> CommandResult<NodeAddresses> {
     let started = Instant::now();
     loop {
         let temporary_error = match agent.status() {
-            Ok(Status { node: NodeStatus { address: Some(own), .. }, ipam, .. }) => {
-                // The allocator also knows addresses that the kernel does not have yet.
-                let node = AttachmentKey::expose().container;
-                let allocations = ipam.iter().flat_map(|ipam| &ipam.allocations);
-                let extra = allocations
-                    .filter(|allocation| allocation.container == node && allocation.address != own);
-                return Ok(NodeAddresses {
-                    own,
-                    extra: extra.map(|allocation| allocation.address).collect(),
-                });
-            }
-            Ok(status) => {
-                let reason = status.waiting_for.join("; ");
-                CommandError::not_ready(format!("this node has no address yet: {reason}"))
-            }
+            Ok(status) => match NodeAddresses::from_status(&status) {
+                Some(addresses) => return Ok(addresses),
+                None => {
+                    let reason = status.waiting_for.join("; ");
+                    CommandError::not_ready(format!("this node has no address yet: {reason}"))
+                }
+            },
             Err(error @ ClientError::NotRunning(_)) => error.into(),
             Err(error) => return Err(error.into()),
         };
