@@ -90,12 +90,12 @@ pub(super) fn run(
     args: &ChangeSecretArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    if args.secret_of.is_none() {
+    let Some(namespace) = &args.secret_of else {
         return Err(CommandError::usage(
             "in Kubernetes, run `kubectl weave change-secret` with the plugin of this version; elsewhere, follow \
              docs/tasks/operate.md#change-the-mesh-secret",
         ));
-    }
+    };
 
     // The parser's message could quote the secret.
     let object = serde_json::from_reader(std::io::stdin().lock())
@@ -107,8 +107,9 @@ pub(super) fn run(
         change.last_step(args.force).map_err(CommandError::Agent)?
     };
 
-    let count = wait_for_agents(agent, change.fingerprint, args, terminal)?;
-    writeln!(terminal.err, "{count} agents {}.", result_of(step))?;
+    let AgentCount { confirmed, expected } =
+        wait_for_agents(agent, change.fingerprint, namespace, args, terminal)?;
+    writeln!(terminal.err, "{confirmed} of {expected} agents {}.", result_of(step))?;
     if !args.wait_only {
         writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?)?;
     }
@@ -125,50 +126,34 @@ const fn result_of(step: Step) -> &'static str {
     }
 }
 
-/// Waits until all agents report the fingerprint, except the skipped ones. Returns their number, as in "2 of
-/// 3".
+struct AgentCount {
+    confirmed: usize,
+    /// The nodes of the mesh, including the skipped ones.
+    expected: usize,
+}
+
+/// Waits until all agents report the fingerprint, except the skipped ones. `namespace` is that of the Secret.
 fn wait_for_agents(
     agent: &AgentClient,
     fingerprint: u64,
+    namespace: &str,
     args: &ChangeSecretArgs,
     terminal: &mut Terminal<'_>,
-) -> CommandResult<String> {
+) -> CommandResult<AgentCount> {
     let started = Instant::now();
     let mut status = agent.status()?;
-    let skipped = split_lists(&status, &args.without).into_iter().map(|node| resolve_peer(&status, &node));
-    let skipped = skipped.collect::<Result<BTreeSet<_>, _>>()?;
-
-    let mut confirmed = BTreeSet::new();
-    let mut printed = BTreeSet::new();
+    let mut confirmations = Confirmations::new(fingerprint, &status, &args.without)?;
+    let mut printed_notes = BTreeSet::new();
     loop {
         let names = expected_nodes(&status);
-        let peers = names
-            .keys()
-            .copied()
-            .filter(|peer| !skipped.contains(peer) && !confirmed.contains(peer))
-            .collect();
-        let query =
-            PeerQuery { peers, query: Query::Secrets {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
-        let mut delays = BTreeMap::<Delay, BTreeSet<&String>>::new();
-        agent.ask(query, |answer| match delay(&status, &answer, fingerprint) {
-            Some(delay) => delays.entry(delay).or_default().extend(names.get(&answer.peer)),
-            None => {
-                confirmed.insert(answer.peer);
-            }
-        })?;
+        let delays = confirmations.ask(agent, &status, &names)?;
         if delays.is_empty() {
-            return Ok(format!("{} of {}", confirmed.len(), names.len()));
+            return Ok(AgentCount { confirmed: confirmations.confirmed.len(), expected: names.len() });
         }
 
         let is_late = started.elapsed().as_secs() >= args.timeout;
         if is_late || started.elapsed() >= NOTE_DELAY {
-            for (delay, nodes) in &delays {
-                let advice = delay.advice(args.secret_of.as_deref().unwrap_or_default());
-                let note = format!("waiting for {}: {advice}", abridged(nodes, MAX_NAMED_NODES));
-                if printed.insert(note.clone()) {
-                    terminal.print_notes([note]);
-                }
-            }
+            print_new_notes(&delays, namespace, &mut printed_notes, terminal);
         }
         if is_late {
             let nodes: Vec<_> = delays.values().flatten().collect();
@@ -180,6 +165,66 @@ fn wait_for_agents(
 
         std::thread::sleep(POLL_INTERVAL);
         status = agent.status()?;
+    }
+}
+
+/// The host names of the nodes for which the command waits, by the reason.
+type Delays<'a> = BTreeMap<Delay, BTreeSet<&'a String>>;
+
+/// Tracks which agents have reported the fingerprint of the Secret's list.
+struct Confirmations {
+    fingerprint: u64,
+    skipped: BTreeSet<PeerName>,
+    confirmed: BTreeSet<PeerName>,
+}
+
+impl Confirmations {
+    /// Returns an error if a name in `without` stands for no node, or for several.
+    fn new(fingerprint: u64, status: &Status, without: &[String]) -> CommandResult<Self> {
+        let mut skipped = BTreeSet::new();
+        for node in split_lists(status, without) {
+            skipped.insert(resolve_peer(status, &node)?);
+        }
+        Ok(Self { fingerprint, skipped, confirmed: BTreeSet::new() })
+    }
+
+    /// Asks those of the nodes whose confirmation is missing. Returns the ones that still do not confirm.
+    fn ask<'a>(
+        &mut self,
+        agent: &AgentClient,
+        status: &Status,
+        names: &'a BTreeMap<PeerName, String>,
+    ) -> CommandResult<Delays<'a>> {
+        let awaited =
+            names.keys().filter(|peer| !self.skipped.contains(peer) && !self.confirmed.contains(peer));
+        let peers = awaited.copied().collect();
+        let query =
+            PeerQuery { peers, query: Query::Secrets {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+
+        let mut delays = Delays::new();
+        agent.ask(query, |answer| match delay(status, &answer, self.fingerprint) {
+            Some(delay) => delays.entry(delay).or_default().extend(names.get(&answer.peer)),
+            None => {
+                self.confirmed.insert(answer.peer);
+            }
+        })?;
+        Ok(delays)
+    }
+}
+
+/// Prints a note for each delay, unless `printed` has it already.
+fn print_new_notes(
+    delays: &Delays<'_>,
+    namespace: &str,
+    printed: &mut BTreeSet<String>,
+    terminal: &mut Terminal<'_>,
+) {
+    for (delay, nodes) in delays {
+        let note = format!("waiting for {}: {}", abridged(nodes, MAX_NAMED_NODES), delay.advice(namespace));
+        if !printed.contains(&note) {
+            terminal.print_notes([&note]);
+            printed.insert(note);
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod plan;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::slice;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
@@ -75,20 +76,8 @@ pub(super) fn check(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let status = agent.status()?;
-    let is_locked = locked_membership(&status).is_some();
-    // Each test of a revoked node would fail, and blame the other node.
-    let is_alone = !status.router.peers.iter().any(|peer| peer.reachable && peer.name != status.name);
-    if is_alone && is_locked && !status.waiting_for.is_empty() {
-        return Err(CommandError::failed(format!("cannot test any path: {}", status.waiting_for.join("; "))));
-    }
-
-    let named = split_lists(&status, &args.nodes);
-    let chosen: BTreeSet<_> =
-        named.iter().map(|node| resolve_running(&status, node)).collect::<Result<_, _>>()?;
-    if let Some(peer) = chosen.iter().find(|peer| is_locked && is_revoked(&status, **peer)) {
-        return Err(CommandError::failed(format!("the node {peer} is revoked, so no path leads to it")));
-    }
-
+    ensure_admitted(&status)?;
+    let chosen = chosen_nodes(&status, &args.nodes)?;
     let labels = nodes_to_test(&status, &chosen, terminal);
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
     let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
@@ -108,9 +97,9 @@ pub(super) fn check(
         labels,
         answers,
         plan,
+        is_locked: locked_membership(&status).is_some(),
         plaintext: status.router.plaintext_peers,
         ports,
-        is_locked,
         screen: terminal.screen(),
     };
 
@@ -120,6 +109,30 @@ pub(super) fn check(
         write!(terminal.out, "{summary}")?;
     }
     if summary.is_ok() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Refuses a check from a node that a locked mesh keeps waiting, such as a revoked one. Each test would fail,
+/// and blame the other node.
+fn ensure_admitted(status: &Status) -> CommandResult {
+    let is_alone = !status.router.peers.iter().any(|peer| peer.reachable && peer.name != status.name);
+    if is_alone && locked_membership(status).is_some() && !status.waiting_for.is_empty() {
+        return Err(CommandError::failed(format!("cannot test any path: {}", status.waiting_for.join("; "))));
+    }
+    Ok(())
+}
+
+/// Resolves the names on the command line. Refuses a revoked node.
+fn chosen_nodes(status: &Status, words: &[String]) -> CommandResult<BTreeSet<PeerName>> {
+    let mut chosen = BTreeSet::new();
+    for node in split_lists(status, words) {
+        chosen.insert(resolve_running(status, &node)?);
+    }
+    if locked_membership(status).is_some()
+        && let Some(peer) = chosen.iter().find(|peer| is_revoked(status, **peer))
+    {
+        return Err(CommandError::failed(format!("the node {peer} is revoked, so no path leads to it")));
+    }
+    Ok(chosen)
 }
 
 /// Returns the nodes with their labels. Leaves out and names those whose absence is normal, unless they are
@@ -153,38 +166,49 @@ fn ask_groups(
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
 
-    let groups = Mutex::new(plan.groups.iter());
-    let next_group = || lock(&groups).next();
+    let queue = &Mutex::new(plan.groups.iter());
     let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
-        // Each thread takes one group after the other, and sends the answers to the calling thread.
         for sender in vec![sender; plan.parallel()] {
-            scope.spawn(move || {
-                while let Some(group) = next_group() {
-                    // Sending fails only after an error, which ends the check.
-                    let asked = agent.ask(query(group, &plan.chosen), |answer| drop(sender.send(Ok(answer))));
-                    if let Err(error) = asked {
-                        // Taking the remaining groups stops all threads.
-                        while next_group().is_some() {}
-                        let _ = sender.send(Err(error));
-                    }
-                }
-            });
+            scope.spawn(move || ask_queued_groups(agent, queue, &plan.chosen, &sender));
         }
 
         let mut answers = Answers::new();
         for result in results {
-            let PeerAnswer { peer, result } = result?;
-            let answer = match (answers.remove(&peer), result.and_then(parse)) {
-                (Some(Ok(earlier)), Ok(further)) => Ok(merged(earlier, further, plan.chosen.len())),
-                (Some(Err(failure)), _) | (_, Err(failure)) => Err(failure),
-                (None, Ok(first)) => Ok(first),
-            };
-            answers.insert(peer, answer);
+            add_answer(&mut answers, result?, plan.chosen.len());
             terminal.progress(&format!("{} of {nodes} nodes have finished", answers.len()));
         }
         Ok(answers)
     })
+}
+
+/// Takes one group after the other from a queue that all threads share, and sends the answers to `results`.
+fn ask_queued_groups(
+    agent: &AgentClient,
+    queue: &Mutex<slice::Iter<'_, BTreeSet<PeerName>>>,
+    chosen: &BTreeSet<PeerName>,
+    results: &mpsc::Sender<Result<PeerAnswer, ClientError>>,
+) {
+    let next_group = || lock(queue).next();
+    while let Some(group) = next_group() {
+        // Sending fails only after an error, which ends the check.
+        let asked = agent.ask(query(group, chosen), |answer| drop(results.send(Ok(answer))));
+        if let Err(error) = asked {
+            // An empty queue stops all threads.
+            *lock(queue) = slice::Iter::default();
+            let _ = results.send(Err(error));
+        }
+    }
+}
+
+/// Records a node's answer for one group. If it has failed in any group, the first failure counts.
+fn add_answer(answers: &mut Answers, PeerAnswer { peer, result }: PeerAnswer, chosen_nodes: usize) {
+    let answer = match (answers.remove(&peer), result.and_then(parse)) {
+        (Some(Ok(earlier)), Ok(further)) => Ok(merged(earlier, further, chosen_nodes)),
+        (Some(Err(failure)), _) | (_, Err(failure)) => Err(failure),
+        (None, Ok(first)) => Ok(first),
+    };
+    answers.insert(peer, answer);
 }
 
 fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {

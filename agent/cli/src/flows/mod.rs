@@ -178,10 +178,19 @@ fn show(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> C
         write!(terminal.out, "{table}")?;
     }
     terminal.out.flush()?;
+    print_warnings(&report, terminal);
+    ensure_complete(agent, args, report)
+}
+
+fn print_warnings(report: &FlowReport, terminal: &mut Terminal<'_>) {
     for warning in report.warnings() {
+        // A closed standard error must not change the exit status.
         let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
     }
+}
 
+/// Fails if a node's answer is missing. A node that may be absent counts only if `--node` names it.
+fn ensure_complete(agent: &AgentClient, args: &FlowsArgs, mut report: FlowReport) -> CommandResult {
     if args.node.is_none() && !have_all_answered(&report) {
         remove_excused_gaps(&mut report, &agent.status()?);
     }
@@ -215,14 +224,21 @@ fn parse_name(text: &str) -> Result<String, String> {
 
 /// Refuses an invalid network, unless it is an address as `weave ps` prints it.
 fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
-    let is_address = |text: &str| text.parse::<IpAddr>().is_ok();
-    if end.split_once('/').is_some_and(|(address, _)| is_address(address))
-        && let Err(error) = end.parse::<Cidr>()
-        && !agent.status().is_ok_and(|status| is_address(&Resolver { agent, status: &status }.normalise(end)))
-    {
-        return Err(CommandError::usage(error.to_string()));
+    let has_network_form = end.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
+    if !has_network_form {
+        return Ok(());
     }
-    Ok(())
+    match end.parse::<Cidr>() {
+        Err(error) if !is_printed_address(agent, end) => Err(CommandError::usage(error.to_string())),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns whether `end` is an address of the pod CIDR with its prefix length.
+fn is_printed_address(agent: &AgentClient, end: &str) -> bool {
+    // Only the agent knows the pod CIDR. Without it, the text stays an invalid network.
+    let Ok(status) = agent.status() else { return false };
+    Resolver { agent, status: &status }.normalise(end).parse::<IpAddr>().is_ok()
 }
 
 pub(super) fn parse_since(text: &str) -> Result<Since, String> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use weave_proto::PeerKey;
 use weave_proto::local::members::{LockCandidate, LockPreview, MembersRequest};
-use weave_proto::local::status::{DataEncryption, Status};
+use weave_proto::local::status::{DataEncryption, MembershipStatus, Status};
 use weave_settings::sources::Source;
 use weave_status::peers::{is_revoked, locked_membership};
 use weave_status::render::Table;
@@ -61,33 +61,41 @@ pub(crate) fn lock(
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
     // A closed pipe would end the command with success, although the mesh is not locked.
     let _ = terminal.print_table(&table(&status, &preview));
-
-    let admitted: Vec<_> =
-        preview.peers.iter().filter(|peer| admitted_key(&status, peer).is_some()).collect();
-    let outdated: Vec<_> =
-        admitted.iter().filter(|peer| !peer.supported).map(|peer| host_name(peer)).collect();
-    if !outdated.is_empty() {
-        return Err(CommandError::failed(format!(
-            "cannot lock yet: waiting for the update of these agents, which have 0.2.0 or older: {}. \
-             Update them, or remove those that are gone with `weave rmpeer`. Then run `weave lock` again",
-            outdated.join(", ")
-        )));
-    }
+    ensure_updated(&status, &preview)?;
 
     terminal.print_notes(remaining_gaps(&status, &preview));
     terminal.print_notes(returning_values(&status));
     terminal.confirm("Lock the mesh with these nodes as its members?", args.confirm.yes)?;
 
-    let keys = admitted.iter().filter_map(|peer| peer.key).collect();
+    let keys = preview.peers.iter().filter_map(|peer| Admission::of(&status, peer).key()).collect();
     let locked = agent.change_members(MembersRequest::Lock { keys })?;
+    print_locked(&locked, terminal)?;
+
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?;
+    Ok(Outcome::changed().with_rollout(rollout))
+}
+
+/// Refuses the lock while the agent of a future member does not support it.
+fn ensure_updated(status: &Status, preview: &LockPreview) -> CommandResult {
+    let outdated = preview.peers.iter().filter(|peer| Admission::of(status, peer) == Admission::AfterUpdate);
+    let outdated: Vec<_> = outdated.map(host_name).collect();
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    Err(CommandError::failed(format!(
+        "cannot lock yet: waiting for the update of these agents, which have 0.2.0 or older: {}. \
+         Update them, or remove those that are gone with `weave rmpeer`. Then run `weave lock` again",
+        outdated.join(", ")
+    )))
+}
+
+fn print_locked(locked: &MembershipStatus, terminal: &mut Terminal<'_>) -> CommandResult {
     let count = locked.members.len();
     let noun = if count == 1 { "member" } else { "members" };
     writeln!(terminal.out, "The mesh is locked, with {count} {noun}. This node is its admin node.")?;
     writeln!(terminal.out, "Public admin key: {}", locked.admin_key)?;
     terminal.print_notes(["back this node up with `weave admin backup FILE`. `weave invite` adds a node"]);
-
-    let rollout = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?;
-    Ok(Outcome::changed().with_rollout(rollout))
+    Ok(())
 }
 
 /// Returns a note if the mesh still has values from an earlier lock.
@@ -108,8 +116,31 @@ fn host_name(peer: &LockCandidate) -> String {
     peer.nickname.as_ref().map_or_else(|| peer.name.to_string(), ToString::to_string)
 }
 
-fn admitted_key(status: &Status, peer: &LockCandidate) -> Option<PeerKey> {
-    if is_revoked(status, peer.name) { None } else { peer.key }
+/// Whether the lock makes a peer a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Admission {
+    Admitted(PeerKey),
+    /// Its agent does not support locked meshes.
+    AfterUpdate,
+    Revoked,
+    UnknownKey,
+}
+
+impl Admission {
+    fn of(status: &Status, peer: &LockCandidate) -> Self {
+        if is_revoked(status, peer.name) {
+            return Self::Revoked;
+        }
+        match peer.key {
+            Some(key) if peer.supported => Self::Admitted(key),
+            Some(_) => Self::AfterUpdate,
+            None => Self::UnknownKey,
+        }
+    }
+
+    const fn key(self) -> Option<PeerKey> {
+        if let Self::Admitted(key) = self { Some(key) } else { None }
+    }
 }
 
 fn table(status: &Status, preview: &LockPreview) -> Table {
@@ -121,11 +152,11 @@ fn table(status: &Status, preview: &LockPreview) -> Table {
             (false, true) => "online",
             (false, false) => "offline",
         };
-        let verdict = match admitted_key(status, peer) {
-            Some(_) if peer.supported => "yes",
-            Some(_) => "after its update",
-            None if is_revoked(status, peer.name) => "no: it was revoked",
-            None => "no: its key is unknown",
+        let verdict = match Admission::of(status, peer) {
+            Admission::Admitted(_) => "yes",
+            Admission::AfterUpdate => "after its update",
+            Admission::Revoked => "no: it was revoked",
+            Admission::UnknownKey => "no: its key is unknown",
         };
         table.row([host_name(peer), peer.name.to_string(), state.to_owned(), verdict.to_owned()]);
     }

@@ -102,31 +102,44 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
 
     // Nodes may have joined while the operator read the question.
     let status = agent.status()?;
-    let Change { names, cancelled, changed } = request_revocation(agent, &status, args, peers)?;
-    if !args.output.json {
-        print_change(&names, &cancelled, terminal)?;
-        if !changed {
-            terminal.print_line(UNCHANGED)?;
-        }
-    }
-
-    let rollout = wait_for_nodes(agent, &status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
-    if !args.output.json {
-        write!(terminal.out, "{rollout}")?;
-    }
-
+    let change = request_revocation(agent, &status, args, peers)?;
     let limit = if args.no_wait { Duration::ZERO } else { REMOVAL_TIMEOUT };
-    terminal.progress("waiting until the addresses are free");
-    let revoked = wait_for_addresses(agent, names, limit);
-    terminal.progress("");
-
-    let result = rollout.result();
     if args.output.json {
-        terminal.print_json(&Revocation { changed, revoked: revoked?, cancelled, rollout })?;
+        follow_in_json(agent, &status, change, limit, terminal)
     } else {
-        print_addresses(&revoked?, terminal)?;
+        follow_in_text(agent, &status, change, limit, terminal)
     }
-    result
+}
+
+/// Waits for the nodes, and up to `limit` for the addresses. Prints each result as soon as it is known.
+fn follow_in_text(
+    agent: &AgentClient,
+    before: &Status,
+    change: Change,
+    limit: Duration,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    change.print(terminal)?;
+    let rollout = wait_for_nodes(agent, before, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
+    write!(terminal.out, "{rollout}")?;
+    let revoked = wait_for_addresses(agent, change.names, limit, terminal)?;
+    print_addresses(&revoked, terminal)?;
+    rollout.result()
+}
+
+/// Like [`follow_in_text`], but prints one document at the end.
+fn follow_in_json(
+    agent: &AgentClient,
+    before: &Status,
+    Change { names, cancelled, changed }: Change,
+    limit: Duration,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let rollout = wait_for_nodes(agent, before, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
+    let revoked = wait_for_addresses(agent, names, limit, terminal)?;
+    let document = Revocation { changed, revoked, cancelled, rollout };
+    terminal.print_json(&document)?;
+    document.rollout.result()
 }
 
 /// What the requests have done to the member list.
@@ -137,6 +150,23 @@ struct Change {
     cancelled: Vec<String>,
     /// False if an earlier command has done all of it.
     changed: bool,
+}
+
+impl Change {
+    fn print(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+        if self.names.is_empty() {
+            terminal.print_line("The invitation has no member to revoke.")?;
+        } else {
+            terminal.print_line(&format!("Revoked {}.", abridged(self.names.values(), MAX_NAMED)))?;
+        }
+        for id in &self.cancelled {
+            writeln!(terminal.out, "Cancelled the invitation {id}, which was still open.")?;
+        }
+        if !self.changed {
+            terminal.print_line(UNCHANGED)?;
+        }
+        Ok(())
+    }
 }
 
 /// Revokes the peers. With `--invitation`, cancels that first, and revokes all that it has admitted by then.
@@ -174,6 +204,7 @@ fn confirm(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     if !args.yes {
+        // A closed pipe must not end the command with success before it has revoked anything.
         let _ = write!(terminal.err, "{}", table(status, peers));
     }
     terminal.print_notes(risks(status, peers));
@@ -253,28 +284,30 @@ fn newly_cancelled(before: &MembershipStatus, after: &MembershipStatus) -> Vec<S
         .collect()
 }
 
-fn print_change(
-    names: &BTreeMap<PeerName, String>,
-    cancelled: &[String],
-    terminal: &mut Terminal<'_>,
-) -> CommandResult {
-    if names.is_empty() {
-        terminal.print_line("The invitation has no member to revoke.")?;
-    } else {
-        terminal.print_line(&format!("Revoked {}.", abridged(names.values(), MAX_NAMED)))?;
-    }
-    for id in cancelled {
-        writeln!(terminal.out, "Cancelled the invitation {id}, which was still open.")?;
-    }
-    Ok(())
-}
-
 /// Waits until the peers own no addresses, or `limit` is over.
 fn wait_for_addresses(
     agent: &AgentClient,
     names: BTreeMap<PeerName, String>,
     limit: Duration,
+    terminal: &mut Terminal<'_>,
 ) -> CommandResult<Vec<RevokedNode>> {
+    terminal.progress("waiting until the addresses are free");
+    let owners = poll_owners(agent, &names, limit);
+    terminal.progress("");
+
+    let owners = owners?;
+    Ok(names
+        .into_iter()
+        .map(|(peer, name)| RevokedNode { name, peer, addresses_free: !owners.contains(&peer) })
+        .collect())
+}
+
+/// Returns those of the peers that still own addresses after `limit`. Returns earlier if none does.
+fn poll_owners(
+    agent: &AgentClient,
+    names: &BTreeMap<PeerName, String>,
+    limit: Duration,
+) -> CommandResult<BTreeSet<PeerName>> {
     let deadline = Instant::now() + limit;
     let mut owners: BTreeSet<_> = names.keys().copied().collect();
     loop {
@@ -285,15 +318,10 @@ fn wait_for_addresses(
             owners = shares.map(|share| share.peer).filter(|peer| names.contains_key(peer)).collect();
         }
         if owners.is_empty() || Instant::now() >= deadline {
-            break;
+            return Ok(owners);
         }
         sleep(POLL_INTERVAL);
     }
-
-    Ok(names
-        .into_iter()
-        .map(|(peer, name)| RevokedNode { name, peer, addresses_free: !owners.contains(&peer) })
-        .collect())
 }
 
 fn print_addresses(revoked: &[RevokedNode], terminal: &mut Terminal<'_>) -> CommandResult {

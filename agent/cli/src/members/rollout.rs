@@ -84,24 +84,14 @@ pub(crate) fn wait_for_nodes(
 ) -> CommandResult<Rollout> {
     let start = Instant::now();
     let deadline = start + limit;
-    let (status, version) = own_list(agent, deadline)?;
+    let (status, version) = wait_for_own_list(agent, deadline)?;
     let online = &reachable_peers(before) | &reachable_peers(&status);
     let names = unique_labels(member_names(&status));
     let waiting: BTreeSet<_> = names.keys().copied().filter(|peer| online.contains(peer)).collect();
-    let mut tracker =
-        Tracker { goal, version, start, silent: waiting.clone(), waiting, states: BTreeMap::new() };
+    let mut tracker = Tracker::new(goal, version, start, waiting);
 
     loop {
-        let answers = ask(agent, tracker.waiting.iter().copied().collect());
-        tracker.silent.retain(|peer| !answers.contains_key(peer));
-        if !tracker.silent.is_empty()
-            && start.elapsed() >= SILENCE_TIMEOUT
-            && let Ok(now) = agent.status()
-        {
-            tracker.give_up_unreachable(before, &now);
-        }
-        tracker.handle_answers(answers);
-
+        tracker.poll(agent, before);
         if tracker.waiting.is_empty() || Instant::now() >= deadline {
             break;
         }
@@ -127,6 +117,23 @@ struct Tracker {
 }
 
 impl Tracker {
+    fn new(goal: Goal, version: ListVersion, start: Instant, waiting: BTreeSet<PeerName>) -> Self {
+        Self { goal, version, start, silent: waiting.clone(), waiting, states: BTreeMap::new() }
+    }
+
+    /// Asks the awaited nodes once, and updates their states. `before` is the status before the change.
+    fn poll(&mut self, agent: &AgentClient, before: &Status) {
+        let answers = ask(agent, self.waiting.iter().copied().collect());
+        self.silent.retain(|peer| !answers.contains_key(peer));
+
+        let has_overdue_nodes = !self.silent.is_empty() && self.start.elapsed() >= SILENCE_TIMEOUT;
+        // The request fails while this node's agent restarts. The next poll repeats it.
+        if has_overdue_nodes && let Ok(now) = agent.status() {
+            self.give_up_unreachable(before, &now);
+        }
+        self.handle_answers(answers);
+    }
+
     /// Stops waiting for silent nodes that are unreachable `now`. A node that had just lost its power still
     /// counted as connected `before` the change.
     fn give_up_unreachable(&mut self, before: &Status, now: &Status) {
@@ -150,6 +157,7 @@ impl Tracker {
             let needs_operator = has_other_key && self.start.elapsed() >= GOSSIP_TIMEOUT;
 
             let mut state = node_state(answer, &self.version, self.goal);
+            // An old agent also reports a failure for an unknown setting that asks nothing of it.
             if matches!(&state, NodeState::Failed(reason) if is_about_other_nodes(reason, peer)) {
                 state = NodeState::Done;
             }
@@ -171,14 +179,11 @@ impl Tracker {
     }
 }
 
-/// Returns this node's status, and the version of its list.
-fn own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(Status, ListVersion)> {
+/// Waits until this node's agent has a list. Returns its status, and the version of that list.
+fn wait_for_own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(Status, ListVersion)> {
     loop {
-        if let Ok(status) = agent.status()
-            && status.membership.is_some()
-            && let Some(own) = ask(agent, vec![status.name]).remove(&status.name)
-        {
-            return Ok((status, own.version()));
+        if let Some(own) = request_own_list(agent) {
+            return Ok(own);
         }
         if Instant::now() >= deadline {
             return Err(CommandError::failed(
@@ -187,6 +192,13 @@ fn own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(Status, Li
         }
         sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns `None` while the agent restarts, or has not loaded its list.
+fn request_own_list(agent: &AgentClient) -> Option<(Status, ListVersion)> {
+    let status = agent.status().ok().filter(|status| status.membership.is_some())?;
+    let own = ask(agent, vec![status.name]).remove(&status.name)?;
+    Some((status, own.version()))
 }
 
 /// Returns the answers of the peers that have a list.
@@ -215,7 +227,9 @@ fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -
     if !progress.seen.contains(version.stamp) {
         return NodeState::Pending("has not received it yet".to_owned());
     }
-    if progress.is_unsaved && !matches!((goal, &progress.applied), (Goal::Applied, Applied::Failed(_))) {
+    // The node's own reason for a failure says more than the guess about its disk.
+    let has_own_reason = goal == Goal::Applied && matches!(progress.applied, Applied::Failed(_));
+    if progress.is_unsaved && !has_own_reason {
         return NodeState::Failed(
             "it cannot save the change, so a restart may lose it: is the disk full?".to_owned(),
         );
