@@ -13,7 +13,7 @@ use weave_proto::peer::members::PolicyBundle;
 
 use super::args::ApplyArgs;
 use super::bundle::{pack, refuse_emptied_files, without_errors};
-use super::observed::{Observations, to_result, to_text};
+use super::observed::{Observations, ensure_safe, trial_text};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::members::{Change, Details, Goal, Outcome, admin_status, report, wait_for_nodes};
@@ -32,25 +32,46 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
     let applied = request_bundle(agent, MembersRequest::ShowPolicies {})?;
     let bundle = choose_bundle(agent, args, applied.as_ref(), &status, terminal)?;
     let is_new = applied.as_ref() != Some(&bundle);
-    if args.dry_run && !is_new {
-        terminal.print_line("Nothing would change: the mesh has these policies.")?;
-        return Ok(Outcome::unchanged().with_details(Details::DryRun { openings: None, would_change: false }));
+    if args.dry_run {
+        return if is_new {
+            dry_run(agent, args, &status, &bundle, terminal)
+        } else {
+            empty_dry_run(terminal)
+        };
     }
 
     let manifests = parse_bundle(&bundle, args)?;
     if is_new {
         let comparison = compare(agent, &manifests, terminal)?;
-        let trial = try_out(agent, args, &status, &comparison, terminal);
-        if args.dry_run {
-            let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };
-            let mut outcome = Outcome::unchanged().with_details(details);
-            outcome.error = trial.err();
-            return Ok(outcome);
-        }
-        trial?;
+        try_out(agent, args, &status, &comparison, terminal)?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
     roll_out(agent, &status, bundle, is_new, terminal)
+}
+
+/// Prints what new policies would change. The outcome has an error if they would break something.
+fn dry_run(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    status: &Status,
+    bundle: &PolicyBundle,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
+    let manifests = parse_bundle(bundle, args)?;
+    let comparison = compare(agent, &manifests, terminal)?;
+    let verdict = try_out(agent, args, status, &comparison, terminal)
+        .and_then(|effects| effects.ensure_harmless(&comparison));
+
+    let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };
+    let mut outcome = Outcome::unchanged().with_details(details);
+    outcome.error = verdict.err();
+    Ok(outcome)
+}
+
+/// Ends a dry run for policies that the mesh has already.
+fn empty_dry_run(terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    terminal.print_line("Nothing would change: the mesh has these policies.")?;
+    Ok(Outcome::unchanged().with_details(Details::DryRun { openings: None, would_change: false }))
 }
 
 /// Returns the files of the folder, or with `--previous` those from before the last change.
@@ -100,6 +121,7 @@ fn roll_out(
     Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
 }
 
+/// Requests the present or the previous files. `None` if the agent sends none.
 fn request_bundle(agent: &AgentClient, request: MembersRequest) -> CommandResult<Option<PolicyBundle>> {
     Ok(if let MembersAnswer::Policies(bundle) = agent.members(request)? { bundle } else { None })
 }
@@ -131,38 +153,56 @@ fn compare<'a>(
 
     let opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
     for opening in &opened {
-        let _ = writeln!(terminal.out, "open   {opening}");
+        print_preview(&format!("open   {opening}"), terminal);
     }
     Ok(Comparison { manifests, had_policies: !before.policies.is_empty(), opened })
 }
 
-/// Prints how the policies would treat observed flows. In a dry run, fails if they would break something.
+/// What new policies would do to running containers.
+struct Effects {
+    /// Whether any policy isolates some containers, because their labels are unknown.
+    isolates_unlabelled: bool,
+    /// `None` if no node has sent its flow log.
+    trial: Option<Trial>,
+}
+
+impl Effects {
+    /// Returns an error if the policies would break something, or if that is uncertain.
+    fn ensure_harmless(&self, comparison: &Comparison<'_>) -> CommandResult {
+        let Some(trial) = &self.trial else { return Ok(()) };
+        if self.isolates_unlabelled && !comparison.had_policies {
+            return Err(CommandError::failed("the first policy would isolate the containers named above"));
+        }
+        ensure_safe(trial, "the lines above")
+    }
+}
+
+/// Prints how the policies would treat containers and observed flows. With `--fail-on-opening`, fails if they
+/// would open something.
 fn try_out(
     agent: &AgentClient,
     args: &ApplyArgs,
     status: &Status,
     comparison: &Comparison<'_>,
     terminal: &mut Terminal<'_>,
-) -> CommandResult {
+) -> CommandResult<Effects> {
     const OPENS: &str = "the policies would open what is named above, and --fail-on-opening forbids that";
     if args.fail_on_opening && !comparison.opened.is_empty() {
         return Err(CommandError::failed(OPENS));
     }
     let manifests = comparison.manifests;
-    let isolates =
-        !manifests.policies.is_empty() && super::isolation::report(agent, status, manifests, terminal)?;
+    let isolates_unlabelled = if manifests.policies.is_empty() {
+        false
+    } else {
+        super::isolation::report(agent, status, manifests, terminal)?
+    };
 
-    let Some(trial) = replay_flows(agent, args, manifests, terminal)? else { return Ok(()) };
-    if args.fail_on_opening && !trial.replay.opened.is_empty() {
+    let trial = replay_flows(agent, args, manifests, terminal)?;
+    let opens_flows = trial.as_ref().is_some_and(|trial| !trial.replay.opened.is_empty());
+    if args.fail_on_opening && opens_flows {
         return Err(CommandError::failed(OPENS));
     }
-    if !args.dry_run {
-        return Ok(());
-    }
-    if isolates && !comparison.had_policies {
-        return Err(CommandError::failed("the first policy would isolate the containers named above"));
-    }
-    to_result(&trial, "the lines above")
+    Ok(Effects { isolates_unlabelled, trial })
 }
 
 /// Tries the policies on the flow log, and prints the result. `None` if no node has sent its log. That is an
@@ -183,14 +223,14 @@ fn replay_flows(
             }
         };
     // `--since` limits only the gaps. Older flows still count.
-    if args.since.is_some() {
-        report.flows = whole_log;
+    if let Some(flows) = whole_log {
+        report.flows = flows;
     }
 
     let trial = Trial::of_replacement(&report, &cluster, manifests);
     terminal.print_notes(&trial.notes);
-    let text = to_text(&trial, &report, "These policies", terminal.screen());
-    let _ = writeln!(terminal.out, "{text}");
+    let text = trial_text(&trial, &report, "These policies", terminal.screen());
+    print_preview(&text, terminal);
     Ok(Some(trial))
 }
 
@@ -202,9 +242,14 @@ fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Ter
             (Some(old), Some(new)) if old != new => ("change", new),
             _ => continue,
         };
-        // A closed pipe must not end the command with success before it has applied anything.
-        let _ = writeln!(terminal.out, "{change:<7}{policy}");
+        print_preview(&format!("{change:<7}{policy}"), terminal);
     }
+}
+
+/// Prints a line before the change, and ignores errors. A closed pipe must not end the command with success
+/// before it has applied anything.
+fn print_preview(line: &str, terminal: &mut Terminal<'_>) {
+    let _ = writeln!(terminal.out, "{line}");
 }
 
 /// Prints the applied files as one stream of YAML.

@@ -34,17 +34,17 @@ pub(super) fn check(
     let Observations { report, whole_log, cluster } =
         Observations::request(agent, only_namespace, args.since, terminal)?;
     let mut trial = Trial::of_manifests(&report, &cluster, manifests);
-    trial.try_older_flows(&whole_log, &cluster, manifests);
+    trial.try_older_flows(&whole_log.unwrap_or_default(), &cluster, manifests);
     terminal.print_notes(&trial.notes);
 
     let text = if args.output.json {
         serde_json::to_string_pretty(&TrialDocument::new(&trial, &report)).map_err(std::io::Error::from)?
     } else {
-        to_text(&trial, &report, "These manifests", terminal.screen())
+        trial_text(&trial, &report, "These manifests", terminal.screen())
     };
     // A closed pipe must not hide the exit status.
     let printed = writeln!(terminal.out, "{text}");
-    to_result(&trial, "the lines above")?;
+    ensure_safe(&trial, "the lines above")?;
     Ok(printed?)
 }
 
@@ -69,8 +69,8 @@ fn only_affected_namespace(manifests: &ClusterState) -> CommandResult<Option<&st
 /// The flow log, and today's objects of the cluster.
 pub(super) struct Observations {
     pub(super) report: FlowReport,
-    /// The flows of any age if the report is limited to a period. Otherwise it is empty.
-    pub(super) whole_log: Vec<Flow>,
+    /// The flows of any age. `None` if the report is not limited to a period, and so has them itself.
+    pub(super) whole_log: Option<Vec<Flow>>,
     pub(super) cluster: Cluster,
 }
 
@@ -98,35 +98,39 @@ impl Observations {
         report.oldest_start = report.oldest_start.max(start);
         report.newest_start = report.newest_start.max(start);
 
-        let whole_log = match since {
-            Some(_) => {
-                gather(agent, &FlowFilter { since_seconds: None, ..filter }, None, terminal)?
-                    .by_workload()
-                    .flows
-            }
-            None => Vec::new(),
+        let whole_log = if since.is_some() {
+            let filter = FlowFilter { since_seconds: None, ..filter };
+            Some(gather(agent, &filter, None, terminal)?.by_workload().flows)
+        } else {
+            None
         };
 
-        let ends =
-            report.flows.iter().chain(&whole_log).flat_map(|flow| [&flow.key.source, &flow.key.destination]);
-        let mut namespaces: BTreeSet<_> = ends.filter_map(|end| end.namespace()).chain(namespace).collect();
-        if namespaces.len() > MAX_NAMED_NAMESPACES {
-            namespaces.clear();
-        }
-        let selection = PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect());
-        let objects = agent.policies(selection)?;
-
-        let status = agent.status()?;
-        let ipv4_range = if status.node.ipv6_only { None } else { status.ipam.map(|ipam| ipam.range) };
-        let ipv6_range = status.node.ipv6_range.and_then(|range| range.try_into().ok());
-        Ok(Self {
-            report,
-            whole_log,
-            cluster: Cluster::new(objects.cluster, ipv4_range, ipv6_range)
-                .with_probes(&objects.probes)
-                .with_multicast(has_multicast(agent)?),
-        })
+        let flows = report.flows.iter().chain(whole_log.iter().flatten());
+        let cluster = request_cluster(agent, pods_of(flows, namespace))?;
+        Ok(Self { report, whole_log, cluster })
     }
+}
+
+/// Selects the pods in `namespace`, and in the namespaces of the flows' ends.
+fn pods_of<'a>(flows: impl Iterator<Item = &'a Flow>, namespace: Option<&'a str>) -> PodSelection {
+    let ends = flows.flat_map(|flow| [&flow.key.source, &flow.key.destination]);
+    let namespaces: BTreeSet<_> = ends.filter_map(|end| end.namespace()).chain(namespace).collect();
+    if namespaces.len() > MAX_NAMED_NAMESPACES {
+        // An empty list selects all namespaces.
+        return PodSelection::Workloads(Vec::new());
+    }
+    PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect())
+}
+
+/// Requests the objects and settings that decide on the flows of the selected pods.
+fn request_cluster(agent: &AgentClient, pods: PodSelection) -> Result<Cluster, ClientError> {
+    let objects = agent.policies(pods)?;
+    let status = agent.status()?;
+    let ipv4_range = if status.node.ipv6_only { None } else { status.ipam.map(|ipam| ipam.range) };
+    let ipv6_range = status.node.ipv6_range.and_then(|range| range.try_into().ok());
+    Ok(Cluster::new(objects.cluster, ipv4_range, ipv6_range)
+        .with_probes(&objects.probes)
+        .with_multicast(has_multicast(agent)?))
 }
 
 /// Returns whether multicast is on. An agent without it refuses to list the groups.
@@ -140,7 +144,7 @@ fn has_multicast(agent: &AgentClient) -> Result<bool, ClientError> {
 
 /// Returns the error with the command's exit status, unless the policies are safe. `doubts` says where the
 /// reasons are.
-pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
+pub(super) fn ensure_safe(trial: &Trial, doubts: &str) -> CommandResult {
     match trial.outcome() {
         Outcome::Safe => Ok(()),
         Outcome::Denies => Err(CommandError::Printed(Exit::Failed)),
@@ -157,7 +161,12 @@ pub(super) fn to_result(trial: &Trial, doubts: &str) -> CommandResult {
 }
 
 /// Returns the flows that would be denied, and a summary. `subject` names the manifests, in the plural.
-pub(super) fn to_text(trial: &Trial, report: &FlowReport, subject: &str, screen: Option<Screen>) -> String {
+pub(super) fn trial_text(
+    trial: &Trial,
+    report: &FlowReport,
+    subject: &str,
+    screen: Option<Screen>,
+) -> String {
     let now = unix_time();
     let Replay { flows, denied, uncertain, opened } = &trial.replay;
     let mut text = String::new();

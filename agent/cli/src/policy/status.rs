@@ -2,7 +2,6 @@
 //! pod.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ pub(crate) fn status(
     let status = agent.status()?;
     let Some(text) = pod else { return show_node(agent, &status, output, terminal) };
     let name = pod_name(&Resolver { agent, status: &status }, text)?;
-    show_pod(agent, &status, &name, output, terminal)
+    show_pod(agent, &name, output, terminal)
 }
 
 fn show_node(
@@ -44,7 +43,7 @@ fn show_node(
 ) -> CommandResult {
     let mut cluster = agent.policies(PodSelection::Local)?.cluster;
     if cluster.policies.is_empty() {
-        add_attached_pods(status, None, &mut cluster);
+        add_attached_pods(&mut cluster, status);
     }
     if output.json {
         return terminal.print_json(&node_document(&cluster, status));
@@ -53,14 +52,13 @@ fn show_node(
     let text = if cluster.policies.is_empty() {
         format!("{NO_POLICIES}\n")
     } else {
-        overview(&cluster, status, terminal.screen())
+        node_text(&cluster, status, terminal.screen())
     };
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 
 fn show_pod(
     agent: &AgentClient,
-    status: &Status,
     name: &ObjectName,
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
@@ -68,7 +66,7 @@ fn show_pod(
     let PolicyObjects { mut cluster, connectivity: from_agent, resolved, .. } =
         agent.policies(PodSelection::Connectivity(name.to_string()))?;
     if cluster.policies.is_empty() {
-        add_attached_pods(status, Some(name), &mut cluster);
+        add_bare_pod(&mut cluster, &name.to_string());
     }
     let pod = cluster.pods.get(name).ok_or_else(|| CommandError::usage(format!("{name} has just ended")))?;
     let connectivity = from_agent.unwrap_or_else(|| connectivity(&cluster, pod));
@@ -83,7 +81,7 @@ fn show_pod(
     let mut text = if cluster.policies.is_empty() {
         format!("{NO_POLICIES}\n")
     } else {
-        one_pod(&cluster, pod, connectivity)
+        pod_text(&cluster, pod, connectivity)
     };
     if let Some(resolutions) = resolutions {
         text += &resolutions_text(resolutions);
@@ -91,21 +89,23 @@ fn show_pod(
     Ok(terminal.out.write_all(text.as_bytes())?)
 }
 
-/// Adds the named pod, or else those of this node. Without policies, the agent does not watch the pods of the
-/// cluster.
-fn add_attached_pods(status: &Status, name: Option<&ObjectName>, cluster: &mut ClusterState) {
+/// Adds the pods of this node that the cluster lacks.
+fn add_attached_pods(cluster: &mut ClusterState, status: &Status) {
     let allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
     let missing = allocations.filter(|allocation| cluster.endpoint(allocation.address).pod.is_none());
-    let full_names = match name {
-        Some(name) => vec![name.to_string()],
-        None => missing.filter_map(|allocation| allocation.pod.clone()).collect(),
-    };
+    let full_names: Vec<_> = missing.filter_map(|allocation| allocation.pod.as_ref()).collect();
     for full_name in full_names {
-        let (namespace, name) = split_name(&full_name);
-        let workload = weave_policy::WorkloadRef::new(name, "Pod");
-        let pod = Pod { namespace: namespace.into(), name: name.into(), workload, ..Pod::default() };
-        cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
+        add_bare_pod(cluster, full_name);
     }
+}
+
+/// Adds a pod of which only the name is known, unless the cluster has it. Without policies, the agent does
+/// not watch the pods of the cluster.
+fn add_bare_pod(cluster: &mut ClusterState, full_name: &str) {
+    let (namespace, name) = split_name(full_name);
+    let workload = weave_policy::WorkloadRef::new(name, "Pod");
+    let pod = Pod { namespace: namespace.into(), name: name.into(), workload, ..Pod::default() };
+    cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
 }
 
 /// The JSON document for all pods of this node. In all documents, the order of the fields is that of the
@@ -191,7 +191,7 @@ fn node_document(cluster: &ClusterState, status: &Status) -> NodeDocument {
     NodeDocument {
         allowed: allowed_field(cluster),
         denied: denied.into_iter().map(DeniedEntry::from).collect(),
-        pods: local_pods(cluster, status).map(|pod| described(cluster, pod)).collect(),
+        pods: local_pods(cluster, status).map(|pod| pod_policies(cluster, pod)).collect(),
     }
 }
 
@@ -202,9 +202,9 @@ fn pod_document<'a>(
 ) -> PodDocument<'a> {
     PodDocument {
         allowed: allowed_field(cluster),
-        egress: policies(cluster, pod, Direction::Egress),
+        egress: policy_names(cluster, pod, Direction::Egress),
         from: sources.into_iter().map(|end| AllowedSource { conn: end.ports, src: end.name }).collect(),
-        ingress: policies(cluster, pod, Direction::Ingress),
+        ingress: policy_names(cluster, pod, Direction::Ingress),
         labels: &pod.labels,
         pod: pod.object_name(),
         resolved: None,
@@ -228,20 +228,20 @@ fn local_pods<'a>(cluster: &'a ClusterState, status: &Status) -> impl Iterator<I
 }
 
 /// Returns the names of the policies that apply to one direction of a pod's connections.
-fn policies(cluster: &ClusterState, pod: &Pod, direction: Direction) -> Vec<String> {
+fn policy_names(cluster: &ClusterState, pod: &Pod, direction: Direction) -> Vec<String> {
     cluster.policies_of(pod, direction).iter().map(ToString::to_string).collect()
 }
 
-fn described(cluster: &ClusterState, pod: &Pod) -> PodPolicies {
+fn pod_policies(cluster: &ClusterState, pod: &Pod) -> PodPolicies {
     PodPolicies {
-        egress: policies(cluster, pod, Direction::Egress),
-        ingress: policies(cluster, pod, Direction::Ingress),
+        egress: policy_names(cluster, pod, Direction::Egress),
+        ingress: policy_names(cluster, pod, Direction::Ingress),
         pod: pod.object_name(),
     }
 }
 
-fn overview(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> String {
-    let pods: Vec<_> = local_pods(cluster, status).map(|pod| described(cluster, pod)).collect();
+fn node_text(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> String {
+    let pods: Vec<_> = local_pods(cluster, status).map(|pod| pod_policies(cluster, pod)).collect();
     // The figures in the status can be older than the table.
     let count = cluster.policies.len();
     let selected = pods.iter().filter(|pod| !pod.ingress.is_empty() || !pod.egress.is_empty()).count();
@@ -255,11 +255,11 @@ fn overview(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> 
     for PodPolicies { pod, ingress, egress } in pods {
         table.row([pod.to_string(), policies_cell(&ingress), policies_cell(&egress)]);
     }
-    let _ = write!(out, "\n{}", lay_out(&table, screen));
+    out += &format!("\n{}", lay_out(&table, screen));
 
     let PolicyStatus { denied, .. } = status.node.policies.clone().unwrap_or_default();
     if !denied.is_empty() {
-        let _ = write!(out, "\n{}", lay_out(&denied_table(denied), screen));
+        out += &format!("\n{}", lay_out(&denied_table(denied), screen));
     }
     out
 }
@@ -279,7 +279,7 @@ fn denied_table(denied: Vec<DeniedPackets>) -> Table {
     table
 }
 
-fn one_pod(
+fn pod_text(
     cluster: &ClusterState,
     pod: &Pod,
     Connectivity { sources, destinations }: Connectivity,
@@ -290,14 +290,18 @@ fn one_pod(
         (Direction::Egress, "Connections from", destinations),
     ];
     for (direction, title, peers) in ends {
-        let names = policies(cluster, pod, direction);
+        let names = policy_names(cluster, pod, direction);
         let by = if names.is_empty() { "no policy applies".to_owned() } else { names.join(", ") };
-        let _ = writeln!(out, "{title} {} ({by}):", pod.object_name());
+        out += &format!("{title} {} ({by}):\n", pod.object_name());
         let mut table = Table::default();
         for peer in &peers {
             table.row([format!("  {}", peer.name), peer.ports.clone()]);
         }
-        let _ = if peers.is_empty() { writeln!(out, "  none") } else { write!(out, "{table}") };
+        if peers.is_empty() {
+            out += "  none\n";
+        } else {
+            out += &table.to_string();
+        }
     }
     render::clean_lines(&out) + "\n"
 }

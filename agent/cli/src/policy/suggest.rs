@@ -10,7 +10,7 @@ use weave_proto::text::{abridged, abridged_with};
 use weave_settings::values::did_you_mean;
 
 use super::args::SuggestArgs;
-use super::observed::{Observations, to_result, to_text};
+use super::observed::{Observations, ensure_safe, trial_text};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
@@ -40,13 +40,13 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
         return Err(CommandError::failed(manifests.errors.join("\n")));
     }
     let mut trial = Trial::of_suggestion(&suggestion, &report, &cluster, &manifests.cluster);
-    trial.try_older_flows(&whole_log, &cluster, &manifests.cluster);
+    trial.try_older_flows(&whole_log.unwrap_or_default(), &cluster, &manifests.cluster);
 
     terminal.out.write_all(text.as_bytes())?;
     terminal.print_notes(&trial.notes);
-    let text = to_text(&trial, &report, "These policies", terminal.error_screen());
+    let text = trial_text(&trial, &report, "These policies", terminal.error_screen());
     let _ = writeln!(terminal.err, "{text}");
-    to_result(&trial, &place_of_doubts(&suggestion, &trial))
+    ensure_safe(&trial, &place_of_doubts(&suggestion, &trial))
 }
 
 /// Returns where the operator finds the reasons for the exit status.

@@ -71,8 +71,25 @@ struct Inquiry<'a> {
     from: String,
     /// The destination as the policies know it.
     to: String,
-    /// The address of the node of `--via`.
-    entry: Option<IpAddr>,
+    /// `None` without `--via`.
+    entry: Option<Entry<'a>>,
+}
+
+/// The node by which an outside host enters the mesh.
+#[derive(Clone, Copy)]
+struct Entry<'a> {
+    /// The node as the operator has written it.
+    via: &'a str,
+    address: IpAddr,
+    kind: EntryKind,
+}
+
+#[derive(Clone, Copy)]
+enum EntryKind {
+    /// The node routes the packets, which only a gateway does.
+    Routed,
+    /// The node publishes or forwards a port.
+    Forwarded,
 }
 
 /// How the node of `--via` decides on a connection before any policy sees it, with the reason.
@@ -90,13 +107,19 @@ impl<'a> Inquiry<'a> {
     ) -> CommandResult<Self> {
         let from = name_in_policies(resolver, &args.from)?;
         let to = destination_in_policies(resolver, &from, &target)?;
-        let entry = args.via.as_ref().map(|via| gateways::entry_address(resolver, via, &from)).transpose()?;
+        let entry = match &args.via {
+            Some(via) => {
+                let kind = if args.forwarded { EntryKind::Forwarded } else { EntryKind::Routed };
+                Some(Entry { via, address: gateways::entry_address(resolver, via, &from)?, kind })
+            }
+            None => None,
+        };
         Ok(Self { resolver, args, target, port, from, to, entry })
     }
 
     /// Returns a denial if the connection needs a gateway, and the node of `--via` is none.
     fn check_gateway(&self, terminal: &mut Terminal<'_>) -> CommandResult<Option<EntryDecision>> {
-        let Some(via) = self.args.via.as_ref().filter(|_| !self.args.forwarded) else { return Ok(None) };
+        let Some(Entry { via, kind: EntryKind::Routed, .. }) = self.entry else { return Ok(None) };
         match gateways::routing(self.resolver, via)? {
             Routing::Gateway => Ok(None),
             Routing::Closed => {
@@ -114,14 +137,14 @@ impl<'a> Inquiry<'a> {
 
     /// Returns a permission if the port that the node of `--via` forwards is one of the `bypasses`.
     fn check_forwarded_port(&self, bypasses: &[Bypass]) -> CommandResult<Option<EntryDecision>> {
-        let Some(via) = self.args.via.as_ref().filter(|_| self.args.forwarded) else { return Ok(None) };
+        let Some(Entry { via, kind: EntryKind::Forwarded, .. }) = self.entry else { return Ok(None) };
         let node = self.resolver.node(via)?;
         let bypass = bypasses.iter().find(|bypass| bypass.peer == node);
         Ok(bypass.map(|bypass| EntryDecision::BypassesPolicies(format!("allowed, {bypass}"))))
     }
 
     fn request_objects(&self) -> CommandResult<PolicyObjects> {
-        let entry = self.entry.map(|address| address.to_string());
+        let entry = self.entry.map(|entry| entry.address.to_string());
         let mut names = vec![self.from.as_str(), self.to.as_str()];
         names.extend(entry.as_deref());
         request_named(self.resolver.agent, &names)
@@ -130,7 +153,8 @@ impl<'a> Inquiry<'a> {
     /// Returns the destination's name if the operator has written it with the mesh's DNS domain.
     fn mesh_name(&self) -> Option<DomainName> {
         let host = plain_name(&self.target);
-        self.resolver.without_domain(&host).and_then(|_| host.parse().ok())
+        let is_in_mesh_domain = self.resolver.without_domain(&host).is_some();
+        if is_in_mesh_domain { host.parse().ok() } else { None }
     }
 
     /// Returns the source that the destination's policies see. Prints a note if the node by which an outside
@@ -142,7 +166,7 @@ impl<'a> Inquiry<'a> {
         terminal: &mut Terminal<'_>,
     ) -> CommandResult<String> {
         let from = &self.from;
-        let Some(entry) = self.entry else {
+        let Some(Entry { address: entry, .. }) = self.entry else {
             terminal.print_notes(gateways::note_about_other_nodes(self.resolver, objects, question)?);
             return Ok(from.clone());
         };
@@ -206,7 +230,7 @@ fn check_destination(
     if is_kubernetes(objects.cluster) || !objects.destinations(to, None, port)?.is_empty() {
         return Ok(());
     }
-    if mesh_name.is_some() && agent.dns(DnsRequest::List)?.names.iter().all(|listed| listed.name != to) {
+    if mesh_name.is_some() && !has_dns_name(agent, to)? {
         return Err(objects.no_destination(to, port));
     }
     // Such a domain name also has the form NAME.NAMESPACE.
@@ -216,6 +240,10 @@ fn check_destination(
         )]);
     }
     Ok(())
+}
+
+fn has_dns_name(agent: &AgentClient, name: &str) -> CommandResult<bool> {
+    Ok(agent.dns(DnsRequest::List)?.names.iter().any(|listed| listed.name == name))
 }
 
 /// Returns the published ports that lead around the policies of the destination's containers.
