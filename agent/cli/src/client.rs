@@ -1,5 +1,6 @@
 //! Sends requests to the agent of this node over its unix socket.
 
+use std::error::Error;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ pub(crate) enum ClientError {
     #[error("the connection to the agent at {} failed: {error}", socket.display())]
     Broken { socket: PathBuf, error: io::Error },
     #[error("cannot read the answer of the agent at {} ({error}): do both have the same version?", socket.display())]
-    Malformed { socket: PathBuf, error: String },
+    Malformed { socket: PathBuf, error: Box<dyn Error + Send + Sync> },
     #[error("{0}. The change may have been made, as a whole: check that, or repeat the command")]
     Unconfirmed(Box<Self>),
     #[error(transparent)]
@@ -187,8 +188,8 @@ impl AgentClient {
         self.malformed(format!("it sent {kind}"))
     }
 
-    pub(super) fn malformed(&self, error: impl ToString) -> ClientError {
-        ClientError::Malformed { socket: self.socket.clone(), error: error.to_string() }
+    pub(super) fn malformed(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> ClientError {
+        ClientError::Malformed { socket: self.socket.clone(), error: error.into() }
     }
 
     fn request(&self, request: &Request) -> Result<Answer, ClientError> {
@@ -198,18 +199,18 @@ impl AgentClient {
     /// Sends a request. Returns the connection, on which the answer must begin within `limit`.
     fn send(&self, request: &Request, limit: Duration) -> Result<UnixStream, ClientError> {
         let mut line =
-            serde_json::to_vec(request).map_err(|error| self.broken(io::Error::other(error.to_string())))?;
+            serde_json::to_vec(request).map_err(|error| self.transfer_error(io::Error::other(error)))?;
         line.push(b'\n');
         if line.len() > MAX_REQUEST {
             return Err(ClientError::TooLong(line.len()));
         }
 
-        let mut stream = self.connect().map_err(|error| self.unreachable(error))?;
-        stream.set_read_timeout(Some(limit)).map_err(|error| self.broken(error))?;
-        stream.set_write_timeout(Some(limit)).map_err(|error| self.broken(error))?;
+        let mut stream = self.connect().map_err(|error| self.connect_error(error))?;
+        stream.set_read_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
+        stream.set_write_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
         match stream.write_all(&line) {
             // If the agent refuses the request early, its answer has the reason.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(self.broken(error)),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(self.transfer_error(error)),
             Ok(()) | Err(_) => Ok(stream),
         }
     }
@@ -217,15 +218,20 @@ impl AgentClient {
     /// Reads one line of the answer.
     fn read(&self, stream: &mut impl BufRead) -> Result<Answer, ClientError> {
         let mut line = Vec::new();
-        stream.take(MAX_ANSWER as u64).read_until(b'\n', &mut line).map_err(|error| self.broken(error))?;
+        stream
+            .take(MAX_ANSWER as u64)
+            .read_until(b'\n', &mut line)
+            .map_err(|error| self.transfer_error(error))?;
         if line.last() != Some(&b'\n') {
-            return Err(self.broken(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete")));
+            return Err(
+                self.transfer_error(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete"))
+            );
         }
         let answer = serde_json::from_slice(&line).map_err(|error| self.malformed(error))?;
         if let Answer::Failed(failure) = answer { Err(ClientError::Refused(failure)) } else { Ok(answer) }
     }
 
-    fn unreachable(&self, error: io::Error) -> ClientError {
+    fn connect_error(&self, error: io::Error) -> ClientError {
         let socket = self.socket.clone();
         if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
             ClientError::NotRunning(socket)
@@ -236,7 +242,7 @@ impl AgentClient {
         }
     }
 
-    fn broken(&self, error: io::Error) -> ClientError {
+    fn transfer_error(&self, error: io::Error) -> ClientError {
         let socket = self.socket.clone();
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
             ClientError::NoAnswer(socket)

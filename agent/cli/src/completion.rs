@@ -94,16 +94,24 @@ fn script(shell: Shell, parser: &mut Command) -> String {
     }
 }
 
-/// Returns what the word after `words` names. The first word is the program.
-fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
+/// The argument to which the next word of a command line belongs.
+struct NextArgument<'a> {
+    command: &'a Command,
+    arg: &'a Arg,
+    /// How many positional words precede it.
+    position: usize,
+}
+
+/// Finds the argument of the word after `words`. `None` if the command takes no further word.
+fn next_argument<'a>(parser: &'a Command, words: &[String]) -> Option<NextArgument<'a>> {
     let mut command = parser;
     let mut open_option = None;
     let mut position = 0;
     for word in words.iter().skip(1) {
-        if open_option.take().is_some() {
-            continue;
-        }
-        if word.starts_with('-') {
+        if open_option.is_some() {
+            // The word is the option's value.
+            open_option = None;
+        } else if word.starts_with('-') {
             open_option = command.get_arguments().find(|arg| takes_next_word(arg, word));
         } else if let Some(below) = command.find_subcommand(word) {
             command = below;
@@ -114,6 +122,12 @@ fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
 
     let repeated = command.get_positionals().last().filter(|arg| is_repeated(arg));
     let arg = open_option.or_else(|| command.get_positionals().nth(position)).or(repeated)?;
+    Some(NextArgument { command, arg, position })
+}
+
+/// Returns what the word after `words` names. The first word is the program.
+fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
+    let NextArgument { command, arg, position } = next_argument(parser, words)?;
     let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
     match (command.get_name(), value_name) {
         // The agent does not know the container yet.
@@ -143,7 +157,8 @@ fn setting_keys() -> BTreeSet<String> {
     TABLE.iter().filter(|setting| setting.is_shared()).map(|setting| format!("{}=", setting.name)).collect()
 }
 
-/// Returns the agent's status, or `None` if it does not arrive in time. The thread ends with the process.
+/// Returns the agent's status, or `None` if it does not arrive in time. A shell has no place for an error
+/// while it completes a word. The thread ends with the process.
 fn quick_status(agent: &AgentClient) -> Option<Status> {
     let (sender, receiver) = mpsc::channel();
     let agent = agent.clone();

@@ -83,6 +83,7 @@ use error::{CommandError, CommandResult, Exit};
 use local_backend::LocalBackend;
 use members::lock::{lock, unlock};
 use policy::PolicyAction;
+use secret_args::Refusal;
 use terminal::Terminal;
 
 /// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes finally
@@ -131,28 +132,46 @@ fn run_on(
         .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
     let (line, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => return show_usage(error, terminal),
+        Err(error) if error.use_stderr() => {
+            // A closed standard error must not change the exit status.
+            let _ = print_usage_error(error, terminal);
+            return Exit::Usage;
+        }
+        Err(help) => return show_help(&help, terminal),
     };
 
     let is_launch = matches!(line.command, Action::Launch(_));
     let result =
         perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
     let Err(error) = result else { return Exit::Done };
-    let exit = error.exit();
-    if exit != Exit::Done && !matches!(error, CommandError::Printed(_)) {
-        let message = format!("weave: {error}");
-        if is_launch {
-            // `last_failure` saves this text for other commands, so only `WrappedStderr` may wrap it.
-            let _ = writeln!(terminal.err, "{}", render::clean_lines(&message));
-        } else {
-            terminal.print_message(&message);
-        }
-    }
-    exit
+    print_error(&error, is_launch, terminal);
+    error.exit()
 }
 
-/// Prints clap's message. Help and version are successes and go to standard output.
-fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
+/// Prints the error of a command, unless that is done already, or the reader has only closed the pipe.
+fn print_error(error: &CommandError, is_launch: bool, terminal: &mut Terminal<'_>) {
+    if error.exit() == Exit::Done || matches!(error, CommandError::Printed(_)) {
+        return;
+    }
+    let message = format!("weave: {error}");
+    if is_launch {
+        // `last_failure` saves this text for other commands, so only `WrappedStderr` may wrap it.
+        let _ = writeln!(terminal.err, "{}", render::clean_lines(&message));
+    } else {
+        terminal.print_message(&message);
+    }
+}
+
+/// Prints the help or the version, which clap returns as an error.
+fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> Exit {
+    match write!(terminal.out, "{}", help.render()).and_then(|()| terminal.out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Exit::Failed,
+        Ok(()) | Err(_) => Exit::Done,
+    }
+}
+
+/// Prints why clap refuses the command line. Returns an error if standard error is closed.
+fn print_usage_error(mut error: clap::Error, terminal: &mut Terminal<'_>) -> io::Result<()> {
     let note = weave_net::note(&error).or_else(|| other_tools::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
@@ -161,23 +180,15 @@ fn show_usage(mut error: clap::Error, terminal: &mut Terminal<'_>) -> Exit {
     }
 
     let text = error.render();
-    if error.use_stderr() {
-        // The parser repeats a word that it refuses. That may be a part of a token, too short for
-        // `secret_args` to recognise.
-        if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
-            let _ = writeln!(terminal.err, "weave: {}", secret_args::MISPLACED);
-            return Exit::Usage;
-        }
-        let _ = write!(terminal.err, "{text}");
-        let note = note.map(str::to_owned).or_else(|| args::variable_note(&error));
-        if let Some(note) = note {
-            let _ = writeln!(terminal.err, "\n  note: {note}");
-        }
-        return Exit::Usage;
+    // The parser repeats a word that it refuses. That may be a part of a token, too short for `secret_args`
+    // to recognise.
+    if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
+        return writeln!(terminal.err, "weave: {}", Refusal::MisplacedToken);
     }
-    match write!(terminal.out, "{text}").and_then(|()| terminal.out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Exit::Failed,
-        Ok(()) | Err(_) => Exit::Done,
+    write!(terminal.err, "{text}")?;
+    match note.map(str::to_owned).or_else(|| args::variable_note(&error)) {
+        Some(note) => writeln!(terminal.err, "\n  note: {note}"),
+        None => Ok(()),
     }
 }
 
