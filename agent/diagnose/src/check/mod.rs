@@ -43,7 +43,7 @@ use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
-use weave_proto::peer::check::{CheckReport, Finding, PathProblem, ProbePort};
+use weave_proto::peer::check::{CheckReport, Finding, LimitedPath, PathProblem, ProbePort};
 use weave_proto::{Ipv6Range, Names, PeerName};
 use weave_status::{StatusReceiver, complete_status};
 
@@ -116,11 +116,8 @@ impl Checker {
         };
         let OpenPort { port, token } = self.ports.open(address, client)?;
 
-        if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into()))
-            && let Err(error) = arrival_probe::send(address, to, ipv6_range(&status))
-        {
-            // The peer's pings show a missing path.
-            tracing::debug!(%error, %to, "cannot send a test packet");
+        if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into())) {
+            send_arrival_probe(&status, address, to);
         }
         Ok(ProbePort { port, token: token.into(), mtu: status.node.mtu })
     }
@@ -160,13 +157,8 @@ impl Checker {
         let watch = if encrypted > 0 { Some(self.watch_wire(source.packet)?) } else { None };
         let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
         let findings = self.findings(&source, &targets, &outcomes, &readable);
+        let limited = limited_paths(&targets, &findings);
 
-        let mut limited = Vec::new();
-        for target in &targets {
-            if findings.iter().all(|finding| finding.peer != target.peer) {
-                limited.extend(outcome::limited_path(target));
-            }
-        }
         let firewall = match firewall {
             Some(test) => test.finish().await,
             None => None,
@@ -218,7 +210,7 @@ impl Checker {
         let tests = targets.iter().zip(delays).enumerate().map(|(number, (target, delay))| async move {
             tokio::time::sleep_until(begun + delay).await;
             *self.next_test() = Instant::now() + schedule::INTERVAL;
-            self.test(source, target, number).await
+            self.test_path(source, target, number).await
         });
         let mut tests: FuturesOrdered<_> = tests.collect();
 
@@ -239,13 +231,13 @@ impl Checker {
 
     /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to
     /// its test.
-    async fn test(&self, from: &Source, target: &Target, number: usize) -> Outcome {
+    async fn test_path(&self, from: &Source, target: &Target, number: usize) -> Outcome {
         let Some(address) = target.address else { return Outcome::Unknown };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
         let (pings, ipv6_loss, connection) = tokio::join!(
             from.ping(from.address.into(), address.into(), number, size),
             from.ipv6_loss(address, number, size),
-            self.connect(from, target.peer, address)
+            self.test_connection(from, target.peer, address)
         );
         match pings {
             Ok(pings) => {
@@ -258,7 +250,7 @@ impl Checker {
     }
 
     /// Tests a TCP connection with data.
-    async fn connect(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
+    async fn test_connection(&self, from: &Source, peer: PeerName, address: Ipv4Addr) -> Connection {
         let query = Query::Probe { send_to: from.unused_address };
         let answer = match (self.ask)(peer, query, schedule::PROBE_TIMEOUT).await {
             Ok(answer) => answer,
@@ -312,6 +304,21 @@ impl Source {
             Err(error) => Some(format!("cannot send: {error}")),
         }
     }
+}
+
+/// Sends the packets with which a peer tests its firewall. The peer's pings show a missing path, so a failure
+/// is only logged.
+fn send_arrival_probe(status: &Status, from: Ipv4Addr, to: Ipv4Addr) {
+    if let Err(error) = arrival_probe::send(from, to, ipv6_range(status)) {
+        tracing::debug!(%error, %to, "cannot send a test packet");
+    }
+}
+
+/// Describes the paths that NAT or a network without UDP limits. A path with a finding is reported by that.
+fn limited_paths(targets: &[Target], findings: &[Finding]) -> Vec<LimitedPath> {
+    let faultless =
+        targets.iter().filter(|target| findings.iter().all(|finding| finding.peer != target.peer));
+    faultless.filter_map(outcome::limited_path).collect()
 }
 
 /// Returns this node's IPv4 address in the overlay.

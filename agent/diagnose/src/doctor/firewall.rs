@@ -32,41 +32,59 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 
 fn examine(node: &Node, chains: &[ForeignChain]) -> Finding {
     let status = node.agent.status();
-    let misses_packets = status.is_some_and(misses_packets);
-    if !misses_packets && status.is_some_and(receives_expected_connections) {
+    if status.is_some_and(|status| !misses_packets(status) && receives_expected_connections(status)) {
         return Finding::ok(CHECK, "the agent misses no packets of other nodes");
     }
 
-    let mut peers = Vec::new();
-    if let Some(status) = status {
-        peers.extend(status.router.connections.iter().map(|link| link.address.ip()));
-    }
-    let uplink = mtu::underlay(node.names, &peers).ok().and_then(|underlay| underlay.device);
+    let uplink = uplink(node);
     let suspects: Vec<_> = chains.iter().filter(|chain| chain.can_drop()).collect();
     let dropping = dropping_chains(node, uplink.as_deref(), &suspects);
-    let ports = node.port_list();
-
     if dropping.is_empty() {
-        if !misses_packets {
-            return Finding::ok(CHECK, format!("none on this node closes UDP {ports}"));
-        }
-        let mut text = LOST.to_owned();
-        if !suspects.is_empty() {
-            text += &format!(". If this node drops them, a rule does so in: {}", chain_names(&suspects));
-        }
-        let remedy = format!(
-            "UDP {ports} are open on this node, unless a rule treats certain addresses differently. If the other nodes are \
-             switched on, run `weave doctor` there, and let these ports pass in the network between them"
-        );
-        return Finding::warning(CHECK, text, remedy);
+        open_ports_finding(node, &suspects)
+    } else {
+        closed_ports_finding(node, uplink.as_deref(), &dropping)
+    }
+}
+
+/// Returns the device that leads to other nodes. If that cannot be found, the check sends no test packets,
+/// and judges the chains by their policies.
+fn uplink(node: &Node) -> Option<String> {
+    let mut peers = Vec::new();
+    if let Some(status) = node.agent.status() {
+        peers.extend(status.router.connections.iter().map(|link| link.address.ip()));
+    }
+    mtu::underlay(node.names, &peers).ok()?.device
+}
+
+/// Describes a node whose ports seem open. `suspects` are the chains that can drop any packets.
+fn open_ports_finding(node: &Node, suspects: &[&ForeignChain]) -> Finding {
+    let ports = node.port_list();
+    if !node.agent.status().is_some_and(misses_packets) {
+        return Finding::ok(CHECK, format!("none on this node closes UDP {ports}"));
     }
 
-    let names = chain_names(&dropping);
-    let remedy = remedy(node, uplink.as_deref(), &dropping);
-    if !misses_packets {
+    let mut text = LOST.to_owned();
+    if !suspects.is_empty() {
+        text += &format!(". If this node drops them, a rule does so in: {}", chain_names(suspects));
+    }
+    let remedy = format!(
+        "UDP {ports} are open on this node, unless a rule treats certain addresses differently. If the other nodes are \
+         switched on, run `weave doctor` there, and let these ports pass in the network between them"
+    );
+    Finding::warning(CHECK, text, remedy)
+}
+
+/// Describes a node whose ports the `dropping` chains probably close.
+fn closed_ports_finding(node: &Node, uplink: Option<&str>, dropping: &[&ForeignChain]) -> Finding {
+    let status = node.agent.status();
+    let names = chain_names(dropping);
+    let remedy = remedy(node, uplink, dropping);
+    if !status.is_some_and(misses_packets) {
+        let ports = node.port_list();
         let text = format!("this node's firewall may keep other nodes away from UDP {ports}: {names}");
         return Finding::warning(CHECK, text, format!("unless a rule accepts their addresses, {remedy}"));
     }
+
     let text = format!("{LOST}, and this node's firewall may drop them: {names}");
     // If the ports are open to one node, the other nodes may only be switched off.
     if status.is_some_and(has_unblocked_path) {
@@ -94,6 +112,7 @@ fn dropping_chains<'a>(
     suspects: &[&'a ForeignChain],
 ) -> Vec<&'a ForeignChain> {
     let by_default: Vec<_> = suspects.iter().copied().filter(|chain| chain.drops_by_default()).collect();
+    // Without a verdict, also after a failed probe, the chains that drop by default are the best guess.
     let verdict = match uplink {
         Some(device) if !suspects.is_empty() => probe_ports(device, node.ports().into_iter().flatten()).ok(),
         _ => None,

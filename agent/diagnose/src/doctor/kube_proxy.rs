@@ -35,7 +35,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     if node.agent.status().is_some_and(|status| status.node.ipv6_only) {
         ranges.retain(|range| range.first().is_ipv6());
     }
-    match configuration((Ipv4Addr::LOCALHOST, PORT).into()) {
+    match request_blocking((Ipv4Addr::LOCALHOST, PORT).into()) {
         Ok(configuration) => judge(&configuration, &ranges),
         Err(error) => {
             let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
@@ -47,6 +47,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 /// Keeps the problems correct that kube-proxy causes. `range` has the IPv4 addresses of pods. Never returns.
 pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
+        // Many clusters have no kube-proxy. An empty configuration causes no problem, and clears earlier
+        // ones.
         let configuration = running_configuration().await.unwrap_or_default();
         let ipv4 = if status.borrow().node.ipv6_only { None } else { Some(range) };
         let ipv6 = status.borrow().node.ipv6_range;
@@ -77,7 +79,7 @@ fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
     // A wider clusterCIDR, as during a migration, or none at all keeps the addresses.
     let mut cidrs = cluster_cidrs(configuration).into_iter().filter_map(|text| text.parse::<Cidr>().ok());
     let cidr = cidrs.find(|cidr| cidr.first().is_ipv4() == range.first().is_ipv4())?;
-    if cidr.contains(range.first()) && cidr.contains(range.last()) {
+    if covers(cidr, range) {
         return None;
     }
     Some(format!(
@@ -97,7 +99,7 @@ fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
 }
 
 /// Like [`request`], for a caller without a runtime.
-fn configuration(address: SocketAddr) -> Result<Value> {
+fn request_blocking(address: SocketAddr) -> Result<Value> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
 }
 
@@ -117,12 +119,12 @@ async fn request(address: SocketAddr) -> Result<Value> {
 pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     let range = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
     let mut found = Vec::new();
-    if find(configuration, &["masqueradeall"]).contains(&&Value::Bool(true)) {
+    if masquerades_all(configuration) {
         let text =
             "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
         found.push(Finding::problem(CHECK, text, "remove masqueradeAll from kube-proxy's configuration"));
     }
-    if find(configuration, &["mode"]).contains(&&Value::from("ipvs")) {
+    if uses_ipvs(configuration) {
         let text = format!("{IPVS_PROBLEM} of network policies");
         found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
@@ -141,6 +143,15 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
     }
     or_ok(found, CHECK, "its settings suit the range of pods")
+}
+
+/// Returns whether masqueradeAll is on. Each mode has its own field of that name.
+fn masquerades_all(configuration: &Value) -> bool {
+    find(configuration, &["masqueradeall"]).iter().any(|value| value.as_bool() == Some(true))
+}
+
+fn uses_ipvs(configuration: &Value) -> bool {
+    find(configuration, &["mode"]).iter().any(|value| value.as_str() == Some("ipvs"))
 }
 
 /// Returns how kube-proxy recognises pods. `None` if the setting is missing or empty.
@@ -172,7 +183,11 @@ pub fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
 /// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm
 /// refuses one as small as the range.
 fn suits(cidr: Cidr, range: Cidr) -> bool {
-    cidr == range || (range.first().is_ipv6() && cidr.contains(range.first()) && cidr.contains(range.last()))
+    cidr == range || (range.first().is_ipv6() && covers(cidr, range))
+}
+
+fn covers(cidr: Cidr, range: Cidr) -> bool {
+    cidr.contains(range.first()) && cidr.contains(range.last())
 }
 
 /// Returns the values of all fields with one of these names, at any depth. Ignores the case of names.
@@ -224,7 +239,7 @@ mod tests {
                     BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
                     write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
                 });
-                configuration(listener.local_addr().unwrap())
+                request_blocking(listener.local_addr().unwrap())
             })
         };
         assert_eq!(with_status("200 OK").unwrap(), serde_json::json!({}));

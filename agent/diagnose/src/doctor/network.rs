@@ -173,14 +173,15 @@ pub(super) fn mtu(node: &Node) -> Vec<Finding> {
         "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
 
-    // A new MTU restarts the agents, which could not connect again.
-    if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {
-        let remedy = "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
-                      cannot connect over less than 1228";
-        return vec![Finding::warning(CHECK, text, remedy)];
-    }
-    let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
-    let remedy = format!("raise the MTU of the network between the nodes, or {set_mtu}");
+    let remedy = if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {
+        // A new MTU restarts the agents, which could not connect again.
+        "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
+         cannot connect over less than 1228"
+            .to_owned()
+    } else {
+        let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
+        format!("raise the MTU of the network between the nodes, or {set_mtu}")
+    };
     vec![Finding::warning(CHECK, text, remedy)]
 }
 
@@ -196,20 +197,7 @@ const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
 
 pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "leftovers";
-    let mut found = Vec::new();
-    match weave_net::find(&node.paths) {
-        Ok(of_weave_net) if of_weave_net.is_empty() => {}
-        Ok(of_weave_net) => {
-            let names: Vec<_> = of_weave_net.iter().map(ToString::to_string).collect();
-            let text = format!("Weave Net has left: {}", names.join(", "));
-            let remedy = "if it no longer runs on this node, run `weave reset --weave-net`";
-            found.push(Finding::warning(CHECK, text, remedy));
-        }
-        Err(error) => {
-            let text = format!("cannot look for what Weave Net left: {error}");
-            found.push(Finding::from_error(CHECK, text));
-        }
-    }
+    let mut found = Vec::from_iter(weave_net_leftovers(CHECK, node));
 
     // The search for Weave Net also lists the devices, and has reported a failure to do so.
     let all_devices = net::device_names().unwrap_or_default();
@@ -228,4 +216,20 @@ pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
         found.push(Finding::warning(CHECK, text, remedy));
     }
     or_ok(found, CHECK, "no other network has left devices")
+}
+
+/// Describes what Weave Net has left, or why that is unknown. `None` if it has left nothing.
+fn weave_net_leftovers(check: &'static str, node: &Node) -> Option<Finding> {
+    match weave_net::find(&node.paths) {
+        Ok(leftovers) if leftovers.is_empty() => None,
+        Ok(leftovers) => {
+            let names: Vec<_> = leftovers.iter().map(ToString::to_string).collect();
+            let text = format!("Weave Net has left: {}", names.join(", "));
+            let remedy = "if it no longer runs on this node, run `weave reset --weave-net`";
+            Some(Finding::warning(check, text, remedy))
+        }
+        Err(error) => {
+            Some(Finding::from_error(check, format!("cannot look for what Weave Net left: {error}")))
+        }
+    }
 }

@@ -79,14 +79,31 @@ const IPV6: IpLayout = IpLayout { table_family: TableFamily::Ipv6, protocol: 6, 
 /// Returns an error if the kernel refuses the table, or if reports were lost.
 pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<FirewallReport> {
     let mut observer = Observer::new(source, content);
+    let reports = subscribe()?;
+    let _table_owner = install(&observer.table())?;
+    receive(&reports, &mut observer)?;
+    Ok(observer.report)
+}
+
+/// Opens a socket that receives the kernel's reports about all traced packets.
+fn subscribe() -> io::Result<Socket> {
     let mut reports = Socket::new(NETLINK_NETFILTER)?;
     reports.bind_auto()?;
     reports.add_membership(TraceEvent::GROUP)?;
-    let table_owner = Netlink::open(NETLINK_NETFILTER)?;
-    let mut batch = Batch::new();
-    batch.create_owned_table(&observer.table());
-    table_owner.transaction(&batch.finish())?;
+    Ok(reports)
+}
 
+/// Creates a table, which lasts until the returned socket is closed.
+fn install(table: &Table) -> io::Result<Netlink> {
+    let owner = Netlink::open(NETLINK_NETFILTER)?;
+    let mut batch = Batch::new();
+    batch.create_owned_table(table);
+    owner.transaction(&batch.finish())?;
+    Ok(owner)
+}
+
+/// Passes the reports to the observer for [`WATCH_TIME`]. Then returns an error if any were lost.
+fn receive(reports: &Socket, observer: &mut Observer) -> io::Result<()> {
     let end = Instant::now() + WATCH_TIME;
     let mut buffer = [0; REPORT_BUFFER];
     let mut is_complete = true;
@@ -95,8 +112,8 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
         if left.is_zero() {
             break;
         }
-        sockopt::set_socket_timeout(&reports, sockopt::Timeout::Recv, Some(left))?;
-        match rustix::net::recv(&reports, &mut buffer[..], RecvFlags::empty()) {
+        sockopt::set_socket_timeout(reports, sockopt::Timeout::Recv, Some(left))?;
+        match rustix::net::recv(reports, &mut buffer[..], RecvFlags::empty()) {
             Ok((length, _)) => split(&buffer[..length], &mut |header, payload| {
                 if let Some(event) = TraceEvent::decode(header.kind, payload) {
                     observer.handle_event(event);
@@ -110,7 +127,7 @@ pub(super) fn watch(source: SocketAddr, content: PacketContent) -> io::Result<Fi
     if !is_complete {
         return Err(io::Error::other("the kernel reports too many traced packets"));
     }
-    Ok(observer.report)
+    Ok(())
 }
 
 /// Bytes that a packet has at an offset from the start of its IP header.
@@ -210,12 +227,7 @@ impl Observer {
 
     fn handle_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, table_family, table, chain, rule, is_dropped, headers } = event;
-        if self.packet.matches(&headers) || self.reply.matches(&headers) {
-            self.headers.insert(id, headers);
-        } else if !headers.is_empty() {
-            // The kernel has given the number to another packet.
-            self.headers.remove(&id);
-        }
+        self.update_headers(id, headers);
         let Some(headers) = self.headers.get(&id) else { return };
 
         let outcome = if is_dropped {
@@ -235,6 +247,16 @@ impl Observer {
         } else if outcome >= self.report.packet {
             self.report.destination = self.destination(headers);
             self.report.packet = outcome;
+        }
+    }
+
+    /// Remembers the headers of a test packet or a reply. An event without headers changes nothing.
+    fn update_headers(&mut self, id: u32, headers: Vec<u8>) {
+        if self.packet.matches(&headers) || self.reply.matches(&headers) {
+            self.headers.insert(id, headers);
+        } else if !headers.is_empty() {
+            // The kernel has given the number to another packet.
+            self.headers.remove(&id);
         }
     }
 

@@ -73,6 +73,13 @@ enum Sender {
     Pod(IpAddr, String),
 }
 
+/// What came back for a test packet.
+#[derive(Debug, Clone, Copy)]
+struct Answered {
+    answer: TraceAnswer,
+    round_trip: Duration,
+}
+
 impl Tracer {
     pub fn new(status: StatusReceiver, node: NodeNetwork) -> Self {
         let next_send = Arc::new(Mutex::new(Instant::now()));
@@ -112,14 +119,7 @@ impl Tracer {
             Sender::Node(_) => Receiver::for_node(&packet),
         };
         let receivers = receivers.map_err(failed)?;
-
-        let mut answered = None;
-        for _ in 0..ATTEMPTS {
-            answered = self.exchange(&sender, &packet, &receivers).await.map_err(failed)?;
-            if answered.is_some() {
-                break;
-            }
-        }
+        let answered = self.exchange_until_answered(&sender, &packet, &receivers).await.map_err(failed)?;
         // The report waits for the kernel's answers.
         Ok(block_in_place(|| report(&packet, answered)))
     }
@@ -135,14 +135,28 @@ impl Tracer {
         Ok(SocketAddr::new(address, FIRST_SOURCE_PORT | u16::from_be_bytes([high, low])))
     }
 
-    /// Sends the packet once, and waits for the answer. Returns it with the time that it took. `None` if
-    /// there was none in time.
-    async fn exchange(
+    /// Sends the packet up to [`ATTEMPTS`] times. `None` if it is lost.
+    async fn exchange_until_answered(
         &self,
         sender: &Sender,
         packet: &TestPacket,
         receivers: &[Receiver],
-    ) -> io::Result<Option<(TraceAnswer, Duration)>> {
+    ) -> io::Result<Option<Answered>> {
+        for _ in 0..ATTEMPTS {
+            if let Some(answered) = self.exchange_once(sender, packet, receivers).await? {
+                return Ok(Some(answered));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sends the packet once, and waits for the answer. `None` if there was none in time.
+    async fn exchange_once(
+        &self,
+        sender: &Sender,
+        packet: &TestPacket,
+        receivers: &[Receiver],
+    ) -> io::Result<Option<Answered>> {
         let mut next_send = self.next_send.lock().await;
         let answers = receivers.iter().map(|receiver| Box::pin(receiver.answer_to(packet)));
         let receiving = pin!(async { (select_all(answers).await.0, Instant::now()) });
@@ -151,7 +165,7 @@ impl Tracer {
             sleep_until(*next_send).await;
             let sent = self.node.send_as_pod(*address, packet.encode()).await;
             *next_send = Instant::now() + POD_INTERVAL;
-            sent.map_err(|error| io::Error::other(error.to_string()))
+            sent.map_err(io::Error::other)
         });
 
         // Sending as a pod returns only after a temporary port is removed, and the answer may arrive earlier.
@@ -160,21 +174,23 @@ impl Tracer {
             Either::Left((sent, receiving)) => (sent?, timeout(ANSWER_TIMEOUT, receiving).await.ok()),
             Either::Right((received, sending)) => (sending.await?, Some(received)),
         };
-        Ok(received.map(|(answer, received_at)| (answer, received_at.saturating_duration_since(sent_at))))
+        Ok(received.map(|(answer, received_at)| Answered {
+            answer,
+            round_trip: received_at.saturating_duration_since(sent_at),
+        }))
     }
 }
 
 /// Returns the report about a packet: its answer and round-trip time, its translated destination, and the
 /// device by which it left.
-fn report(packet: &TestPacket, answered: Option<(TraceAnswer, Duration)>) -> TraceReport {
+fn report(packet: &TestPacket, answered: Option<Answered>) -> TraceReport {
     let translated = protocol(packet.content).and_then(|protocol| {
         let number = u8::try_from(protocol.as_raw().get()).ok()?;
         conntrack::translated_destination(number, packet.source, packet.destination())
     });
-    let (answer, round_trip) = answered.unzip();
     TraceReport {
-        answer: answer.unwrap_or(TraceAnswer::Missing),
-        round_trip_us: round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
+        answer: answered.map_or(TraceAnswer::Missing, |answered| answered.answer),
+        round_trip_us: answered.and_then(|answered| u64::try_from(answered.round_trip.as_micros()).ok()),
         device: mtu::output_device(translated.map_or(packet.to, |translated| translated.ip())),
         translated,
         source: Some(packet.source),

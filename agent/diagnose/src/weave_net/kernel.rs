@@ -68,13 +68,14 @@ fn all_devices() -> io::Result<BTreeMap<String, ObservedDevice>> {
     observe::devices(&Netlink::open(NETLINK_ROUTE)?).map_err(io::Error::other)
 }
 
-/// Returns whether the device between bridge and router exists.
+/// Returns whether the device between bridge and router exists. False if the devices cannot be listed,
+/// because nothing then shows that Weave Net is there.
 pub(super) fn has_router_port() -> bool {
     all_devices().is_ok_and(|devices| devices.contains_key(ROUTER_DEVICE))
 }
 
 /// Returns whether the node has the bridge of an agent with `--second-names`, which lets it run next to Weave
-/// Net.
+/// Net. False if the devices cannot be listed, so that commands fall back to the usual names.
 pub fn has_second_bridge() -> bool {
     all_devices().is_ok_and(|devices| {
         devices.get(weave_proto::names::SECOND.bridge).is_some_and(|bridge| bridge.group == BRIDGE_GROUP)
@@ -146,7 +147,17 @@ pub(super) fn remove_device(device: &Device) -> io::Result<()> {
 /// Removes a datapath and its device. Only Open vSwitch's netlink family can do that.
 fn remove_datapath(name: &str) -> io::Result<()> {
     let socket = Netlink::open(NETLINK_GENERIC)?;
-    // Generic netlink numbers its families at run time, so ask for the number first.
+    let family = open_vswitch_family(&socket)?;
+    let mut request =
+        generic_message(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
+    // Open vSwitch's header: the index of the device, or 0 if the name follows.
+    request.raw(&0_u32.to_ne_bytes());
+    request.text(OVS_DP_ATTR_NAME, name);
+    execute(&socket, request)
+}
+
+/// Returns the number of Open vSwitch's family. Generic netlink numbers its families at run time.
+fn open_vswitch_family(socket: &Netlink) -> io::Result<u16> {
     let mut request = generic_message(GENL_ID_CTRL, NLM_F_REQUEST, CTRL_CMD_GETFAMILY, CTRL_VERSION);
     request.text(CTRL_ATTR_FAMILY_NAME, OVS_DATAPATH_FAMILY);
     let answer = socket.get(&request.finish())?;
@@ -157,15 +168,7 @@ fn remove_datapath(name: &str) -> io::Result<()> {
             family = value.try_into().ok().map(u16::from_ne_bytes);
         }
     });
-    let family =
-        family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))?;
-
-    let mut request =
-        generic_message(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
-    // Open vSwitch's header: the index of the device, or 0 if the name follows.
-    request.raw(&0_u32.to_ne_bytes());
-    request.text(OVS_DP_ATTR_NAME, name);
-    execute(&socket, request)
+    family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))
 }
 
 /// Starts a message with a `struct genlmsghdr`, whose last two bytes are reserved.
