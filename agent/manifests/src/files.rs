@@ -95,7 +95,8 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
     }
 }
 
-/// Calls `visit` for a hidden manifest, or for those below a hidden folder.
+/// Calls `visit` for a hidden manifest, or for those below a hidden folder. They do not count, so what
+/// cannot be read is left out.
 fn walk_hidden(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {
     if path.is_dir() {
         for entry in new_entries(path, folders).unwrap_or_default() {

@@ -1,0 +1,255 @@
+//! Collects the objects of all files, and builds the cluster from them.
+//!
+//! The cluster is built last, because a pod's controller or a conflicting object can be in any file.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::Value;
+use weave_policy::{ObjectName, WorkloadRef};
+
+use super::Manifests;
+use super::annotations::ignored_annotations;
+use super::error::ObjectError;
+use super::fields::refuse_other_fields;
+use super::files::{self, FoundFile, ParseError};
+use super::kinds::{self, Handling};
+use super::mistakes::Mistake;
+use super::object::{Object, convert, namespace};
+
+/// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends
+/// cycles.
+const MAX_CONTROLLERS: usize = 4;
+
+/// The controller of each workload that has one, by namespace and workload.
+type Controllers = BTreeMap<(String, WorkloadRef), WorkloadRef>;
+
+/// The `kind` and `apiVersion` of an object. As in Kubernetes, a missing field equals an empty one.
+#[derive(Clone, Copy, Default)]
+struct ObjectType<'a> {
+    kind: &'a str,
+    version: &'a str,
+}
+
+/// The state while files are read.
+#[derive(Default)]
+pub(super) struct Reader {
+    /// The errors and notes so far. [`Self::finish`] adds the objects.
+    manifests: Manifests,
+    /// The policies in backups and hidden files.
+    spare_policies: BTreeMap<ObjectName, PathBuf>,
+    /// The objects that were read and their files, by kind and name.
+    objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
+}
+
+impl Reader {
+    pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
+        match found {
+            FoundFile::Text(documents, mistake) => self.add_file(file, documents, mistake),
+            FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
+            FoundFile::Spare(text) => {
+                self.spare_policies.extend(Manifests::parse(&file.to_string_lossy(), text).policy_files)
+            }
+            FoundFile::Skipped(reason) => self.add_note(format!("{}: skipped {reason}", file.display())),
+            FoundFile::Unreadable(error) => {
+                self.manifests.errors.push(format!("{}: {error}", file.display()))
+            }
+        }
+    }
+
+    /// Adds a note, unless it repeats the last one.
+    fn add_note(&mut self, note: String) {
+        if self.manifests.notes.last() != Some(&note) {
+            self.manifests.notes.push(note);
+        }
+    }
+
+    /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed
+    /// before them.
+    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistake: Option<Mistake>) {
+        let first_error = self.manifests.errors.len();
+        match documents {
+            Ok(documents) => {
+                for document in documents {
+                    self.add_document(file, document, ObjectType::default());
+                }
+            }
+            Err(error) => self.manifests.errors.push(format!("{}: {error}", file.display())),
+        }
+        let Some(Mistake { message, may_be_silent }) = mistake else { return };
+        let message = format!("{}: {message}", file.display());
+        if self.manifests.errors.len() > first_error {
+            self.manifests.errors.insert(first_error, message);
+        } else if may_be_silent {
+            self.add_note(message);
+        }
+    }
+
+    /// Adds an object or a list. The type of the enclosing list applies if the object names none.
+    fn add_document(&mut self, file: &Path, mut object: Value, of_list: ObjectType<'_>) {
+        if let Value::Array(items) = &mut object
+            && items.iter().any(kinds::resembles_object)
+        {
+            for item in items.drain(..) {
+                self.add_document(file, item, of_list);
+            }
+            return;
+        }
+
+        let kind = object["kind"].as_str().unwrap_or(of_list.kind).to_owned();
+        let version = object["apiVersion"].as_str().unwrap_or(of_list.version).to_owned();
+        if kind == "Secret" {
+            self.manifests.secret_files.insert(file.to_owned());
+        }
+
+        let place = format!("{}: {}", file.display(), title(&object, &kind));
+        let place = place.trim_end_matches(": ");
+        if let Err(error) =
+            self.add_object(file, place, object, ObjectType { kind: &kind, version: &version })
+        {
+            self.manifests.errors.push(format!("{place}: {error}"));
+        }
+    }
+
+    /// Reads, skips or refuses an object. `place` names the file and the object in notes.
+    fn add_object(
+        &mut self,
+        file: &Path,
+        place: &str,
+        object: Value,
+        object_type: ObjectType<'_>,
+    ) -> Result<(), ObjectError> {
+        let ObjectType { kind, version } = object_type;
+        let handling = kinds::classify(&object, kind, version)?;
+        if handling == Handling::List {
+            return self.add_list(file, object, object_type);
+        }
+
+        if let Handling::Note(reason) = handling {
+            self.add_note(format!("{place}: skipped {reason}"));
+        }
+        if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
+            self.manifests.policies_without_namespace.push(place.to_owned());
+        }
+        if let Some(annotations) = object["metadata"]["annotations"].as_object() {
+            let problems = ignored_annotations(kind, place, annotations.keys());
+            self.manifests.notes.extend(problems.iter().map(ToString::to_string));
+        }
+
+        let Some((name, object)) = convert(object, kind, handling)? else { return Ok(()) };
+        self.store(file, (kind.to_owned(), name), object)
+    }
+
+    fn add_list(
+        &mut self,
+        file: &Path,
+        mut list: Value,
+        list_type: ObjectType<'_>,
+    ) -> Result<(), ObjectError> {
+        refuse_other_fields(&list, &[], &["apiVersion", "kind", "metadata", "items"])?;
+        let items: Option<Vec<Value>> = serde_json::from_value(list["items"].take()).map_err(|error| {
+            ObjectError::InvalidField { path: "items".to_owned(), reason: error.to_string() }
+        })?;
+
+        // The items of a `PodList` are pods. A plain `List` says nothing about its items.
+        let item_type = match list_type.kind.trim_end_matches("List") {
+            "" => ObjectType::default(),
+            kind => ObjectType { kind, ..list_type },
+        };
+        for item in items.unwrap_or_default() {
+            self.add_document(file, item, item_type);
+        }
+        Ok(())
+    }
+
+    /// Stores a converted object. Returns an error if it contradicts an earlier one, because the order of the
+    /// files would decide.
+    fn store(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), ObjectError> {
+        if let Object::Policy(_, problems) = &object {
+            self.manifests
+                .errors
+                .extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
+        }
+        match self.objects.get(&key) {
+            Some((earlier, other)) if *earlier != object => {
+                Err(ObjectError::Conflict { other_file: other.clone() })
+            }
+            Some(_) => Ok(()),
+            None => {
+                self.objects.insert(key, (object, file.to_owned()));
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Manifests {
+        let controllers = self.move_objects_to_cluster();
+        self.note_spare_policies();
+        self.name_pods_after(&controllers);
+        self.manifests
+    }
+
+    /// Moves the objects to their places in the result. Returns the controllers, which have no place there.
+    fn move_objects_to_cluster(&mut self) -> Controllers {
+        let Manifests { cluster, services, policy_files, namespace_files, .. } = &mut self.manifests;
+        let mut controllers = Controllers::new();
+        for ((kind, ObjectName { namespace, name }), (object, file)) in std::mem::take(&mut self.objects) {
+            match object {
+                // Workloads of different kinds may have the same name.
+                Object::Pod(pod) => {
+                    let key = ObjectName::new(&namespace, &format!("{name} of {}", pod.workload));
+                    cluster.pods.insert(key, pod.into());
+                }
+                Object::Controlled(owner) => {
+                    controllers.insert((namespace.to_string(), WorkloadRef::new(&name, &kind)), owner);
+                }
+                Object::Namespace(labels) => {
+                    namespace_files.insert(name.to_string(), file);
+                    cluster.namespaces.insert(name.to_string(), labels);
+                }
+                Object::Node(node) => drop(cluster.nodes.insert(name.to_string(), node)),
+                Object::Service(service) => services.push(*service),
+                Object::Policy(policy, _) => {
+                    policy_files.insert(policy.object_name(), file);
+                    cluster.policies.insert(policy.object_name(), policy);
+                }
+            }
+        }
+        controllers
+    }
+
+    /// Adds a note for each policy that only a backup or a hidden file has.
+    fn note_spare_policies(&mut self) {
+        for (name, file) in &self.spare_policies {
+            if self.manifests.cluster.policies.contains_key(name) {
+                continue;
+            }
+            let file = file.display();
+            let name = &name.name;
+            self.manifests.notes.push(format!(
+                "{file}: skipped a backup or hidden file, although only it has the policy {name}"
+            ));
+        }
+    }
+
+    /// Makes the topmost controller of each pod its workload.
+    fn name_pods_after(&mut self, controllers: &Controllers) {
+        for pod in self.manifests.cluster.pods.values_mut().map(Arc::make_mut) {
+            for _ in 0..MAX_CONTROLLERS {
+                let key = (pod.namespace.to_string(), pod.workload.clone());
+                let Some(owner) = controllers.get(&key) else { break };
+                pod.workload = owner.clone();
+            }
+        }
+    }
+}
+
+fn title(object: &Value, kind: &str) -> String {
+    let title = match (namespace(object), object["metadata"]["name"].as_str()) {
+        (Some(namespace), Some(name)) => format!("{kind} {namespace}/{name}"),
+        (None, Some(name)) => format!("{kind} {name}"),
+        (_, None) => kind.to_owned(),
+    };
+    title.trim_start().to_owned()
+}
