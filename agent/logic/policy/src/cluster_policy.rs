@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::domain::InvalidDomain;
+use crate::fields::{parse_cidr, parse_selector, port_range};
 use crate::model::{Action, Direction, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
-use crate::network_policy::{network, numbers, select};
 use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
 use crate::selector::Selector;
@@ -117,28 +117,29 @@ impl Policy {
     pub fn from_cluster_network_policy(object: &ClusterNetworkPolicy) -> (Self, Vec<Problem>) {
         let spec = &object.spec;
         let mut errors = Vec::new();
-        let mut policy = Self {
-            namespace: String::new(),
-            name: object.metadata.name.clone().unwrap_or_default(),
-            tier: Tier::Admin(0),
-            subject: PodSelector { namespaces: Selector::nothing(), pods: Selector::default() },
-            ingress: spec.rules(Direction::Ingress, &mut errors),
-            egress: spec.rules(Direction::Egress, &mut errors),
-        };
+        let mut ingress = spec.rules(Direction::Ingress, &mut errors);
+        let mut egress = spec.rules(Direction::Egress, &mut errors);
 
-        match spec.tier() {
-            Ok(tier) => policy.tier = tier,
+        let tier = match spec.tier() {
+            Ok(tier) => tier,
             Err(error) => {
                 errors.push(error);
-                policy.ingress = Some(vec![deny_all()]);
-                policy.egress = Some(vec![deny_all()]);
+                ingress = Some(vec![deny_all()]);
+                egress = Some(vec![deny_all()]);
+                // The denial gets the highest priority.
+                Tier::Admin(0)
             }
-        }
-        match spec.subject().in_field("spec.subject") {
-            Ok(subject) => policy.subject = subject,
-            Err(error) => errors.push(error),
-        }
+        };
+        let subject = match spec.subject().in_field("spec.subject") {
+            Ok(subject) => subject,
+            Err(error) => {
+                errors.push(error);
+                PodSelector { namespaces: Selector::nothing(), pods: Selector::default() }
+            }
+        };
 
+        let name = object.metadata.name.clone().unwrap_or_default();
+        let policy = Self { namespace: String::new(), name, tier, subject, ingress, egress };
         let problems = errors.into_iter().map(|error| error.into_problem(&policy)).collect();
         (policy, problems)
     }
@@ -235,7 +236,8 @@ impl RuleObject {
         for (index, object) in objects.iter().flatten().enumerate() {
             peers.extend(object.to_peers_of_rule(direction, action).in_item(field, index)?);
         }
-        if peers.is_empty() || (self.from.is_some() && self.to.is_some()) {
+        let has_both_lists = self.from.is_some() && self.to.is_some();
+        if peers.is_empty() || has_both_lists {
             return Err(FieldError::new("must be the only list of peers, and not empty")).in_field(field);
         }
 
@@ -286,43 +288,48 @@ impl PeerObject {
     fn to_peers(&self) -> Result<Vec<Peer>, FieldError> {
         refuse_unknown(&self.unknown)?;
         let Self { namespaces, pods, nodes, networks, domain_names, unknown: _ } = self;
-        let is_set = [
-            namespaces.is_some(),
-            pods.is_some(),
-            nodes.is_some(),
-            networks.is_some(),
-            domain_names.is_some(),
-        ];
-        if is_set.into_iter().filter(|&is_set| is_set).count() != 1 {
-            return Err(FieldError::new(
-                "needs exactly one of namespaces, pods, nodes, networks and domainNames",
-            ));
+        match (namespaces, pods, nodes, networks, domain_names) {
+            (Some(_), None, None, None, None) => {
+                let namespaces = parse_selector(namespaces, "namespaces")?.unwrap_or_default();
+                Ok(vec![Peer::Pods(PodSelector { namespaces, pods: Selector::default() })])
+            }
+            (None, Some(pods), None, None, None) => Ok(vec![Peer::Pods(pods.to_selector()?)]),
+            (None, None, Some(_), None, None) => {
+                Ok(vec![Peer::Nodes(parse_selector(nodes, "nodes")?.unwrap_or_default())])
+            }
+            (None, None, None, Some(networks), None) => network_peers(networks),
+            (None, None, None, None, Some(names)) => domain_peers(names),
+            _ => {
+                Err(FieldError::new("needs exactly one of namespaces, pods, nodes, networks and domainNames"))
+            }
         }
+    }
+}
 
-        if let Some(pods) = pods {
-            refuse_unknown(&pods.unknown).in_field("pods")?;
-            let namespaces = select(&pods.namespace_selector, "pods.namespaceSelector")?.unwrap_or_default();
-            let pods = select(&pods.pod_selector, "pods.podSelector")?.unwrap_or_default();
-            return Ok(vec![Peer::Pods(PodSelector { namespaces, pods })]);
-        }
-        if let Some(namespaces) = select(namespaces, "namespaces")? {
-            return Ok(vec![Peer::Pods(PodSelector { namespaces, pods: Selector::default() })]);
-        }
-        if let Some(nodes) = select(nodes, "nodes")? {
-            return Ok(vec![Peer::Nodes(nodes)]);
-        }
+fn network_peers(networks: &[String]) -> Result<Vec<Peer>, FieldError> {
+    let mut peers = Vec::new();
+    for (index, text) in networks.iter().enumerate() {
+        let cidr = parse_cidr(text).in_item("networks", index)?;
+        peers.push(Peer::Block(IpBlock { cidr, except: Vec::new() }));
+    }
+    Ok(peers)
+}
 
-        // Exactly one of these two lists exists.
-        let mut peers = Vec::new();
-        for (index, text) in domain_names.iter().flatten().enumerate() {
-            let pattern = text.parse().map_err(|error: InvalidDomain| FieldError::new(error.to_string()));
-            peers.push(Peer::Domain(pattern.in_item("domainNames", index)?));
-        }
-        for (index, text) in networks.iter().flatten().enumerate() {
-            let cidr = network(text).in_item("networks", index)?;
-            peers.push(Peer::Block(IpBlock { cidr, except: Vec::new() }));
-        }
-        Ok(peers)
+fn domain_peers(names: &[String]) -> Result<Vec<Peer>, FieldError> {
+    let mut peers = Vec::new();
+    for (index, text) in names.iter().enumerate() {
+        let pattern = text.parse().map_err(|error: InvalidDomain| FieldError::new(error.to_string()));
+        peers.push(Peer::Domain(pattern.in_item("domainNames", index)?));
+    }
+    Ok(peers)
+}
+
+impl NamespacedPod {
+    fn to_selector(&self) -> Result<PodSelector, FieldError> {
+        refuse_unknown(&self.unknown).in_field("pods")?;
+        let namespaces = parse_selector(&self.namespace_selector, "pods.namespaceSelector")?;
+        let pods = parse_selector(&self.pod_selector, "pods.podSelector")?;
+        Ok(PodSelector { namespaces: namespaces.unwrap_or_default(), pods: pods.unwrap_or_default() })
     }
 }
 
@@ -357,8 +364,8 @@ impl PortNumbers {
     fn to_port(&self, protocol: Protocol) -> Result<PortMatch, FieldError> {
         refuse_unknown(&self.unknown)?;
         match (self.number, &self.range) {
-            (Some(number), None) => numbers(protocol, number, number),
-            (None, Some(range)) => numbers(protocol, range.start, range.end),
+            (Some(number), None) => port_range(protocol, number, number),
+            (None, Some(range)) => port_range(protocol, range.start, range.end),
             _ => Err(FieldError::new("needs either number or range")),
         }
     }

@@ -10,17 +10,22 @@
 //! belongs.
 
 mod addresses;
+mod blocks;
 mod chains;
 mod sets;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use ipnetwork::IpNetwork;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
+use crate::labels::Labels;
 use crate::model::{
-    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Pods, Policy, Update,
+    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Pods, Policy, PolicyKind,
+    Update,
 };
 use crate::ruleset::Ruleset;
 use addresses::Addresses;
@@ -38,19 +43,6 @@ struct ChainKey {
     direction: Direction,
     policies: Vec<ObjectName>,
     ports: Vec<NamedPort>,
-}
-
-/// The two kinds of policies. The API server lists each separately.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum PolicyScope {
-    Namespace,
-    Cluster,
-}
-
-impl PolicyScope {
-    fn of(policy: &ObjectName) -> Self {
-        if policy.namespace.is_empty() { Self::Cluster } else { Self::Namespace }
-    }
 }
 
 /// Keeps the compiled policies for the pods of this node up to date.
@@ -88,43 +80,6 @@ impl Compiler {
         &self.cluster
     }
 
-    /// Returns the known objects. Pods have the addresses that the rules use, even if the API server has not
-    /// reported them yet.
-    pub fn snapshot(&self) -> ClusterState {
-        self.small_snapshot().into()
-    }
-
-    /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
-    pub fn small_snapshot(&self) -> crate::Snapshot {
-        let mut cluster = crate::Snapshot::from(&self.cluster);
-        self.remove_lost_addresses(&mut cluster);
-        self.add_unreported_addresses(&mut cluster);
-        cluster
-    }
-
-    /// Removes the reported addresses that now belong to other pods. Only pods that change are copied.
-    fn remove_lost_addresses(&self, cluster: &mut crate::Snapshot) {
-        for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {
-            let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
-            if pod.is_selectable() && !pod.addresses.iter().all(is_own) {
-                Arc::make_mut(pod).addresses.retain(|address| is_own(address));
-            }
-        }
-    }
-
-    /// Gives pods the addresses that the API server does not report yet.
-    fn add_unreported_addresses(&self, cluster: &mut crate::Snapshot) {
-        for address in self.addresses.attached().chain(self.addresses.announced()) {
-            let Some(name) = self.pod_at(address).map(Pod::object_name) else { continue };
-            let Ok(at) = cluster.pods.binary_search_by_key(&name, |pod| pod.object_name()) else { continue };
-            if !self.addresses.is_reported(&cluster.pods[at], address) {
-                let addresses = &mut Arc::make_mut(&mut cluster.pods[at]).addresses;
-                addresses.push(address.into());
-                addresses.sort_unstable();
-            }
-        }
-    }
-
     /// Returns the name of the pod that has this address. Its other properties may not be known yet.
     pub fn pod_name(&self, address: impl Into<IpAddr>) -> Option<&ObjectName> {
         self.addresses.owner(self.ruleset.listed_as(address.into())?, &self.cluster.pods)
@@ -139,7 +94,7 @@ impl Compiler {
     /// known pod.
     pub fn has_other_uid(&self, address: Ipv4Addr) -> bool {
         let pod = self.pod_name(address).and_then(|name| self.cluster.pods.get(name));
-        pod.is_some_and(|pod| has_other_uid(&self.cluster, &self.addresses, address, pod))
+        pod.is_some_and(|pod| self.addresses.has_other_uid(address, pod, &self.cluster))
     }
 
     /// Returns the pods of this node that are cut off because the API server does not report them.
@@ -169,14 +124,17 @@ impl Compiler {
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
     pub fn set_ipv6(&mut self, range: Option<Ipv6Range>) {
-        if self.ruleset.ipv6 != range {
-            self.ruleset.ipv6 = range;
-            if self.addresses.set_ipv6(range, &self.cluster.pods) {
-                self.outdate_all();
-            }
-            self.ruleset.ipv6_sets.clear();
-            self.update_ipv6_sets(|_, _| true);
+        if self.ruleset.ipv6 == range {
+            return;
         }
+
+        self.ruleset.ipv6 = range;
+        let has_other_owners = self.addresses.set_ipv6(range, &self.cluster.pods);
+        if has_other_owners {
+            self.outdate_all();
+        }
+        self.ruleset.ipv6_sets.clear();
+        self.update_ipv6_sets(|_, _| true);
     }
 
     /// Computes the IPv6 addresses of the sets that `is_outdated` selects by name and key.
@@ -206,7 +164,8 @@ impl Compiler {
     /// Sets the UID of the pod for which this node has attached a sandbox. Without one, the pod's name
     /// decides.
     pub fn set_sandbox_uid(&mut self, address: Ipv4Addr, uid: Option<String>) {
-        if Update::One(address, uid).apply_to(&mut self.cluster.sandbox_uids) {
+        let is_changed = Update::One(address, uid).apply_to(&mut self.cluster.sandbox_uids);
+        if is_changed {
             self.update_address(address);
         }
     }
@@ -238,34 +197,41 @@ impl Compiler {
             Change::NetworkPolicies(Update::One(name, policy))
             | Change::ClusterNetworkPolicies(Update::One(name, policy)) => self.set_policy(name, policy),
             Change::NetworkPolicies(Update::All(policies)) => {
-                self.set_policies(policies, PolicyScope::Namespace)
+                self.set_policies(policies, PolicyKind::Namespaced)
             }
             Change::ClusterNetworkPolicies(Update::All(policies)) => {
-                self.set_policies(policies, PolicyScope::Cluster)
+                self.set_policies(policies, PolicyKind::ClusterWide)
             }
             Change::UnreadableClusterNetworkPolicies => false,
             Change::Nodes(update) => self.set_nodes(update),
-            Change::Namespaces(update) => {
-                let is_changed = update.apply_to(&mut self.cluster.namespaces);
-                if is_changed {
-                    self.outdate_all();
-                }
-                is_changed
-            }
-            Change::Resolvers(resolvers) => {
-                let is_changed = self.cluster.resolvers != resolvers;
-                self.cluster.resolvers = resolvers;
-                is_changed
-            }
-            Change::ContainerRanges(ranges) => {
-                let is_changed = self.cluster.container_ranges != ranges;
-                self.cluster.container_ranges = ranges;
-                if is_changed {
-                    self.outdate_all();
-                }
-                is_changed
-            }
+            Change::Namespaces(update) => self.set_namespaces(update),
+            Change::Resolvers(resolvers) => self.set_resolvers(resolvers),
+            Change::ContainerRanges(ranges) => self.set_container_ranges(ranges),
         }
+    }
+
+    fn set_namespaces(&mut self, update: Update<String, Labels>) -> bool {
+        let is_changed = update.apply_to(&mut self.cluster.namespaces);
+        if is_changed {
+            self.outdate_all();
+        }
+        is_changed
+    }
+
+    /// Sets the trusted DNS servers. No chain or set of the compiler depends on them.
+    fn set_resolvers(&mut self, resolvers: BTreeSet<IpAddr>) -> bool {
+        let is_changed = self.cluster.resolvers != resolvers;
+        self.cluster.resolvers = resolvers;
+        is_changed
+    }
+
+    fn set_container_ranges(&mut self, ranges: Option<BTreeSet<IpNetwork>>) -> bool {
+        let is_changed = self.cluster.container_ranges != ranges;
+        self.cluster.container_ranges = ranges;
+        if is_changed {
+            self.outdate_all();
+        }
+        is_changed
     }
 
     /// Makes [`Self::ruleset`] compile all chains and the elements of all sets again.
@@ -311,7 +277,8 @@ impl Compiler {
 
     /// Applies a change of nodes. Only the sets of their addresses depend on them.
     fn set_nodes(&mut self, update: Update<String, Node>) -> bool {
-        if !update.apply_to(&mut self.cluster.nodes) {
+        let is_changed = update.apply_to(&mut self.cluster.nodes);
+        if !is_changed {
             return false;
         }
         for (name, key) in self.keys.iter().filter(|(_, key)| matches!(key, SetKey::Nodes(_))) {
@@ -343,10 +310,10 @@ impl Compiler {
     }
 
     /// Replaces all policies of one kind.
-    fn set_policies(&mut self, new: BTreeMap<ObjectName, Policy>, scope: PolicyScope) -> bool {
+    fn set_policies(&mut self, new: BTreeMap<ObjectName, Policy>, kind: PolicyKind) -> bool {
         let mut policies = self.cluster.policies.clone();
-        policies.retain(|name, _| PolicyScope::of(name) != scope);
-        policies.extend(new.into_iter().filter(|(name, _)| PolicyScope::of(name) == scope));
+        policies.retain(|name, _| PolicyKind::of(name) != kind);
+        policies.extend(new.into_iter().filter(|(name, _)| PolicyKind::of(name) == kind));
 
         let is_changed = Update::All(policies).apply_to(&mut self.cluster.policies);
         if is_changed {
@@ -356,12 +323,12 @@ impl Compiler {
     }
 
     fn pod_at(&self, address: Ipv4Addr) -> Option<&Pod> {
-        pod_at(&self.cluster, &self.addresses, address)
+        self.addresses.running_pod(address, &self.cluster)
     }
 
     /// Updates all that depends on the pod with this address.
     fn update_address(&mut self, address: Ipv4Addr) {
-        let pod = pod_at(&self.cluster, &self.addresses, address);
+        let pod = self.addresses.running_pod(address, &self.cluster);
         for (name, elements) in &mut self.ruleset.sets {
             if let Some(key) = self.keys.get(name) {
                 key.update(elements, &self.cluster, address, pod);
@@ -385,15 +352,21 @@ impl Compiler {
                 Update::One(address, chain).apply_to(map);
             }
         }
+        self.install(chains);
+    }
 
-        self.ruleset.chains.extend(chains.chains);
+    /// Adds compiled chains and their sets to the ruleset. Removes those that no pod uses any more.
+    fn install(&mut self, new: Chains) {
+        let Chains { chains, mut sets } = new;
+        self.ruleset.chains.extend(chains);
         let used_sets = self.ruleset.remove_unused_chains();
         self.keys.retain(|name, _| used_sets.contains(name));
         self.ruleset.sets.retain(|name, _| self.keys.contains_key(name));
         self.ruleset.ipv6_sets.retain(|name, _| self.keys.contains_key(name));
 
-        chains.sets.retain(|name, _| used_sets.contains(name) && !self.keys.contains_key(name));
-        self.add_sets(chains.sets);
+        // The elements of the known sets are up to date.
+        sets.retain(|name, _| used_sets.contains(name) && !self.keys.contains_key(name));
+        self.add_sets(sets);
         self.ruleset.update_domain_sets();
     }
 
@@ -428,13 +401,7 @@ impl Compiler {
         // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy
         // might apply to it.
         let Some(pod) = self.pod_at(address) else {
-            let may_be_restricted = if name.namespace.is_empty() {
-                // Not even the namespace is known, as for a new container of Docker.
-                self.cluster.policies.values().any(|policy| policy.may_restrict_unknown_pod(direction))
-            } else {
-                self.cluster.has_policies_for(&name.namespace)
-            };
-            if !may_be_restricted {
+            if !self.cluster.may_restrict_unknown_pod(name, direction) {
                 return None;
             }
             return Some(chains.add_isolation(direction));
@@ -454,22 +421,4 @@ impl Compiler {
         let side = Side { direction, ports, container_ranges: self.cluster.container_ranges.as_ref() };
         Some(known.entry(key).or_insert_with(|| chains.add_pod(side, &policies)).clone())
     }
-}
-
-/// Returns the pod that has this address and has not finished.
-fn pod_at<'a>(cluster: &'a ClusterState, addresses: &Addresses, address: Ipv4Addr) -> Option<&'a Pod> {
-    let pod: &Pod = cluster.pods.get(addresses.owner(address, &cluster.pods)?)?;
-    if !pod.is_selectable() || has_other_uid(cluster, addresses, address, pod) {
-        return None;
-    }
-    Some(pod)
-}
-
-/// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the pod.
-fn has_other_uid(cluster: &ClusterState, addresses: &Addresses, address: Ipv4Addr, pod: &Pod) -> bool {
-    let Some(uid) = cluster.sandbox_uids.get(&address) else { return false };
-    // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
-    addresses.attached_pod(address).is_some()
-        && pod.uid.differs_from(uid)
-        && !addresses.is_reported(pod, address)
 }

@@ -27,6 +27,20 @@ pub struct Connection<'a> {
     pub port: u16,
 }
 
+impl Connection<'_> {
+    /// Returns whether a node connects to one of its own pods.
+    fn is_from_own_node(&self) -> bool {
+        match (self.source.node, self.destination.pod) {
+            (Some(node), Some(pod)) => *node.name == *pod.node,
+            _ => false,
+        }
+    }
+
+    fn is_to_itself(&self) -> bool {
+        self.source.address.is_some() && self.source.address == self.destination.address
+    }
+}
+
 /// What the policies of both ends decide. The connection needs the consent of both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict<'a> {
@@ -172,10 +186,7 @@ pub(crate) fn decide<'a>(
     direction: Direction,
     connection: &Connection<'_>,
 ) -> Decision<'a> {
-    let Connection { source, destination, .. } = connection;
-    if let (Direction::Ingress, Some(node), Some(pod)) = (direction, source.node, destination.pod)
-        && *node.name == *pod.node
-    {
+    if direction == Direction::Ingress && connection.is_from_own_node() {
         return Decision::OwnNode;
     }
 
@@ -192,7 +203,7 @@ pub(crate) fn decide<'a>(
         let baseline = policies.iter().copied().filter(|policy| matches!(policy.tier, Tier::Baseline(_)));
         return evaluation.decide_tier(baseline).unwrap_or(Decision::Unrestricted);
     }
-    if source.address.is_some() && source.address == destination.address {
+    if connection.is_to_itself() {
         return Decision::Itself;
     }
     evaluation.decide_tier(isolating.iter().copied()).unwrap_or(Decision::Isolated(isolating))
@@ -223,8 +234,8 @@ impl<'a> Evaluation<'a> {
         for policy in policies {
             for (index, rule) in policy.rules(direction).unwrap_or_default().iter().enumerate() {
                 let id = RuleId { policy, direction, index };
-                if is_peer_unlabelled && rule.restricts_pods() && rule.has_port(connection, NamedPorts::Match)
-                {
+                let may_restrict_peer = is_peer_unlabelled && rule.restricts_pods();
+                if may_restrict_peer && rule.has_port(connection, NamedPorts::Match) {
                     return Some(Decision::Unlabelled(id));
                 }
                 if rule.matches(cluster, direction, connection) {
@@ -255,10 +266,7 @@ impl Rule {
 
     fn matches(&self, cluster: &ClusterState, direction: Direction, connection: &Connection<'_>) -> bool {
         let Some(peers) = &self.peers else { return self.has_port(connection, NamedPorts::Match) };
-        if connection.destination.node.is_some()
-            && let Some(translated) = self.translated_dns_rule(direction)
-            && translated.matches(cluster, direction, connection)
-        {
+        if self.matches_translated_dns(cluster, direction, connection) {
             return true;
         }
 
@@ -270,6 +278,20 @@ impl Rule {
                 peer.matches(cluster, connection.destination) && self.has_port(connection, peer.named_ports())
             }
         })
+    }
+
+    /// Returns whether the rule is for the shared DNS address, and the connection is a query that a node has
+    /// translated to its own address.
+    fn matches_translated_dns(
+        &self,
+        cluster: &ClusterState,
+        direction: Direction,
+        connection: &Connection<'_>,
+    ) -> bool {
+        if connection.destination.node.is_none() {
+            return false;
+        }
+        self.translated_dns_rule(direction).is_some_and(|rule| rule.matches(cluster, direction, connection))
     }
 }
 

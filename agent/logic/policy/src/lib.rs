@@ -25,6 +25,7 @@ mod compile;
 mod connectivity;
 mod domain;
 mod evaluate;
+mod fields;
 mod labels;
 mod model;
 mod network_policy;

@@ -50,6 +50,21 @@ pub struct ObjectName {
     pub name: ArcStr,
 }
 
+/// The two kinds of policies. The API server lists each separately.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PolicyKind {
+    /// A NetworkPolicy.
+    Namespaced,
+    /// A ClusterNetworkPolicy.
+    ClusterWide,
+}
+
+impl PolicyKind {
+    pub(crate) fn of(policy: &ObjectName) -> Self {
+        if policy.namespace.is_empty() { Self::ClusterWide } else { Self::Namespaced }
+    }
+}
+
 /// The objects of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
@@ -220,10 +235,9 @@ impl ClusterState {
     pub fn policies_of(&self, pod: &Pod, direction: Direction) -> Vec<&Policy> {
         let applies =
             |policy: &&Policy| policy.rules(direction).is_some() && self.selects(&policy.subject, pod);
-        // A NetworkPolicy applies only in its own namespace, and a ClusterNetworkPolicy has none.
-        let cluster_wide = self.in_namespace("");
-        let mut policies: Vec<_> =
-            self.in_namespace(&pod.namespace).chain(cluster_wide).filter(applies).collect();
+        // A NetworkPolicy applies only in its own namespace.
+        let candidates = self.in_namespace(&pod.namespace).chain(self.cluster_wide_policies());
+        let mut policies: Vec<_> = candidates.filter(applies).collect();
         policies.sort_by_key(|policy| policy.tier);
         policies
     }
@@ -231,9 +245,18 @@ impl ClusterState {
     /// Returns whether there are policies that may apply to a pod of this namespace whose labels are not
     /// known.
     pub(crate) fn has_policies_for(&self, namespace: &str) -> bool {
-        let mut cluster_wide = self.in_namespace("");
+        let mut cluster_wide = self.cluster_wide_policies();
         self.in_namespace(namespace).next().is_some()
             || cluster_wide.any(|policy| self.selects_namespace(&policy.subject.namespaces, namespace))
+    }
+
+    /// Returns whether a policy may forbid connections in this direction for a pod whose labels are not known.
+    pub(crate) fn may_restrict_unknown_pod(&self, pod: &ObjectName, direction: Direction) -> bool {
+        // Not even the namespace is known, as for a new container of Docker.
+        if pod.namespace.is_empty() {
+            return self.policies.values().any(|policy| policy.may_restrict_unknown_pod(direction));
+        }
+        self.has_policies_for(&pod.namespace)
     }
 
     /// Returns whether an end may be a container whose labels have not arrived: see
@@ -241,6 +264,11 @@ impl ClusterState {
     pub(crate) fn is_unlabelled(&self, end: Endpoint<'_>) -> bool {
         let has_address = |range: &IpNetwork| end.address.is_some_and(|address| range.contains(address));
         end.pod.is_none() && end.node.is_none() && self.container_ranges.iter().flatten().any(has_address)
+    }
+
+    /// Returns the ClusterNetworkPolicies by name. They have no namespace.
+    fn cluster_wide_policies(&self) -> impl Iterator<Item = &Policy> {
+        self.in_namespace("")
     }
 
     /// Returns the policies with this namespace, by name.

@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
+use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 use weave_nftables::{
     BaseHook, Chain, Element, Field, Hook, Icmpv6, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily,
     Verdict, octets,
@@ -38,6 +39,7 @@ mod compiled;
 mod domains;
 mod elements;
 mod multicast;
+mod multicast_blocks;
 
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
 pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, opening, queue_probe};
@@ -55,8 +57,8 @@ pub const FORBIDDEN: [u8; 16] = (1_u128 << 127).to_ne_bytes();
 /// that of source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass
 /// all of them.
 const PRIORITY: i32 = 0;
-/// The states "established" and "related" (`NF_CT_STATE_BIT`).
-const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
+/// The bits `NF_CT_STATE_BIT(IP_CT_ESTABLISHED)` and `NF_CT_STATE_BIT(IP_CT_RELATED)`.
+const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
 /// The size of a device name in the kernel, with its padding.
 const IFNAMSIZ: usize = 16;
 /// The type of a packet that is addressed to this host.
@@ -80,7 +82,8 @@ const PROTOCOLS_WITH_PORTS: &str = "protocols_with_ports";
 /// the rules apply.
 pub const IPV6_RANGE: &str = "ipv6_range";
 /// The protocols with ports, and their numbers.
-const PROTOCOLS: [(Protocol, u8); 3] = [(Protocol::Tcp, 6), (Protocol::Udp, 17), (Protocol::Sctp, 132)];
+const PROTOCOLS: [(Protocol, u8); 3] =
+    [(Protocol::Tcp, IPPROTO_TCP), (Protocol::Udp, IPPROTO_UDP), (Protocol::Sctp, IPPROTO_SCTP)];
 
 /// Returns the protocol with this number.
 pub fn protocol(number: u8) -> Protocol {
@@ -132,14 +135,15 @@ pub const fn set_id(table_family: TableFamily, set: &str) -> SetId<'_> {
 
 /// Returns a table for a ruleset, without the elements of its sets.
 pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
-    let mut sets = fixed_sets(families(ruleset));
-    let mut chains = if table_family == TableFamily::Bridge {
+    let mut sets = common_sets(families(ruleset));
+    let mut chains = Vec::new();
+    if table_family == TableFamily::Bridge {
         sets.extend(multicast::fixed_sets(families(ruleset)));
-        multicast::fixed_chains(ruleset)
+        chains.extend(multicast::fixed_chains(ruleset));
     } else {
         sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
-        fixed_chains(ruleset)
-    };
+        chains.extend(inet_chains(ruleset));
+    }
     if table_family == TableFamily::Inet && ruleset.watches_dns() {
         sets.extend(domains::fixed_sets(ruleset));
         chains.extend(domains::fixed_chains(ruleset));
@@ -157,26 +161,33 @@ pub fn all_elements(
     ruleset: &Ruleset,
     table_family: TableFamily,
 ) -> impl Iterator<Item = (String, Vec<Element>)> {
-    let (of_domains, others): (Vec<_>, Vec<_>) =
-        ruleset.sets.iter().partition(|(_, set)| matches!(set, Elements::Domains(_)));
-    let compiled =
-        others.into_iter().flat_map(move |(name, set)| compiled_elements(ruleset, table_family, name, set));
+    let others = ruleset.sets.iter().filter(|(_, set)| !matches!(set, Elements::Domains(_)));
+    let compiled = others.flat_map(move |(name, set)| compiled_elements(ruleset, table_family, name, set));
+    fixed_elements(ruleset, table_family)
+        .into_iter()
+        .chain(compiled)
+        .chain(domain_elements(ruleset, table_family))
+}
 
-    let mut opened = BTreeMap::new();
-    for (name, _) in of_domains {
-        opened.extend(families(ruleset).iter().map(|&family| (set_name(name, family), Vec::new())));
+/// Returns the elements of each set for domain names, and of its twin. They are the ruleset's openings.
+fn domain_elements(ruleset: &Ruleset, table_family: TableFamily) -> BTreeMap<String, Vec<Element>> {
+    let mut sets = BTreeMap::new();
+    for (name, _) in ruleset.sets.iter().filter(|(_, set)| matches!(set, Elements::Domains(_))) {
+        sets.extend(families(ruleset).iter().map(|&family| (set_name(name, family), Vec::new())));
     }
     // Multicast has no openings.
-    if table_family == TableFamily::Inet {
-        for opening in ruleset.openings.iter() {
-            if let Some((set, element)) = domains::opening_element(opening, ruleset.ipv6)
-                && let Some(elements) = opened.get_mut(&set)
-            {
-                elements.push(element);
-            }
+    if table_family != TableFamily::Inet {
+        return sets;
+    }
+
+    for opening in ruleset.openings.iter() {
+        if let Some((set, element)) = domains::opening_element(opening, ruleset.ipv6)
+            && let Some(elements) = sets.get_mut(&set)
+        {
+            elements.push(element);
         }
     }
-    fixed_elements(ruleset, table_family).into_iter().chain(compiled).chain(opened)
+    sets
 }
 
 /// Returns the names and elements of the fixed sets that the agent fills. Rules fill the others.
@@ -201,7 +212,8 @@ fn new_table(table_family: TableFamily, sets: Vec<Set>, mut chains: Vec<Chain>) 
     Table { table_family, name: TABLE, counters: Vec::new(), sets, chains }
 }
 
-fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
+/// Returns the fixed sets that both tables have.
+fn common_sets(families: &[IpFamily]) -> Vec<Set> {
     use KeyField::{Port, Protocol};
     let mut sets = Vec::new();
     for &family in families {
@@ -224,46 +236,62 @@ fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
     sets
 }
 
-fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
-    let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
-    // Both base chains begin with these rules. Only the first packet of a connection gets past them.
-    let mut input = vec![
-        Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
-        Rule::new().ipv6().verdict(Verdict::Jump(UNCOVERED_IPV6.to_owned())),
-        Rule::new().differs(state, [0; 4]).accept(),
-    ];
-    let mut forward = input.clone();
-    forward.push(flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned())));
-    for &family in families(ruleset) {
-        if family == IpFamily::V6 {
-            // A pod may always find its gateway, as it may with ARP.
-            input.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
-        }
-        input.push(jump_to_sender(family));
-        forward.push(jump_to_sender(family));
-        forward.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
-    }
-    let count_and_deny = |direction| {
-        let mut chain = list_and_drop(direction, families(ruleset));
-        chain.rules.insert(0, Rule::new().verdict(Verdict::Jump(flow_counters::CHAIN.to_owned())));
-        chain
-    };
+/// Returns the fixed chains of the table `inet`, without those for domain names.
+fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
+    let families = families(ruleset);
     let mut chains = vec![
-        Chain {
-            name: "forward".into(),
-            hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)),
-            rules: forward,
-        },
-        Chain { name: "input".into(), hook: Some(BaseHook::filter(Hook::Input, PRIORITY)), rules: input },
-        count_and_deny(Direction::Egress),
-        count_and_deny(Direction::Ingress),
+        forward_chain(families),
+        input_chain(families),
+        count_and_deny(Direction::Egress, families),
+        count_and_deny(Direction::Ingress, families),
         drop_uncovered_ipv6(ruleset),
         note_untracked(ruleset),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         Chain { name: "reserve_labels".into(), hook: None, rules: vec![Rule::new().set_labels(FORBIDDEN)] },
     ];
-    chains.extend(flow_counters::chains(families(ruleset), Packets::Dropped));
+    chains.extend(flow_counters::chains(families, Packets::Dropped));
     chains
+}
+
+/// Returns the rules with which both base chains begin. Only the first packet of a connection gets past them.
+fn rules_for_open_connections() -> Vec<Rule> {
+    let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
+    vec![
+        Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
+        Rule::new().ipv6().verdict(Verdict::Jump(UNCOVERED_IPV6.to_owned())),
+        Rule::new().differs(state, [0; 4]).accept(),
+    ]
+}
+
+/// Returns the base chain that applies the policies of both ends to routed packets.
+fn forward_chain(families: &[IpFamily]) -> Chain {
+    let mut rules = rules_for_open_connections();
+    rules.push(flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned())));
+    for &family in families {
+        rules.push(jump_to_sender(family));
+        rules.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
+    }
+    Chain { name: "forward".into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules }
+}
+
+/// Returns the base chain that applies the sender's policies to packets for the node itself.
+fn input_chain(families: &[IpFamily]) -> Chain {
+    let mut rules = rules_for_open_connections();
+    for &family in families {
+        if family == IpFamily::V6 {
+            // A pod may always find its gateway, as it may with ARP.
+            rules.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
+        }
+        rules.push(jump_to_sender(family));
+    }
+    Chain { name: "input".into(), hook: Some(BaseHook::filter(Hook::Input, PRIORITY)), rules }
+}
+
+/// Returns the chain [`deny_chain`], which first counts the connection for the flow log.
+fn count_and_deny(direction: Direction, families: &[IpFamily]) -> Chain {
+    let mut chain = list_and_drop(direction, families);
+    chain.rules.insert(0, Rule::new().verdict(Verdict::Jump(flow_counters::CHAIN.to_owned())));
+    chain
 }
 
 /// Returns the chain that lists the pods with untracked packets, which the flow log misses. In this table,

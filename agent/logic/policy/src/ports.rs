@@ -20,6 +20,10 @@ pub enum Protocol {
 impl Protocol {
     /// The protocols that have ports.
     pub const WITH_PORTS: [Self; 3] = [Self::Sctp, Self::Tcp, Self::Udp];
+    /// The first protocol in sort order.
+    pub(crate) const MIN: Self = Self::Sctp;
+    /// The last protocol in sort order.
+    pub(crate) const MAX: Self = Self::Other;
 
     /// Returns the protocol with this name in Kubernetes.
     pub fn from_name(name: &str) -> Option<Self> {

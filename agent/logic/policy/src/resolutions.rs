@@ -11,6 +11,7 @@
 //! Times are seconds of a clock that runs on while the agent restarts.
 
 mod aliases;
+mod pod;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,22 +22,16 @@ use serde::{Deserialize, Serialize};
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::{Cidr, Ipv6Range};
 
-use self::aliases::Aliases;
-use crate::domain::{DomainName, DomainPattern};
+use self::pod::{Entry, PodResolutions};
+use crate::domain::DomainName;
 use crate::ruleset::{DomainSets, Opening, Ruleset};
 
-/// Above this number, the oldest resolutions of a pod expire early. An object store answers with a few
-/// thousand addresses in some minutes.
-pub const MAX_RESOLUTIONS: usize = 8192;
-/// How many resolutions of a pod above its limit stay valid. The next answers then have room.
-const KEPT_RESOLUTIONS: usize = MAX_RESOLUTIONS - MAX_RESOLUTIONS / 10;
-/// A pod with this many resolutions gets no more. It leaves room for those of running connections, and for a
-/// burst of answers.
-pub(crate) const MAX_STORED_RESOLUTIONS: usize = 4 * MAX_RESOLUTIONS;
+pub use self::pod::MAX_RESOLUTIONS;
+#[cfg(test)]
+pub(crate) use self::pod::MAX_STORED_RESOLUTIONS;
+
 /// The longest TTL that counts, in seconds. Resolvers usually cut TTLs to this day, too.
 const MAX_TTL: u32 = 86_400;
-/// A resolution lasts longer than its TTL by this fraction of it. So most repeated answers change nothing.
-const SPARE_DIVISOR: u64 = 5;
 /// The domain in which most Kubernetes clusters name their pods and Services.
 const KUBERNETES_DOMAIN: &str = "cluster.local";
 
@@ -103,6 +98,14 @@ pub struct Resolution {
     pub expires: u64,
 }
 
+/// An allowed outside name that had the address of a pod.
+#[derive(Debug)]
+struct RefusedName {
+    name: DomainName,
+    /// The time of the answer.
+    time: u64,
+}
+
 /// The resolutions of this node's pods.
 #[derive(Debug, Default)]
 pub struct Resolutions {
@@ -111,25 +114,10 @@ pub struct Resolutions {
     sets: DomainSets,
     ipv6: Option<Ipv6Range>,
     network: Option<PodNetwork>,
-    /// The last allowed outside name that had the address of a pod, and the time of that answer.
-    last_refused: Option<(DomainName, u64)>,
+    last_refused: Option<RefusedName>,
     /// The time of the last call of [`Self::expire`]. Only that function ends openings by time.
     expired_until: u64,
     has_outdated_openings: bool,
-}
-
-#[derive(Debug, Default)]
-struct PodResolutions {
-    device: ArcStr,
-    /// When each resolution expires.
-    expiries: BTreeMap<(IpAddr, DomainName), u64>,
-    aliases: Aliases,
-    /// Whether a trusted resolver has ever answered the pod.
-    has_answer: bool,
-    /// When the pod has last exceeded [`MAX_RESOLUTIONS`].
-    last_full: Option<u64>,
-    /// Whether an answer has found no room since the last expiry. Connections that have ended may make some.
-    lacks_room: bool,
 }
 
 impl Resolutions {
@@ -137,9 +125,7 @@ impl Resolutions {
     pub fn restore(saved: impl IntoIterator<Item = Resolution>, now: u64) -> Self {
         let mut restored = Self { expired_until: now, ..Self::default() };
         for Resolution { pod, device, name, address, expires } in saved {
-            let known = restored.set_pod(pod, device);
-            known.expiries.insert((address, name), expires);
-            known.has_answer = true;
+            restored.pod_at_device(pod, device).restore(name, address, expires);
         }
         restored
     }
@@ -148,14 +134,15 @@ impl Resolutions {
     pub fn set_pods(&mut self, devices: &BTreeMap<Ipv4Addr, String>) {
         self.pods.retain(|pod, _| devices.contains_key(pod));
         for (pod, device) in devices {
-            self.set_pod(*pod, device.into());
+            self.pod_at_device(*pod, device.into());
         }
     }
 
-    fn set_pod(&mut self, pod: Ipv4Addr, device: ArcStr) -> &mut PodResolutions {
+    /// Returns the resolutions of a pod. At another device it is a new pod, and has none.
+    fn pod_at_device(&mut self, pod: Ipv4Addr, device: ArcStr) -> &mut PodResolutions {
         let known = self.pods.entry(pod).or_default();
-        if known.device != device {
-            *known = PodResolutions { device, ..PodResolutions::default() };
+        if *known.device() != device {
+            *known = PodResolutions::new(device);
             self.has_outdated_openings = true;
         }
         known
@@ -171,7 +158,7 @@ impl Resolutions {
     fn remove_refused(&mut self) {
         let Some(network) = &self.network else { return };
         for known in self.pods.values_mut() {
-            known.expiries.retain(|(address, name), _| !network.refuses(name, *address, self.ipv6));
+            known.retain(|entry| !network.refuses(entry.name, entry.address, self.ipv6));
         }
         self.has_outdated_openings = true;
     }
@@ -197,12 +184,12 @@ impl Resolutions {
     /// yet.
     pub fn lacks_answers(&self, pod: IpAddr) -> bool {
         let known = self.ipv4_of(pod).and_then(|pod| self.pods.get(&pod));
-        self.has_rules_for(pod) && known.is_some_and(|known| !known.has_answer)
+        self.has_rules_for(pod) && known.is_some_and(|known| !known.has_answer())
     }
 
     /// Returns an allowed outside name that has had the address of a pod at or after this time.
     pub fn refused_name(&self, since: u64) -> Option<&DomainName> {
-        self.last_refused.as_ref().filter(|(_, time)| *time >= since).map(|(name, _)| name)
+        self.last_refused.as_ref().filter(|refused| refused.time >= since).map(|refused| &refused.name)
     }
 
     /// Notes the addresses of an answer for at least `min_ttl` seconds. Returns the resolutions that are new
@@ -216,32 +203,31 @@ impl Resolutions {
         // If the clock was set back, a new resolution must not count as expired.
         let now = now.max(self.expired_until);
         let Some(known) = self.pods.get_mut(&pod) else { return Vec::new() };
-        known.has_answer = true;
+        known.note_answer();
 
-        let origins = known.aliases.origins(&answer.name, now);
+        let origins = known.origins(&answer.name, now);
+        let mut names = vec![&answer.name];
+        names.extend(&origins);
         let aliases_expire = now + lifetime(answer.alias_ttl, min_ttl);
-        let names =
-            known.follow_aliases(answer, &origins, aliases_expire, |name| is_allowed(&self.sets, pod, name));
+        known.follow_aliases(&mut names, &answer.aliases, aliases_expire, |name| {
+            is_allowed(&self.sets, pod, name)
+        });
 
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
             for &name in &names {
-                if let Some(network) = &self.network
-                    && network.refuses_answer(answer, name, address, self.ipv6)
-                {
-                    if is_allowed(&self.sets, pod, name) {
-                        self.last_refused = Some((name.clone(), now));
-                    }
-                    continue;
-                }
-                if let Some(expires) = known.prolong(name, address, lifetime(ttl, min_ttl), now) {
-                    learned.push(Resolution {
-                        pod,
-                        device: known.device.clone(),
-                        name: name.clone(),
-                        address,
-                        expires,
-                    });
+                let is_refused = self
+                    .network
+                    .as_ref()
+                    .is_some_and(|network| network.refuses_answer(answer, name, address, self.ipv6));
+                if !is_refused {
+                    let expires = known.prolong(name, address, lifetime(ttl, min_ttl), now);
+                    learned.extend(
+                        expires.map(|expires| resolution(pod, known, Entry { address, name, expires })),
+                    );
+                } else if is_allowed(&self.sets, pod, name) {
+                    // Only for an allowed name does the operator expect an opening.
+                    self.last_refused = Some(RefusedName { name: name.clone(), time: now });
                 }
             }
         }
@@ -260,14 +246,11 @@ impl Resolutions {
         let before = std::mem::replace(&mut self.expired_until, now);
         let mut has_expired = false;
         for (pod, known) in &mut self.pods {
-            let is_due = known.is_full(now) || known.changes_between(before, now);
-            has_expired |= is_due;
-            // Expired ones count here, or one connection could collect names until there is no room.
-            if is_due && known.expiries.len() > MAX_RESOLUTIONS {
+            if known.is_full(now) || known.changes_between(before, now) {
+                has_expired = true;
                 let sets = self.sets.get(pod).into_iter().flat_map(BTreeMap::values);
-                known.expire_oldest(&Vec::from_iter(sets.flat_map(|patterns| patterns.iter())), now);
+                known.enforce_limit(sets.flat_map(|patterns| patterns.iter()), now);
             }
-            known.lacks_room = false;
         }
         self.has_outdated_openings |= has_expired;
         has_expired
@@ -278,9 +261,7 @@ impl Resolutions {
         let used = connections.iter().filter_map(|&(pod, address)| Some((self.ipv4_of(pod)?, address)));
         let used: BTreeSet<_> = used.collect();
         for (&pod, known) in &mut self.pods {
-            known.expiries.retain(|&(address, _), expires| {
-                *expires > self.expired_until || used.contains(&(pod, address))
-            });
+            known.retain(|entry| entry.expires > self.expired_until || used.contains(&(pod, entry.address)));
         }
     }
 
@@ -289,25 +270,16 @@ impl Resolutions {
     pub fn names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
         let Some(pod) = self.ipv4_of(pod) else { return Vec::new() };
         let Some(known) = self.pods.get(&pod) else { return Vec::new() };
-        let from_address = known.expiries.range((address, DomainName::default())..);
-        let mut found: Vec<_> = from_address.take_while(|((other, _), _)| *other == address).collect();
-        found.sort_by_cached_key(|((_, name), expires)| {
-            Reverse((is_allowed(&self.sets, pod, name), **expires))
-        });
-        found.into_iter().map(|((_, name), _)| name.clone()).collect()
+        let mut found = Vec::from_iter(known.entries_with(address));
+        found.sort_by_cached_key(|entry| Reverse((is_allowed(&self.sets, pod, entry.name), entry.expires)));
+        found.into_iter().map(|entry| entry.name.clone()).collect()
     }
 
     /// Returns all resolutions.
     pub fn all(&self) -> impl Iterator<Item = Resolution> {
-        self.pods.iter().flat_map(|(&pod, known)| {
-            known.expiries.iter().map(move |((address, name), &expires)| Resolution {
-                pod,
-                device: known.device.clone(),
-                name: name.clone(),
-                address: *address,
-                expires,
-            })
-        })
+        self.pods
+            .iter()
+            .flat_map(|(&pod, known)| known.entries().map(move |entry| resolution(pod, known, entry)))
     }
 
     /// Returns the resolutions that have not expired, for each pod whose policies have domain names.
@@ -321,7 +293,7 @@ impl Resolutions {
 
     /// Returns the number of all resolutions.
     pub fn count(&self) -> usize {
-        self.pods.values().map(|known| known.expiries.len()).sum()
+        self.pods.values().map(PodResolutions::count).sum()
     }
 
     /// Returns the openings that follow from resolutions.
@@ -349,7 +321,7 @@ impl Resolutions {
 
     /// Returns the pods that have exceeded [`MAX_RESOLUTIONS`] at or after this time.
     pub fn full_pods(&self, since: u64) -> impl Iterator<Item = Ipv4Addr> {
-        self.pods.iter().filter(move |(_, known)| known.last_full >= Some(since)).map(|(pod, _)| *pod)
+        self.pods.iter().filter(move |(_, known)| known.was_full_since(since)).map(|(pod, _)| *pod)
     }
 
     /// Returns the range of the pods' IPv6 addresses.
@@ -365,79 +337,9 @@ impl Resolutions {
     }
 }
 
-impl PodResolutions {
-    /// Remembers until `expires` to which aliases of an answer the allowed names lead. Returns the names for
-    /// which the answer counts: that of the question, its `origins`, and the allowed aliases.
-    fn follow_aliases<'a>(
-        &mut self,
-        answer: &'a DnsAnswer,
-        origins: &'a [DomainName],
-        expires: u64,
-        is_allowed: impl Fn(&DomainName) -> bool,
-    ) -> Vec<&'a DomainName> {
-        let mut names = vec![&answer.name];
-        names.extend(origins);
-        for alias in &answer.aliases {
-            for origin in names.iter().filter(|name| is_allowed(name)) {
-                self.aliases.insert(alias, origin, expires);
-            }
-            if is_allowed(alias) {
-                names.push(alias);
-            }
-        }
-        names
-    }
-
-    /// Returns whether a resolution is valid at only one of two times. If the clock was set back, it can also
-    /// become valid again.
-    fn changes_between(&self, before: u64, now: u64) -> bool {
-        self.expiries.values().any(|&expires| (expires <= before) != (expires <= now))
-    }
-
-    /// Makes a resolution last for at least `lifetime`. Returns its new expiry, or `None` if it is unchanged
-    /// or has no room.
-    fn prolong(&mut self, name: &DomainName, address: IpAddr, lifetime: u64, now: u64) -> Option<u64> {
-        let key = (address, name.clone());
-        if self.expiries.len() >= MAX_STORED_RESOLUTIONS && !self.expiries.contains_key(&key) {
-            self.lacks_room = true;
-            return None;
-        }
-
-        let expires = self.expiries.entry(key).or_default();
-        if *expires > now + lifetime {
-            return None;
-        }
-        *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
-        Some(*expires)
-    }
-
-    fn is_full(&self, now: u64) -> bool {
-        let valid = self.expiries.values().filter(|&&expires| expires > now);
-        self.lacks_room || (self.expiries.len() > MAX_RESOLUTIONS && valid.count() > MAX_RESOLUTIONS)
-    }
-
-    /// Lets all but [`KEPT_RESOLUTIONS`] expire: first those that no pattern matches, then the oldest.
-    ///
-    /// Forgets those that no connection can need. That is so if no pattern matches the name, or if the same
-    /// patterns match another name of the address. Otherwise one connection could keep any number of names.
-    fn expire_oldest(&mut self, patterns: &[&DomainPattern], now: u64) {
-        let matching =
-            |name: &DomainName| Vec::from_iter(patterns.iter().filter(|pattern| pattern.matches(name)));
-        let entries = std::mem::take(&mut self.expiries).into_iter();
-        let mut entries = Vec::from_iter(entries.map(|(key, expires)| (matching(&key.1), key, expires)));
-        entries.sort_by_key(|(matched, _, expires)| (!matched.is_empty(), *expires));
-
-        let mut seen = BTreeSet::new();
-        for (rank, (matched, key, expires)) in entries.into_iter().rev().enumerate() {
-            let may_be_needed = !matched.is_empty() && seen.insert((key.0, matched));
-            if rank < KEPT_RESOLUTIONS {
-                self.expiries.insert(key, expires);
-            } else if may_be_needed {
-                self.expiries.insert(key, expires.min(now));
-            }
-        }
-        self.last_full = Some(now);
-    }
+fn resolution(pod: Ipv4Addr, known: &PodResolutions, entry: Entry<'_>) -> Resolution {
+    let Entry { address, name, expires } = entry;
+    Resolution { pod, device: known.device().clone(), name: name.clone(), address, expires }
 }
 
 /// Returns for how many seconds a DNS record with this TTL counts.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arcstr::ArcStr;
@@ -146,6 +147,15 @@ pub struct PodPort {
     pub port: u16,
 }
 
+impl PodPort {
+    /// Returns the bounds of all elements with this address.
+    pub(crate) const fn all_of(address: Ipv4Addr) -> RangeInclusive<Self> {
+        let first = Self { address, protocol: Protocol::MIN, port: 0 };
+        let last = Self { address, protocol: Protocol::MAX, port: u16::MAX };
+        first..=last
+    }
+}
+
 /// A packet that opens a connection, or one without connection tracking. Its addresses are those after the
 /// translation of Service addresses, and before that of the sender's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -210,7 +220,8 @@ impl Ruleset {
         sets
     }
 
-    fn set_matches(&self, set: &str, names: &[DomainName]) -> bool {
+    /// Returns whether a pattern in the set matches one of the names.
+    fn set_has_domain(&self, set: &str, names: &[DomainName]) -> bool {
         let Some(Elements::Domains(patterns)) = self.sets.get(set) else { return false };
         names.iter().any(|name| patterns.iter().any(|pattern| pattern.matches(name)))
     }
@@ -237,11 +248,13 @@ impl Ruleset {
         before.is_some_and(|&(_, last)| address <= last)
     }
 
+    /// Returns whether the set has an element for the peer's address, and the packet's protocol and port.
     fn set_contains(&self, name: &str, peer: IpAddr, packet: &Packet) -> bool {
         let Some(set) = self.sets.get(name) else { return false };
         let contains = |address| set.contains(address, packet.protocol, packet.port);
         match (peer, set) {
             (IpAddr::V4(peer), _) => contains(peer),
+            // A set of ports ignores the address.
             (IpAddr::V6(_), Elements::Ports(_)) => contains(Ipv4Addr::UNSPECIFIED),
             (IpAddr::V6(ipv6), _) => {
                 self.has_ipv6_address(name, ipv6)
@@ -289,7 +302,7 @@ impl Ruleset {
         let meets = |condition: &Condition| match condition {
             Condition::Itself => packet.source == packet.destination,
             Condition::OtherPeer(set) => !self.set_contains(set, peer, packet),
-            Condition::Domain(set) => self.set_matches(set, names),
+            Condition::Domain(set) => self.set_has_domain(set, names),
             Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
                 self.set_contains(set, peer, packet)
             }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use weave_proto::Ipv6Range;
 
-use crate::model::{ObjectName, Pod, Pods};
+use crate::model::{ClusterState, ObjectName, Pod, Pods};
 
 /// Most announced addresses that are kept until the API server reports them. More would be the work of a
 /// faulty peer.
@@ -23,10 +23,18 @@ pub(super) struct Addresses {
     attached: BTreeMap<Ipv4Addr, ObjectName>,
     /// Pods that other nodes have announced, until the API server reports their addresses.
     announced: BTreeMap<Ipv4Addr, ObjectName>,
-    /// Pods of which the API server reports the address. A pod can get the address of one that is still
-    /// reported, so the key also has a number that orders the reports of an address.
-    reported: BTreeMap<(Ipv4Addr, u32), ObjectName>,
+    /// Pods of which the API server reports the address.
+    reported: BTreeMap<Report, ObjectName>,
     ipv6: Option<Ipv6Range>,
+}
+
+/// One report of an address. There can be several, because a pod can get the address of one that is still
+/// reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Report {
+    address: Ipv4Addr,
+    /// Higher for a later report of the same address.
+    order: u32,
 }
 
 impl Addresses {
@@ -58,9 +66,26 @@ impl Addresses {
         names.max_by_key(|name| pods.get(*name).map(|pod| pod.rank()))
     }
 
+    /// Returns the pod that has this address, if it is known and has not finished.
+    pub(super) fn running_pod<'a>(&self, address: Ipv4Addr, cluster: &'a ClusterState) -> Option<&'a Pod> {
+        let pod: &Pod = cluster.pods.get(self.owner(address, &cluster.pods)?)?;
+        if !pod.is_selectable() || self.has_other_uid(address, pod, cluster) {
+            return None;
+        }
+        Some(pod)
+    }
+
+    /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the
+    /// pod.
+    pub(super) fn has_other_uid(&self, address: Ipv4Addr, pod: &Pod, cluster: &ClusterState) -> bool {
+        let Some(uid) = cluster.sandbox_uids.get(&address) else { return false };
+        // The kubelet's report outweighs a saved UID, which a crash may have left outdated.
+        self.attached.contains_key(&address) && pod.uid.differs_from(uid) && !self.is_reported(pod, address)
+    }
+
     /// Returns all known addresses.
     pub(super) fn all(&self) -> BTreeSet<Ipv4Addr> {
-        let reported = self.reported.keys().map(|(address, _)| *address);
+        let reported = self.reported.keys().map(|report| report.address);
         self.attached().chain(self.announced()).chain(reported).collect()
     }
 
@@ -118,17 +143,11 @@ impl Addresses {
         let new = usable_addresses(new_pod, self.ipv6);
         let mut changed: BTreeSet<_> = old.union(&new).copied().collect();
 
-        for address in old.difference(&new) {
-            let key = self.reporters(*address).find(|(_, pod)| *pod == name).map(|(key, _)| *key);
-            if let Some(key) = key {
-                self.reported.remove(&key);
-            }
+        for &address in old.difference(&new) {
+            self.remove_report(address, name);
         }
-        for address in new.difference(&old) {
-            let order =
-                self.reporters(*address).next_back().map_or(0, |((_, last), _)| last.saturating_add(1));
-            self.reported.insert((*address, order), name.clone());
-            self.announced.remove(address);
+        for &address in new.difference(&old) {
+            self.add_report(address, name);
         }
 
         let other_sources = self.attached.iter().chain(&self.announced);
@@ -137,10 +156,24 @@ impl Addresses {
         // The pod's announcements end when it stops or reports other addresses. A report of the same
         // addresses is not enough: a pod that was attached again keeps its old address in the API until the
         // kubelet reports the new one.
-        if !is_running || (!new.is_empty() && new != old) {
+        let has_other_addresses = !new.is_empty() && new != old;
+        if !is_running || has_other_addresses {
             self.announced.retain(|_, pod| pod != name);
         }
         changed
+    }
+
+    /// Adds the latest report of an address, which ends its announcement.
+    fn add_report(&mut self, address: Ipv4Addr, name: &ObjectName) {
+        let order = self.reporters(address).next_back().map_or(0, |(last, _)| last.order.saturating_add(1));
+        self.reported.insert(Report { address, order }, name.clone());
+        self.announced.remove(&address);
+    }
+
+    fn remove_report(&mut self, address: Ipv4Addr, name: &ObjectName) {
+        if let Some((&report, _)) = self.reporters(address).find(|(_, pod)| *pod == name) {
+            self.reported.remove(&report);
+        }
     }
 
     /// Treats an address as announced if its pod has it in the `old` list, and has no address in the `new`
@@ -171,7 +204,7 @@ impl Addresses {
         let mut reports = Vec::new();
         for (order, (name, pod)) in (0..).zip(pods) {
             for address in usable_addresses(Some(pod), self.ipv6) {
-                reports.push(((address, order), name.clone()));
+                reports.push((Report { address, order }, name.clone()));
             }
         }
         // The map would sort them with a buffer of the same size.
@@ -180,8 +213,8 @@ impl Addresses {
     }
 
     /// Returns the pods that report this address, in the order of their reports.
-    fn reporters(&self, address: Ipv4Addr) -> btree_map::Range<'_, (Ipv4Addr, u32), ObjectName> {
-        self.reported.range((address, 0)..=(address, u32::MAX))
+    fn reporters(&self, address: Ipv4Addr) -> btree_map::Range<'_, Report, ObjectName> {
+        self.reported.range(Report { address, order: 0 }..=Report { address, order: u32::MAX })
     }
 }
 

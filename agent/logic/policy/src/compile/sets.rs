@@ -5,15 +5,14 @@
 //! NetworkPolicy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use ipnetwork::IpNetwork;
 use serde::Serialize;
 use weave_proto::Ipv6Range;
-use weave_proto::addr::position;
 
+use super::blocks;
 use crate::model::{ClusterState, IpBlock, NamedPort, Pod, PodSelector};
 use crate::ports::{PortRange, Protocol};
 use crate::ruleset::{DomainPatterns, Elements, Ipv6Ranges, PodPort};
@@ -79,23 +78,22 @@ impl SetKey {
             }
             Self::Domains(patterns) => Elements::Domains(Arc::clone(patterns)),
             Self::Ports(ports) => Elements::Ports(Arc::new(ports.clone())),
-            Self::Blocks(blocks) => Elements::Blocks(Arc::new(ipv4_ranges(blocks))),
+            Self::Blocks(blocks) => Elements::Blocks(Arc::new(blocks::ipv4_ranges(blocks))),
         }
     }
 
     /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have
     /// any.
     pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pods: Ipv6Range) -> Option<Ipv6Ranges> {
-        let ranges = match self {
+        Some(match self {
             Self::Nodes(selector) => {
                 let addresses = node_addresses(cluster, selector);
-                let others = addresses.filter(|&address| address.is_ipv6() && pods.ipv4(address).is_none());
-                others.map(|address| (position(address), position(address))).collect()
+                let others = addresses.filter(|&address| pods.ipv4(address).is_none()).filter_map(ipv6);
+                others.map(|address| (address, address)).collect()
             }
-            Self::Blocks(blocks) => ranges(blocks, IpNetwork::is_ipv6),
+            Self::Blocks(blocks) => blocks::ipv6_ranges(blocks),
             Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => return None,
-        };
-        Some(ranges.into_iter().map(|(first, last)| (first.into(), last.into())).collect())
+        })
     }
 
     /// Updates the elements for an address that another pod has now, or whose pod has changed.
@@ -109,11 +107,7 @@ impl SetKey {
         match (self, elements) {
             (Self::Pods(selector), Elements::Addresses(addresses)) => {
                 let is_selected = pod.is_some_and(|pod| cluster.selects(selector, pod));
-                if is_selected && !addresses.contains(&address) {
-                    Arc::make_mut(addresses).insert(address);
-                } else if !is_selected && addresses.contains(&address) {
-                    Arc::make_mut(addresses).remove(&address);
-                }
+                set_membership(addresses, address, is_selected);
             }
             (Self::NamedPorts(selector, names), Elements::PodPorts(ports)) => {
                 let mut new = BTreeSet::new();
@@ -122,21 +116,34 @@ impl SetKey {
                 {
                     new.extend(named_ports(address, pod, names));
                 }
-
-                // All elements with this address: `Sctp` sorts first among the protocols, and `Other` last.
-                let first = PodPort { address, protocol: Protocol::Sctp, port: 0 };
-                let last = PodPort { address, protocol: Protocol::Other, port: u16::MAX };
-                let all = first..=last;
-                if !ports.range(all.clone()).eq(&new) {
-                    let ports = Arc::make_mut(ports);
-                    ports.retain(|port| !all.contains(port));
-                    ports.extend(new);
-                }
+                replace_ports(ports, address, new);
             }
             // The other sets do not depend on pods.
             _ => {}
         }
     }
+}
+
+/// Adds or removes an address. Earlier rulesets share the set, so it is copied only if it changes.
+fn set_membership(addresses: &mut Arc<BTreeSet<Ipv4Addr>>, address: Ipv4Addr, is_member: bool) {
+    if addresses.contains(&address) == is_member {
+        return;
+    }
+    if is_member {
+        Arc::make_mut(addresses).insert(address);
+    } else {
+        Arc::make_mut(addresses).remove(&address);
+    }
+}
+
+/// Replaces the ports of one address. Copies the set only if it changes.
+fn replace_ports(ports: &mut Arc<BTreeSet<PodPort>>, address: Ipv4Addr, new: BTreeSet<PodPort>) {
+    if ports.range(PodPort::all_of(address)).eq(&new) {
+        return;
+    }
+    let ports = Arc::make_mut(ports);
+    ports.retain(|port| port.address != address);
+    ports.extend(new);
 }
 
 /// Returns `KIND_HASH`. Nobody can find other contents with the same hash, so no policy can change the sets
@@ -183,63 +190,11 @@ fn node_addresses<'a>(cluster: &'a ClusterState, selector: &'a Selector) -> impl
     selected.flat_map(|node| &node.addresses).copied()
 }
 
-/// Returns the first and the last address of each IPv4 range of the blocks.
-fn ipv4_ranges(blocks: &BTreeSet<IpBlock>) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
-    let mut found = BTreeSet::new();
-    for (first, last) in ranges(blocks, IpNetwork::is_ipv4) {
-        if let Ok(first) = u32::try_from(first)
-            && let Ok(last) = u32::try_from(last)
-        {
-            found.insert((first.into(), last.into()));
-        }
-    }
-    found
-}
-
-/// Returns the addresses of the blocks of one family, as ranges that do not overlap.
-fn ranges(blocks: &BTreeSet<IpBlock>, has_family: fn(&IpNetwork) -> bool) -> Vec<(u128, u128)> {
-    let mut ranges: Vec<_> =
-        blocks.iter().filter(|block| has_family(&block.cidr)).flat_map(block_ranges).collect();
-    ranges.sort_unstable();
-    ranges.dedup_by(|(next_first, next_last), (_, last)| {
-        let overlaps = next_first <= last;
-        if overlaps {
-            *last = (*last).max(*next_last);
-        }
-        overlaps
-    });
-    ranges
-}
-
-/// Returns the parts of a block between its exceptions.
-fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
-    let bounds = |network: &IpNetwork| (position(network.network()), position(network.broadcast()));
-    let (first, last) = bounds(&block.cidr);
-    let of_family = block.except.iter().filter(|part| part.is_ipv4() == block.cidr.is_ipv4());
-    let mut excepted: Vec<_> = of_family.map(bounds).collect();
-    excepted.sort_unstable();
-
-    let mut ranges = Vec::new();
-    // The next address that may belong to the block. `None` after the last address of all.
-    let mut next = Some(first);
-    for (from, to) in excepted {
-        let Some(start) = next else { break };
-        if start < from && start <= last {
-            ranges.push((start, last.min(from - 1)));
-        }
-        if start <= to {
-            next = to.checked_add(1);
-        }
-    }
-    if let Some(start) = next
-        && start <= last
-    {
-        ranges.push((start, last));
-    }
-    ranges
-}
-
 /// Returns the address if it is an IPv4 address. The compiler knows pods by these.
 pub const fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     if let IpAddr::V4(address) = address { Some(address) } else { None }
+}
+
+const fn ipv6(address: IpAddr) -> Option<Ipv6Addr> {
+    if let IpAddr::V6(address) = address { Some(address) } else { None }
 }

@@ -13,7 +13,7 @@ use weave_proto::{Ipv6Range, Names};
 use super::compiled::{kernel_chain, kernel_sets};
 use super::{
     PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, ipv6_prefix, multicast,
-    new_table, set_id, set_name, table, table_families,
+    multicast_blocks, new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
@@ -61,27 +61,14 @@ pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
 /// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be
 /// replaced.
 pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
-    // The kernel cannot change the type of a set's key.
-    let changes_type = |(name, set): (&String, &Elements)| {
-        old.sets.get(name).is_some_and(|old_set| discriminant(old_set) != discriminant(set))
-    };
-    let keeps_fixed_chains = old.ipv6 == new.ipv6 && old.multicast_range == new.multicast_range;
-    if !keeps_fixed_chains || new.sets.iter().any(changes_type) {
+    if needs_replacement(old, new) {
         return None;
     }
 
     let mut batch = Batch::new();
     if new.watches_dns() && !old.watches_dns() {
-        // A replacement would delete base chains. The kernel then drops all queued packets, such as a new
-        // container's first.
-        let added = new_table(TableFamily::Inet, domains::fixed_sets(new), domains::fixed_chains(new).into());
-        batch.extend_table(&added, no_elements);
-        domains::add_first_heartbeat(&mut batch);
-        for (set, elements) in families(new).iter().map(|&family| domains::lookups(new, family)) {
-            batch.add_elements(set_id(TableFamily::Inet, &set), &elements);
-        }
+        start_watching_dns(&mut batch, new);
     }
-
     for &table_family in table_families(new) {
         // The kernel requires that an object exists before another refers to it, and as long as one does.
         let change = TableChange { table_family, old, new };
@@ -91,16 +78,42 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
         change.update_openings(&mut batch);
         change.delete_sets_and_chains(&mut batch);
     }
-
     if old.watches_dns() && !new.watches_dns() {
-        // A replacement would delete the counters of denied connections.
-        let chains = domains::fixed_chains(old);
-        batch.delete_chains(TableFamily::Inet, TABLE, &chains.each_ref().map(|chain| &*chain.name));
-        for set in domains::fixed_sets(old) {
-            batch.delete_set(set_id(TableFamily::Inet, &set.name));
-        }
+        stop_watching_dns(&mut batch, old);
     }
     Some(batch.finish())
+}
+
+/// Returns whether the fixed chains change, or the type of a set's key. The kernel cannot change that type.
+fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
+    if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
+        return true;
+    }
+    new.sets.iter().any(|(name, set)| {
+        old.sets.get(name).is_some_and(|old_set| discriminant(old_set) != discriminant(set))
+    })
+}
+
+/// Adds the chains and sets for domain names to the existing table. A replacement would delete base chains.
+/// The kernel then drops all queued packets, such as a new container's first.
+fn start_watching_dns(batch: &mut Batch, new: &Ruleset) {
+    let added = new_table(TableFamily::Inet, domains::fixed_sets(new), domains::fixed_chains(new).into());
+    batch.extend_table(&added, no_elements);
+    domains::add_first_heartbeat(batch);
+    for &family in families(new) {
+        let (set, elements) = domains::lookups(new, family);
+        batch.add_elements(set_id(TableFamily::Inet, &set), &elements);
+    }
+}
+
+/// Deletes the chains and sets for domain names. A replacement would also delete the counters of denied
+/// connections.
+fn stop_watching_dns(batch: &mut Batch, old: &Ruleset) {
+    let chains = domains::fixed_chains(old);
+    batch.delete_chains(TableFamily::Inet, TABLE, &chains.each_ref().map(|chain| &*chain.name));
+    for set in domains::fixed_sets(old) {
+        batch.delete_set(set_id(TableFamily::Inet, &set.name));
+    }
 }
 
 /// The steps that take one table from the old ruleset to the new one. No step changes a chain, because a
@@ -125,22 +138,24 @@ impl TableChange<'_> {
         let &Self { old, new, .. } = self;
         let no_ranges = Arc::new(Ipv6Ranges::new());
         for (name, set) in &new.sets {
-            let (removed, added) = removed_and_added(old.sets.get(name), set);
+            let change = SetChange::of_compiled_set(old.sets.get(name), set);
             if let Some(range) = new.ipv6 {
                 let old_ipv6 = old.ipv6_sets.get(name).unwrap_or(&no_ranges);
                 let new_ipv6 = new.ipv6_sets.get(name).unwrap_or(&no_ranges);
-                let removed_ipv6 = elements::of_twin(set, range, &removed, old_ipv6.difference(new_ipv6));
-                let added_ipv6 = elements::of_twin(set, range, &added, new_ipv6.difference(old_ipv6));
-                self.update_set(batch, &set_name(name, IpFamily::V6), removed_ipv6, added_ipv6);
+                let twin_change = SetChange {
+                    removed: elements::of_twin(set, range, &change.removed, old_ipv6.difference(new_ipv6)),
+                    added: elements::of_twin(set, range, &change.added, new_ipv6.difference(old_ipv6)),
+                };
+                self.apply_to_set(batch, &set_name(name, IpFamily::V6), twin_change);
             }
-            self.update_set(batch, name, removed, added);
+            self.apply_to_set(batch, name, change);
         }
     }
 
-    fn update_set(&self, batch: &mut Batch, set: &str, removed: Vec<Element>, added: Vec<Element>) {
+    fn apply_to_set(&self, batch: &mut Batch, set: &str, change: SetChange) {
         let id = set_id(self.table_family, set);
-        batch.remove_elements(id, &multicast::for_table(self.table_family, self.new, removed));
-        batch.add_elements(id, &multicast::for_table(self.table_family, self.new, added));
+        batch.remove_elements(id, &multicast_blocks::for_table(self.table_family, self.new, change.removed));
+        batch.add_elements(id, &multicast_blocks::for_table(self.table_family, self.new, change.added));
     }
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
@@ -185,29 +200,41 @@ fn no_elements(_set: &str) -> std::iter::Empty<&'static Element> {
     std::iter::empty()
 }
 
-/// Returns the elements that a compiled set has lost, and those that it has gained. `old` is `None` for a new
-/// set.
-fn removed_and_added(old: Option<&Elements>, new: &Elements) -> (Vec<Element>, Vec<Element>) {
-    use Elements::{Addresses, Blocks, PodPorts, Ports};
-    match (old, new) {
-        (Some(Addresses(old)), Addresses(new)) => {
-            compare(old, new, |address| Some(elements::address(address)))
-        }
-        (Some(Ports(old)), Ports(new)) => compare(old, new, elements::ports),
-        (Some(PodPorts(old)), PodPorts(new)) => compare(old, new, elements::pod_port),
-        (Some(Blocks(old)), Blocks(new)) => compare(old, new, |range| Some(elements::block(range))),
-        _ => (Vec::new(), elements::of_compiled_set(new)),
-    }
+/// The elements that a set loses, and those that it gains.
+#[derive(Default)]
+struct SetChange {
+    removed: Vec<Element>,
+    added: Vec<Element>,
 }
 
-fn compare<T: Ord>(
-    old: &Arc<BTreeSet<T>>,
-    new: &Arc<BTreeSet<T>>,
-    encode: impl Fn(&T) -> Option<Element>,
-) -> (Vec<Element>, Vec<Element>) {
-    // Rulesets share their unchanged sets, which may have an address for every pod of the cluster.
-    if Arc::ptr_eq(old, new) {
-        return (Vec::new(), Vec::new());
+impl SetChange {
+    /// Compares two versions of a compiled set. `old` is `None` for a new set.
+    fn of_compiled_set(old: Option<&Elements>, new: &Elements) -> Self {
+        use Elements::{Addresses, Blocks, PodPorts, Ports};
+        match (old, new) {
+            (Some(Addresses(old)), Addresses(new)) => {
+                Self::between(old, new, |address| Some(elements::address(address)))
+            }
+            (Some(Ports(old)), Ports(new)) => Self::between(old, new, elements::ports),
+            (Some(PodPorts(old)), PodPorts(new)) => Self::between(old, new, elements::pod_port),
+            (Some(Blocks(old)), Blocks(new)) => Self::between(old, new, |range| Some(elements::block(range))),
+            // The set is new, or has domain names. A set that changes its type needs a replacement.
+            _ => Self { removed: Vec::new(), added: elements::of_compiled_set(new) },
+        }
     }
-    (old.difference(new).filter_map(&encode).collect(), new.difference(old).filter_map(&encode).collect())
+
+    fn between<T: Ord>(
+        old: &Arc<BTreeSet<T>>,
+        new: &Arc<BTreeSet<T>>,
+        encode: impl Fn(&T) -> Option<Element>,
+    ) -> Self {
+        // Rulesets share their unchanged sets, which may have an address for every pod of the cluster.
+        if Arc::ptr_eq(old, new) {
+            return Self::default();
+        }
+        Self {
+            removed: old.difference(new).filter_map(&encode).collect(),
+            added: new.difference(old).filter_map(&encode).collect(),
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Rule, Set, TableFamily, Verdict};
 
-use super::{ITSELF, PORT, deny_chain, elements, families, multicast, set_name};
+use super::{ITSELF, PORT, deny_chain, elements, families, multicast, multicast_blocks, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
 /// Returns the name and the elements of a compiled set, and then those of its twin if it has one.
@@ -18,10 +18,10 @@ pub(super) fn compiled_elements(
         && has_addresses(set)
     {
         let ipv6 = elements::of_twin(set, range, &ipv4, ruleset.ipv6_ranges(name));
-        twin = Some((set_name(name, IpFamily::V6), multicast::for_table(table_family, ruleset, ipv6)));
+        twin = Some((set_name(name, IpFamily::V6), multicast_blocks::for_table(table_family, ruleset, ipv6)));
     }
 
-    let mut sets = vec![(name.to_owned(), multicast::for_table(table_family, ruleset, ipv4))];
+    let mut sets = vec![(name.to_owned(), multicast_blocks::for_table(table_family, ruleset, ipv4))];
     sets.extend(twin);
     sets
 }

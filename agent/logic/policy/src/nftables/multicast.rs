@@ -4,16 +4,14 @@
 //! repeats the chains and sets of `inet weave_policy`. It judges each copy without connection tracking: the
 //! sender's chain sees the group as the destination, and the receiver's chain sees the sender.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_nftables::{
     BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
-    octets,
 };
-use weave_proto::addr::{address_at, position};
-use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_proto::{Ipv6Range, Names};
 
+use super::multicast_blocks::covers_groups;
 use super::{
     PORT, deny_chain, elements, families, ipv6_prefix, jump_to_sender, list_and_drop, new_table, padded_name,
     set_name,
@@ -56,6 +54,16 @@ pub(super) fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
 /// Returns the chains that do not depend on the policies.
 pub(super) fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let families = families(ruleset);
+    vec![
+        base_chain(ruleset.names, &Verdict::Goto(COPIES.to_owned())),
+        copies_chain(families, ruleset.ipv6),
+        list_and_drop(Direction::Egress, families),
+        list_and_drop(Direction::Ingress, families),
+    ]
+}
+
+/// Returns the chain [`COPIES`].
+fn copies_chain(families: &[IpFamily], ipv6: Option<Ipv6Range>) -> Chain {
     let receiver_and_sender = |family: IpFamily| [Field::OUTPUT_NAME, family.source()];
     let mut rules = Vec::new();
     // Only the first fragment has the ports. The others pass if a first fragment has just passed between the
@@ -65,14 +73,7 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
         rules.push(is_later.within(receiver_and_sender(family), &set_name(FRAGMENTED, family)).accept());
     }
     rules.extend(families.iter().map(|&family| jump_to_sender(family)));
-
-    // No policy would apply to an IPv6 sender outside the range of pods.
-    let mut uncovered = Rule::new().ipv6();
-    if let Some(range) = ruleset.ipv6 {
-        let (source, prefix) = ipv6_prefix(Field::IPV6_SOURCE, range);
-        uncovered = uncovered.differs(source, prefix);
-    }
-    rules.push(uncovered.drop());
+    rules.push(drop_uncovered_sender(ipv6));
     rules.push(Rule::new().map(Field::OUTPUT_NAME, RECEIVERS));
 
     // Both ends have allowed a packet that gets this far.
@@ -80,13 +81,18 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> Vec<Chain> {
         let has_more = fragments(family, FragmentField::MoreFragments);
         rules.push(has_more.add_to_set(receiver_and_sender(family), &set_name(FRAGMENTED, family)));
     }
+    Chain { name: COPIES.into(), hook: None, rules }
+}
 
-    vec![
-        base_chain(ruleset.names, &Verdict::Goto(COPIES.to_owned())),
-        Chain { name: COPIES.into(), hook: None, rules },
-        list_and_drop(Direction::Egress, families),
-        list_and_drop(Direction::Ingress, families),
-    ]
+/// Returns the rule that drops IPv6 packets from outside the range of pods. No policy would apply to their
+/// sender.
+fn drop_uncovered_sender(ipv6: Option<Ipv6Range>) -> Rule {
+    let mut rule = Rule::new().ipv6();
+    if let Some(range) = ipv6 {
+        let (source, prefix) = ipv6_prefix(Field::IPV6_SOURCE, range);
+        rule = rule.differs(source, prefix);
+    }
+    rule.drop()
 }
 
 /// The parts of the two header bytes that describe a fragment.
@@ -129,21 +135,27 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
         return Vec::new();
     }
 
-    let set_of_peers = |condition: &Condition| match condition {
+    let matches = affected_groups(rule, ruleset).into_iter();
+    matches.map(|groups| on_ports_of(rule, groups).verdict(verdict.clone())).collect()
+}
+
+/// Returns rules without a verdict that match the groups to which a Deny or Pass must apply. Selected pods
+/// and nodes affect both families, and blocks only their own.
+fn affected_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
+    let peers = rule.conditions.iter().find_map(|condition| match condition {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
         Condition::OtherPeer(_) | Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
-    };
-    let Some((name, peers)) = rule.conditions.iter().find_map(set_of_peers) else { return Vec::new() };
+    });
+    let Some((name, peers)) = peers else { return Vec::new() };
+    let Elements::Blocks(ipv4) = peers else { return vec![Rule::new()] };
 
-    let Elements::Blocks(ipv4) = peers else { return vec![on_ports_of(rule, Rule::new()).verdict(verdict)] };
     let mut rules = Vec::new();
     if ipv4.iter().any(|&(first, last)| covers_groups(first.into(), last.into(), ruleset.multicast_range)) {
-        rules.push(on_ports_of(rule, Rule::new().ipv4()).verdict(verdict.clone()));
+        rules.push(Rule::new().ipv4());
     }
-
     let ipv6_pods = ruleset.ipv6.map(Ipv6Range::cidr);
     if ruleset.ipv6_ranges(name).any(|&(first, last)| covers_groups(first.into(), last.into(), ipv6_pods)) {
-        rules.push(on_ports_of(rule, Rule::new().ipv6()).verdict(verdict));
+        rules.push(Rule::new().ipv6());
     }
     rules
 }
@@ -156,58 +168,6 @@ fn on_ports_of(compiled: &ChainRule, mut rule: Rule) -> Rule {
         }
     }
     rule
-}
-
-/// Returns whether a Deny or Pass for this range of addresses must apply to every group. That is so if the
-/// range overlaps `pods`, or reaches from unicast into multicast addresses, which [`for_table`] cuts off.
-fn covers_groups(first: IpAddr, last: IpAddr, pods: Option<Cidr>) -> bool {
-    let has_pods = pods.is_some_and(|pods| first <= pods.last() && pods.first() <= last);
-    has_pods || (first < first_group(first) && first_group(first) <= last)
-}
-
-/// Returns the first multicast address in the family of `address`.
-fn first_group(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() { [224, 0, 0, 0].into() } else { [0xff00, 0, 0, 0, 0, 0, 0, 0].into() }
-}
-
-/// Returns the elements of a compiled set as one of the two tables has them.
-///
-/// A block such as "all but the cluster's networks" must not let a pod reach other pods by a group. So in the
-/// table for multicast, a range that begins with unicast addresses ends before the first group. For example,
-/// 128.0.0.0/1 ends at 223.255.255.255. Only the range of all addresses stays whole.
-pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<Element>) -> Vec<Element> {
-    let (TableFamily::Bridge, Some(pods)) = (table_family, ruleset.multicast_range) else { return set };
-    let mut kept = Vec::new();
-    for element in set {
-        let Some((first, mut last)) = elements::block_bounds(&element) else {
-            kept.push(element);
-            continue;
-        };
-        let groups = first_group(first);
-        let has_all_addresses = first.is_unspecified() && octets(last).iter().all(|&byte| byte == u8::MAX);
-        if first < groups && groups <= last && !has_all_addresses {
-            last = address_at(position(groups) - 1, groups);
-        }
-        kept.extend(without_broadcast(first, last, pods).iter().map(elements::block));
-    }
-    kept
-}
-
-/// Cuts the broadcast address of `pods` out of a range that has only some pods, because that address reaches
-/// all of them. A range that consists of only this address stays.
-fn without_broadcast(first: IpAddr, last: IpAddr, pods: Cidr) -> Vec<(IpAddr, IpAddr)> {
-    let broadcast = pods.last();
-    if first <= pods.first() || first == last || !(first..=last).contains(&broadcast) {
-        return vec![(first, last)];
-    }
-    let mut parts = Vec::new();
-    if first < broadcast {
-        parts.push((first, address_at(position(broadcast) - 1, broadcast)));
-    }
-    if broadcast < last {
-        parts.push((address_at(position(broadcast) + 1, broadcast), last));
-    }
-    parts
 }
 
 /// Returns a table that drops all multicast, for the time until the policies are known.
@@ -266,27 +226,6 @@ mod tests {
                 Vec::from_iter(applies.then(|| Rule::new().ipv4().goto("deny_egress"))),
                 "{block}"
             );
-        }
-    }
-
-    #[test]
-    fn block_with_only_some_pods_loses_the_broadcast_address() {
-        let ruleset = Ruleset { multicast_range: "10.32.0.0/12".parse().ok(), ..Ruleset::default() };
-        let blocks = |ranges: &[[[u8; 4]; 2]]| -> Vec<Element> {
-            ranges.iter().map(|&[first, last]| elements::block(&(first, last))).collect()
-        };
-        let (broadcast, before, after) = ([10, 47, 255, 255], [10, 47, 255, 254], [10, 48, 0, 0]);
-        let (pod, far) = ([10, 40, 0, 0], [10, 255, 255, 255]);
-        for range in [[[10, 32, 0, 0], broadcast], [broadcast, broadcast], [pod, before], [after, far]] {
-            assert_eq!(for_table(TableFamily::Bridge, &ruleset, blocks(&[range])), blocks(&[range]));
-        }
-        for (range, parts) in [
-            ([pod, broadcast], &[[pod, before]][..]),
-            ([pod, far], &[[pod, before], [after, far]]),
-            ([broadcast, far], &[[after, far]]),
-        ] {
-            assert_eq!(for_table(TableFamily::Bridge, &ruleset, blocks(&[range])), blocks(parts));
-            assert_eq!(for_table(TableFamily::Inet, &ruleset, blocks(&[range])), blocks(&[range]));
         }
     }
 

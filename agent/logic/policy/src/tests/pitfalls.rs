@@ -154,7 +154,7 @@ fn egress_rule_of_the_client_does_not_override_the_servers_policy() {
 #[test]
 fn range_with_a_sign_is_refused() {
     for text in ["+10.2.0.0/16", "10.2.0.0/+16"] {
-        assert!(crate::network_policy::network(text).is_err(), "{text}");
+        assert!(crate::fields::parse_cidr(text).is_err(), "{text}");
     }
 }
 

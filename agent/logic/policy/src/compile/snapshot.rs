@@ -1,0 +1,46 @@
+//! Copies the compiler's objects, with the addresses of pods as its rules have them.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::Compiler;
+use crate::model::{ClusterState, Pod, Snapshot};
+
+impl Compiler {
+    /// Returns the known objects. Pods have the addresses that the rules use, even if the API server has not
+    /// reported them yet.
+    pub fn snapshot(&self) -> ClusterState {
+        self.small_snapshot().into()
+    }
+
+    /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
+    pub fn small_snapshot(&self) -> Snapshot {
+        let mut cluster = Snapshot::from(&self.cluster);
+        self.remove_lost_addresses(&mut cluster);
+        self.add_unreported_addresses(&mut cluster);
+        cluster
+    }
+
+    /// Removes the reported addresses that now belong to other pods. Only pods that change are copied.
+    fn remove_lost_addresses(&self, cluster: &mut Snapshot) {
+        for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {
+            let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
+            if pod.is_selectable() && !pod.addresses.iter().all(is_own) {
+                Arc::make_mut(pod).addresses.retain(|address| is_own(address));
+            }
+        }
+    }
+
+    /// Gives pods the addresses that the API server does not report yet.
+    fn add_unreported_addresses(&self, cluster: &mut Snapshot) {
+        for address in self.addresses.attached().chain(self.addresses.announced()) {
+            let Some(name) = self.pod_at(address).map(Pod::object_name) else { continue };
+            let Ok(at) = cluster.pods.binary_search_by_key(&name, |pod| pod.object_name()) else { continue };
+            if !self.addresses.is_reported(&cluster.pods[at], address) {
+                let addresses = &mut Arc::make_mut(&mut cluster.pods[at]).addresses;
+                addresses.push(address.into());
+                addresses.sort_unstable();
+            }
+        }
+    }
+}
