@@ -43,24 +43,67 @@ pub enum Loss {
     Unknown,
 }
 
-/// One loss, or several of one kind.
+/// One loss, or several of one kind. It is saved with the log, and sent to other agents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LossRecord {
     pub(crate) loss: Loss,
-    /// The removed node, or else the only namespace that is affected.
-    pub(crate) subject: Option<String>,
+    /// The stored name in the record's [`Scope`].
+    subject: Option<String>,
     pub(crate) until: u64,
     /// For how many seconds the log has seen nothing at all.
-    pub(crate) downtime: u64,
+    downtime: u64,
+}
+
+/// The connections that a loss may have affected.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Scope<'a> {
+    /// Any that this node has counted.
+    AllNamespaces,
+    /// Those of one namespace that this node has counted.
+    Namespace(&'a str),
+    /// Any that the removed node with this host name has counted.
+    RemovedNode(&'a str),
+    /// Any of several removed nodes, whose records were merged.
+    RemovedNodes,
 }
 
 impl LossRecord {
+    /// Returns a loss that may affect all namespaces.
     pub(crate) const fn new(loss: Loss, until: u64) -> Self {
         Self { loss, subject: None, until, downtime: 0 }
     }
 
+    pub(crate) fn in_namespace(loss: Loss, namespace: &str, until: u64) -> Self {
+        Self { loss, subject: Some(namespace.to_owned()), until, downtime: 0 }
+    }
+
+    const fn removed_node(host_name: String, until: u64) -> Self {
+        Self { loss: Loss::RemovedNode, subject: Some(host_name), until, downtime: 0 }
+    }
+
+    const fn outage(loss: Loss, downtime: u64, until: u64) -> Self {
+        Self { loss, subject: None, until, downtime }
+    }
+
+    pub(crate) fn scope(&self) -> Scope<'_> {
+        match (self.loss, self.subject.as_deref()) {
+            (Loss::RemovedNode, Some(host_name)) => Scope::RemovedNode(host_name),
+            (Loss::RemovedNode, None) => Scope::RemovedNodes,
+            (_, Some(namespace)) => Scope::Namespace(namespace),
+            (_, None) => Scope::AllNamespaces,
+        }
+    }
+
     fn affects(&self, namespace: &str) -> bool {
-        self.loss == Loss::RemovedNode || self.subject.as_ref().is_none_or(|subject| subject == namespace)
+        match self.scope() {
+            Scope::Namespace(affected) => affected == namespace,
+            Scope::AllNamespaces | Scope::RemovedNode(_) | Scope::RemovedNodes => true,
+        }
+    }
+
+    /// Returns whether a newer record says all that this one does. Downtimes must stay, because they add up.
+    fn is_superseded_by(&self, newer: &Self) -> bool {
+        self.downtime == 0 && self.loss == newer.loss && self.subject == newer.subject
     }
 }
 
@@ -85,9 +128,7 @@ impl Coverage {
 
     pub(crate) fn add(&mut self, record: LossRecord) {
         let loss = record.loss;
-        // The new record replaces an older one about the same subject, unless that one has a downtime to add
-        // up.
-        self.losses.retain(|old| old.downtime > 0 || old.loss != loss || old.subject != record.subject);
+        self.losses.retain(|old| !old.is_superseded_by(&record));
         self.losses.push(record);
         if self.losses.iter().filter(|record| record.loss == loss).count() > MAX_RECORDS {
             self.merge_oldest(loss);
@@ -114,9 +155,10 @@ impl Coverage {
     pub(crate) fn note_reboot(&mut self, written: u64, now: u64) {
         let downtime = now.saturating_sub(self.last_reading.unwrap_or(written));
         self.last_reading = Some(now);
-        self.add(LossRecord { downtime, ..LossRecord::new(Loss::Reboot, now) });
+        self.add(LossRecord::outage(Loss::Reboot, downtime, now));
     }
 
+    /// Notes the peers that own addresses, with their host names if known. Adds a loss for each former owner.
     pub(crate) fn note_nodes(&mut self, owners: &BTreeMap<PeerName, Option<&str>>, now: u64) {
         // An agent that has not joined its mesh yet knows no owners.
         if owners.is_empty() {
@@ -130,7 +172,7 @@ impl Coverage {
 
         let removed: Vec<_> = self.nodes.extract_if(.., |peer, _| !owners.contains_key(peer)).collect();
         for (_, name) in removed {
-            self.add(LossRecord { subject: Some(name), ..LossRecord::new(Loss::RemovedNode, now) });
+            self.add(LossRecord::removed_node(name, now));
         }
 
         for (peer, name) in owners {
@@ -154,7 +196,7 @@ impl Coverage {
         if downtime <= MAX_PAUSE {
             return None;
         }
-        Some(LossRecord { downtime, ..LossRecord::new(Loss::Stop, now) })
+        Some(LossRecord::outage(Loss::Stop, downtime, now))
     }
 
     /// Returns the losses since a time that may affect a namespace, or any namespace.

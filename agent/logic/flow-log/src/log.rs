@@ -51,7 +51,7 @@ pub struct FlowLog {
     coverage: Coverage,
     shares: BTreeMap<ShareId, Share>,
     ends: EndPool,
-    /// The memory of the flows without their ends. Folded flows count until [`Self::recount`].
+    /// The memory of the flows without their ends. Folded flows count until [`Self::recompute_bytes`].
     flow_bytes: usize,
     /// Number of connections that were added to remainders since the log was created or loaded.
     unlisted: u64,
@@ -118,11 +118,28 @@ impl Share {
         self.flows.len() > MAX_SHARE_FLOWS
     }
 
+    /// Returns the number of flows with single hosts of a group.
+    fn hosts_in(&self, group: &FlowKey) -> usize {
+        self.flows.iter().filter(|flow| is_in_group(&flow.key, group)).count()
+    }
+
+    /// Removes and returns the selected flows, and frees their places.
+    fn take_flows(&mut self, mut is_selected: impl FnMut(&LoggedFlow) -> bool) -> Vec<LoggedFlow> {
+        let taken = self.flows.extract_if(.., |flow| is_selected(flow)).collect();
+        self.flows.shrink_to_fit();
+        taken
+    }
+
+    /// Begins a flood, or lets the present one last longer.
+    const fn prolong_flood(&mut self, now: u64) {
+        self.flooded_until = Some(now + FLOOD_LIFETIME);
+    }
+
     fn has_scan(&self, now: u64) -> bool {
         self.flows.iter().filter(|flow| flow.looks_like_scan(now)).count() > MAX_UNSUSTAINED_FLOWS
     }
 
-    fn last(&self) -> Option<u64> {
+    fn last_use(&self) -> Option<u64> {
         self.flows.iter().filter_map(|flow| flow.history.last()).max()
     }
 }
@@ -153,7 +170,7 @@ impl FlowLog {
         let coverage = saved.coverage.unwrap_or_else(|| Coverage::from_old_agent(saved.written));
         let mut log = Self { coverage, ..Self::new(saved.started) };
         for (key, history) in saved.flows.into_flows()? {
-            log.flow(&key, history.first).history.absorb(history, now);
+            log.flow_entry(&key, history.first).history.absorb(history, now);
         }
         log.expire(now);
         log.make_room(now);
@@ -174,7 +191,10 @@ impl FlowLog {
 
     /// Notes that connections were missed just now, in one namespace or in any.
     pub fn note_loss(&mut self, loss: Loss, namespace: Option<&str>, now: u64) {
-        self.coverage.add(LossRecord { subject: namespace.map(str::to_owned), ..LossRecord::new(loss, now) });
+        self.coverage.add(match namespace {
+            Some(namespace) => LossRecord::in_namespace(loss, namespace, now),
+            None => LossRecord::new(loss, now),
+        });
     }
 
     /// Notes that the kernel's counters were read. A pause in which counters may have expired is a loss.
@@ -211,43 +231,45 @@ impl FlowLog {
     /// Notes a late reply if the log has its flow. The nodes of both ends see the reply, and one of them has
     /// the flow.
     fn note_late_reply(&mut self, key: &FlowKey, time: u64, now: u64) {
-        if self.has(key) {
-            self.flow(key, now).history.late_reply = Some(time);
+        if self.has_flow(key) {
+            self.flow_entry(key, now).history.late_reply = Some(time);
         }
     }
 
     /// Brings a share back within its limit after it has counted `added`. The steps that keep more details
     /// come first.
     fn limit_share(&mut self, id: &ShareId, added: &FlowKey, now: u64) {
-        if self.share(id).is_over_limit() {
+        if self.share_entry(id).is_over_limit() {
             self.join_full_share(id, now);
         }
 
         // A folded key shows that connections did not fit before they reached the log.
-        if added.is_folded() || self.share(id).is_over_limit() {
+        if added.is_folded() || self.share_entry(id).is_over_limit() {
             self.detect_flood(id, now);
         }
-        self.trim(id, now);
+        self.fold_excess(id, now);
     }
 
     /// Counts connections in their own flow, or in the remainder if their share is flooded.
     fn count_in_share(&mut self, id: &ShareId, key: &FlowKey, observation: Observation, now: u64) {
-        if key.is_plain_remainder() || self.has(key) {
-            self.count(key, observation, now);
+        if key.is_plain_remainder() || self.has_flow(key) {
+            self.count_in_flow(key, observation, now);
             return;
         }
-        if self.is_flooded(id, now) && !observation.is_sustained && !self.has_group_of(key) {
-            self.count(&id.remainder(key), observation, now);
-            self.share(id).flooded_until = Some(now + FLOOD_LIFETIME);
+        // A flood spares the ordinary connections of its share, and those that a group would take.
+        let goes_to_remainder =
+            self.is_flooded(id, now) && !observation.is_sustained && !self.has_group_of(key);
+        if goes_to_remainder {
+            self.count_in_flow(&id.remainder(key), observation, now);
+            self.share_entry(id).prolong_flood(now);
             return;
         }
 
-        self.count(key, observation, now);
-        if let Some(group) = host_group(key) {
-            let hosts = self.share(id).flows.iter().filter(|flow| is_in_group(&flow.key, &group));
-            if hosts.count() > max_hosts(&group) {
-                self.join_hosts(&group, now);
-            }
+        self.count_in_flow(key, observation, now);
+        if let Some(group) = host_group(key)
+            && self.share_entry(id).hosts_in(&group) > max_hosts(&group)
+        {
+            self.join_hosts(&group, now);
         }
     }
 
@@ -262,7 +284,7 @@ impl FlowLog {
             });
             !share.flows.is_empty()
         });
-        self.recount();
+        self.recompute_bytes();
     }
 
     /// Returns the number of flows.
@@ -284,17 +306,17 @@ impl FlowLog {
         self.shares.values().flat_map(|share| &share.flows)
     }
 
-    fn has(&self, key: &FlowKey) -> bool {
+    fn has_flow(&self, key: &FlowKey) -> bool {
         self.shares.get(&ShareId::of(key)).is_some_and(|share| share.position(key).is_some())
     }
 
     fn has_group_of(&self, key: &FlowKey) -> bool {
-        host_group(key).is_some_and(|group| self.has(&group))
+        host_group(key).is_some_and(|group| self.has_flow(&group))
     }
 
     /// Returns whether the log has the flow, or a group or remainder into which it may have been folded.
     fn may_have_counted(&self, key: &FlowKey) -> bool {
-        self.has(key) || self.has_group_of(key) || self.has(&ShareId::of(key).remainder(key))
+        self.has_flow(key) || self.has_group_of(key) || self.has_flow(&ShareId::of(key).remainder(key))
     }
 
     fn is_flooded(&self, id: &ShareId, now: u64) -> bool {
@@ -302,39 +324,44 @@ impl FlowLog {
     }
 
     /// Returns a share. Creates it if it is new.
-    fn share(&mut self, id: &ShareId) -> &mut Share {
+    fn share_entry(&mut self, id: &ShareId) -> &mut Share {
         self.shares.entry(id.clone()).or_default()
     }
 
     /// Returns a flow. If it is new, creates it with `first` as its beginning.
-    fn flow(&mut self, key: &FlowKey, first: u64) -> &mut LoggedFlow {
+    fn flow_entry(&mut self, key: &FlowKey, first: u64) -> &mut LoggedFlow {
         let source = self.ends.share(&key.source);
         let destination = self.ends.share(&key.destination);
         let key = FlowKey { source, destination, ..key.clone() };
         let share = self.shares.entry(ShareId::of(&key)).or_default();
-        let position = share.position(&key).unwrap_or(share.flows.len());
-        if position == share.flows.len() {
-            self.flow_bytes += flow_bytes(&key);
-            share.flows.reserve_exact(1);
-            share.flows.push(LoggedFlow { key, history: History::new(first), is_sustained: false });
+        if let Some(position) = share.position(&key) {
+            return &mut share.flows[position];
         }
+
+        let position = share.flows.len();
+        self.flow_bytes += flow_bytes(&key);
+        // The memory limit does not allow for spare capacity.
+        share.flows.reserve_exact(1);
+        share.flows.push(LoggedFlow { key, history: History::new(first), is_sustained: false });
         &mut share.flows[position]
     }
 
-    fn count(&mut self, key: &FlowKey, observation: Observation, now: u64) {
-        let connections =
-            if observation.is_new() || !self.may_have_counted(key) { observation.connections } else { 0 };
+    /// Counts connections in the flow with exactly this key.
+    fn count_in_flow(&mut self, key: &FlowKey, observation: Observation, now: u64) {
+        // An open connection that may have been counted at its beginning only keeps its flow in use.
+        let is_counted = !observation.is_new() && self.may_have_counted(key);
+        let connections = if is_counted { 0 } else { observation.connections };
         if key.is_remainder() {
             self.unlisted += connections;
         }
         let time = observation.time_ms / 1000;
-        let flow = self.flow(key, time);
+        let flow = self.flow_entry(key, time);
         flow.history.add(connections, time, now);
         flow.is_sustained |= observation.is_sustained;
     }
 
     /// Computes the memory again, and forgets the ends that no flow has any more.
-    fn recount(&mut self) {
+    fn recompute_bytes(&mut self) {
         let mut ends = EndPool::default();
         let mut bytes = 0;
         for LoggedFlow { key, .. } in self.flows() {

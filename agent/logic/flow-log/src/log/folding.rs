@@ -1,9 +1,12 @@
 //! Makes room in the log: joins hosts and runs into groups, and folds flows into remainders.
+//!
+//! To *join* flows is to sum them in a group that keeps their protocol and port. To *fold* a flow loses these
+//! too, so it is the last resort.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{FLOOD_LIFETIME, FREED_PART, FlowLog, LARGE_SHARE_FLOWS, LoggedFlow, MAX_BYTES, ShareId};
+use super::{FREED_PART, FlowLog, LARGE_SHARE_FLOWS, LoggedFlow, MAX_BYTES, Share, ShareId};
 use crate::end::End;
 use crate::flow::FlowKey;
 use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
@@ -11,28 +14,28 @@ use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
 /// After a search for groups has left a share full, this many new flows cause no search. It would slow each
 /// of them down.
 const SKIPPED_SEARCHES: usize = 32;
+/// The memory to which a full log shrinks, in bytes.
+const TARGET_BYTES: usize = MAX_BYTES - MAX_BYTES / FREED_PART;
 
 impl FlowLog {
     /// Adds a removed flow to the flow with this key.
-    fn join(&mut self, flow: LoggedFlow, key: &FlowKey, now: u64) {
-        let joined = self.flow(key, flow.history.first);
+    fn merge_into(&mut self, flow: LoggedFlow, key: &FlowKey, now: u64) {
+        let joined = self.flow_entry(key, flow.history.first);
         joined.history.absorb(flow.history, now);
         joined.is_sustained |= flow.is_sustained;
     }
 
     /// Replaces the flows of a group's single hosts by the flow of the group.
     pub(super) fn join_hosts(&mut self, group: &FlowKey, now: u64) {
-        let flows = &mut self.share(&ShareId::of(group)).flows;
-        let hosts: Vec<_> = flows.extract_if(.., |flow| is_in_group(&flow.key, group)).collect();
-        flows.shrink_to_fit();
+        let hosts = self.share_entry(&ShareId::of(group)).take_flows(|flow| is_in_group(&flow.key, group));
         for flow in hosts {
-            self.join(flow, group, now);
+            self.merge_into(flow, group, now);
         }
     }
 
     /// Joins the runs and the hosts of a share that exceeds its limit.
     pub(super) fn join_full_share(&mut self, id: &ShareId, now: u64) {
-        let share = self.share(id);
+        let share = self.share_entry(id);
         if share.skipped_searches > 0 {
             share.skipped_searches -= 1;
             return;
@@ -41,17 +44,17 @@ impl FlowLog {
         let jobs = jobs_of_runs(share.flows.iter().map(|flow| &flow.key.destination));
         self.join_runs(&jobs, now);
         self.join_large_groups(id, now);
-        let share = self.share(id);
+        let share = self.share_entry(id);
         if share.is_over_limit() {
             share.skipped_searches = SKIPPED_SEARCHES;
         }
     }
 
-    /// Joins the hosts of a share that lacks room.
+    /// Joins the hosts of a share that lacks room, if their group is large or has a flow already.
     fn join_large_groups(&mut self, id: &ShareId, now: u64) {
         let mut sizes = BTreeMap::<_, usize>::new();
         let mut joined = BTreeSet::new();
-        for LoggedFlow { key, .. } in &self.share(id).flows {
+        for LoggedFlow { key, .. } in &self.share_entry(id).flows {
             if let Some(group) = host_group(key) {
                 *sizes.entry(group).or_default() += 1;
             } else if key.is_folded() {
@@ -75,8 +78,7 @@ impl FlowLog {
         let has_run = |key: &FlowKey| jobs.contains_key(&key.source) || jobs.contains_key(&key.destination);
         let mut flows = Vec::new();
         self.shares.retain(|_, share| {
-            flows.extend(share.flows.extract_if(.., |flow| has_run(&flow.key)));
-            share.flows.shrink_to_fit();
+            flows.extend(share.take_flows(|flow| has_run(&flow.key)));
             !share.flows.is_empty()
         });
 
@@ -84,44 +86,42 @@ impl FlowLog {
             let source = Arc::clone(jobs.get(&flow.key.source).unwrap_or(&flow.key.source));
             let destination = Arc::clone(jobs.get(&flow.key.destination).unwrap_or(&flow.key.destination));
             let key = FlowKey { source, destination, ..flow.key.clone() };
-            self.join(flow, &key, now);
+            self.merge_into(flow, &key, now);
             let id = ShareId::of(&key);
-            if self.share(&id).is_over_limit() {
+            if self.share_entry(&id).is_over_limit() {
                 self.join_large_groups(&id, now);
-                self.trim(&id, now);
+                self.fold_excess(&id, now);
             }
         }
     }
 
     /// Folds flows until the share is within its limit. The first fold may only replace a flow by a new
     /// remainder.
-    pub(super) fn trim(&mut self, id: &ShareId, now: u64) {
-        while self.share(id).is_over_limit() {
+    pub(super) fn fold_excess(&mut self, id: &ShareId, now: u64) {
+        while self.share_entry(id).is_over_limit() {
             self.fold_stalest(id, now);
         }
     }
 
     /// Begins a flood if the share has many flows that look like a scan and form no group, and folds these.
     pub(super) fn detect_flood(&mut self, id: &ShareId, now: u64) {
-        if self.share(id).has_scan(now) {
+        if self.share_entry(id).has_scan(now) {
             self.join_large_groups(id, now);
         }
-        let share = self.share(id);
+        let share = self.share_entry(id);
         if !share.has_scan(now) {
             return;
         }
 
-        share.flooded_until = Some(now + FLOOD_LIFETIME);
-        let folded: Vec<_> = share.flows.extract_if(.., |flow| flow.looks_like_scan(now)).collect();
-        share.flows.shrink_to_fit();
-        for flow in folded {
+        share.prolong_flood(now);
+        for flow in share.take_flows(|flow| flow.looks_like_scan(now)) {
             self.fold(flow, id, now);
         }
     }
 
     /// Folds the flow of a share that has been idle for the longest time.
     fn fold_stalest(&mut self, id: &ShareId, now: u64) {
-        let flows = &mut self.share(id).flows;
+        let flows = &mut self.share_entry(id).flows;
         let listed = flows.iter().enumerate().filter(|(_, flow)| !flow.key.is_plain_remainder());
         if let Some((position, _)) = listed.min_by_key(|(_, flow)| flow.history.last()) {
             let flow = flows.swap_remove(position);
@@ -135,7 +135,7 @@ impl FlowLog {
             self.unlisted += flow.history.connections_since(0);
         }
         let remainder = into.remainder(&flow.key);
-        self.join(flow, &remainder, now);
+        self.merge_into(flow, &remainder, now);
     }
 
     /// Folds flows if the log takes too much memory.
@@ -143,23 +143,28 @@ impl FlowLog {
         if self.bytes() <= MAX_BYTES {
             return;
         }
-        self.recount();
+        self.recompute_bytes();
 
-        let target_bytes = MAX_BYTES - MAX_BYTES / FREED_PART;
-        if self.bytes() > target_bytes
+        // Joining keeps more details than folding, so it comes first.
+        if self.bytes() > TARGET_BYTES
             && let Some(crowded) = self.share_to_shrink()
         {
             self.join_namespace(crowded.end().namespace(), now);
-            self.recount();
+            self.recompute_bytes();
         }
+        self.fold_to_target(now);
+    }
 
-        while self.bytes() > target_bytes {
+    /// Folds flows until the log takes at most [`TARGET_BYTES`], or only the last remainders are left.
+    fn fold_to_target(&mut self, now: u64) {
+        while self.bytes() > TARGET_BYTES {
+            // Computing the memory visits all flows, so each round first folds many.
             let wanted = self.flow_count() - self.flow_count().div_ceil(FREED_PART);
             while self.flow_count() > wanted {
                 let Some(id) = self.share_to_shrink() else { return };
                 self.shrink(&id, now);
             }
-            self.recount();
+            self.recompute_bytes();
         }
     }
 
@@ -181,34 +186,30 @@ impl FlowLog {
     /// if that is large, and otherwise the one that has been idle longest among the most frequent kind of
     /// workload.
     fn share_to_shrink(&self) -> Option<ShareId> {
-        let shares = || self.shares.iter().filter(|(id, _)| *id.end() != End::Many);
-        let mut sizes = BTreeMap::<_, usize>::new();
-        for (id, share) in shares() {
-            *sizes.entry(id.end().namespace()).or_default() += share.flows.len();
-        }
-        let (namespace, _) = sizes.into_iter().max_by_key(|(_, flows)| *flows)?;
+        let sizes = self.shrinkable_shares().map(|(id, share)| (id.end().namespace(), share.flows.len()));
+        let namespace = key_with_largest_sum(sizes)?;
+        let candidates = self.shrinkable_shares().filter(|(id, _)| id.end().namespace() == namespace);
 
-        let candidates = || shares().filter(|(id, _)| id.end().namespace() == namespace);
-        let (largest, share) = candidates().max_by_key(|(_, share)| share.flows.len())?;
+        let (largest, share) = candidates.clone().max_by_key(|(_, share)| share.flows.len())?;
         if share.flows.len() > LARGE_SHARE_FLOWS {
             return Some(largest.clone());
         }
 
-        let mut kinds = BTreeMap::<_, usize>::new();
-        for (id, _) in candidates() {
-            *kinds.entry(id.kind()).or_default() += 1;
-        }
-        let (kind, _) = kinds.into_iter().max_by_key(|(_, shares)| *shares)?;
-        candidates()
-            .filter(|(id, _)| id.kind() == kind)
-            .min_by_key(|(_, share)| share.last())
-            .map(|(id, _)| id.clone())
+        let kind = key_with_largest_sum(candidates.clone().map(|(id, _)| (id.kind(), 1)))?;
+        let of_kind = candidates.filter(|(id, _)| id.kind() == kind);
+        let (stalest, _) = of_kind.min_by_key(|(_, share)| share.last_use())?;
+        Some(stalest.clone())
+    }
+
+    /// Returns all shares but that of which no end is known. Nothing could take its flows.
+    fn shrinkable_shares(&self) -> impl Iterator<Item = (&ShareId, &Share)> + Clone {
+        self.shares.iter().filter(|(id, _)| *id.end() != End::Many)
     }
 
     /// Folds one flow of a large share. Moves a small share as a whole into the remainder of which no end is
     /// known.
     fn shrink(&mut self, id: &ShareId, now: u64) {
-        if self.share(id).flows.len() > LARGE_SHARE_FLOWS {
+        if self.share_entry(id).flows.len() > LARGE_SHARE_FLOWS {
             return self.fold_stalest(id, now);
         }
         let nobody = ShareId::To(Arc::new(End::Many));
@@ -216,4 +217,14 @@ impl FlowLog {
             self.fold(flow, &nobody, now);
         }
     }
+}
+
+/// Adds up the numbers of each key, and returns the key with the largest sum. In a tie, the last in order wins.
+fn key_with_largest_sum<K: Ord>(numbers: impl Iterator<Item = (K, usize)>) -> Option<K> {
+    let mut sums = BTreeMap::<K, usize>::new();
+    for (key, number) in numbers {
+        *sums.entry(key).or_default() += number;
+    }
+    let (key, _) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
+    Some(key)
 }

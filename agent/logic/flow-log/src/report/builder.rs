@@ -7,12 +7,16 @@ use weave_proto::local::control::{Failure, FailureCode};
 use super::node_flows::{NodeFlows, Sum};
 use super::{FlowReport, Gap, GapKind, MAX_NAMED_NODES};
 use crate::clock::period;
-use crate::coverage::{Loss, LossRecord};
+use crate::coverage::{Loss, LossRecord, Scope};
 use crate::end::EndPool;
 use crate::flow::{Flow, FlowKey};
 
 /// The memory of a flow in a report with all its nodes, without its ends and texts.
 const FLOW_BYTES: usize = 800;
+
+const PENDING_MESSAGE: &str = "recent connections still wait for the name of an end, for up to a minute";
+const OLD_AGENT_MESSAGE: &str = "version 0.2.0 does not note what it misses, and knows the namespaces of containers only with \
+                                 --policy-dir: update the agent";
 
 /// Collects the answers of nodes, in bounded memory.
 #[derive(Debug)]
@@ -36,6 +40,22 @@ struct MergedFlow {
     has_late_replies: bool,
 }
 
+impl MergedFlow {
+    /// Adds the connections that one more node has counted.
+    fn merge(&mut self, node: &str, sum: Sum, has_late_replies: bool) {
+        self.sum.merge(sum);
+        self.has_late_replies |= has_late_replies;
+        if self.nodes.len() < MAX_NAMED_NODES && !self.nodes.iter().any(|named| named == node) {
+            self.nodes.push(node.to_owned());
+        }
+    }
+
+    fn into_flow(self, key: FlowKey) -> Flow {
+        let Self { sum: Sum { connections, first, last }, nodes, has_late_replies } = self;
+        Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes), has_late_replies }
+    }
+}
+
 impl ReportBuilder {
     /// Begins a report that takes at most about `max_bytes` of memory.
     pub fn new(max_bytes: usize) -> Self {
@@ -52,37 +72,26 @@ impl ReportBuilder {
 
     /// Adds the answer of a node, or the reason why there is none.
     pub fn add(&mut self, node: &str, answer: Result<NodeFlows, Failure>) {
-        let NodeFlows { started, flows, late_replies, pending, now, losses } = match answer {
-            Ok(answer) => answer,
-            Err(Failure { code: FailureCode::Unsupported, message }) => {
-                return self.add_gap(node, GapKind::NoLog, message);
-            }
-            Err(Failure { code: FailureCode::Denied, message }) => {
-                return self.add_gap(node, GapKind::NoAccess, message);
-            }
-            Err(failure) => return self.add_gap(node, GapKind::NoAnswer, failure.message),
-        };
+        match answer {
+            Ok(answer) => self.add_answer(node, answer),
+            Err(Failure { code, message }) => self.add_gap(node, gap_of_failure(code), message),
+        }
+    }
+
+    fn add_answer(&mut self, node: &str, answer: NodeFlows) {
+        let NodeFlows { started, flows, late_replies, pending, now, losses } = answer;
         let Some(flows) = flows.into_flows() else {
             return self.add_gap(node, GapKind::NoAnswer, "its answer is invalid".to_owned());
         };
-
-        let report = &mut self.report;
-        report.answered += 1;
-        report.oldest_start = Some(report.oldest_start.map_or(started, |oldest| oldest.min(started)));
-        report.newest_start = report.newest_start.max(Some(started));
+        self.count_answer(started);
 
         if pending > 0 {
-            let message = "recent connections still wait for the name of an end, for up to a minute";
-            self.add_gap(node, GapKind::Incomplete, message.to_owned());
+            self.add_gap(node, GapKind::Incomplete, PENDING_MESSAGE.to_owned());
         }
-        if let Some(now) = now {
-            for record in losses {
-                self.add_loss(node, record, now);
-            }
-        } else {
-            let message = "version 0.2.0 does not note what it misses, and knows the namespaces of containers only with \
-                           --policy-dir: update the agent";
-            self.add_gap(node, GapKind::OldAgent, message.to_owned());
+        match now {
+            Some(now) => self.add_losses(node, &losses, now),
+            // Only agents that note their losses send their time.
+            None => self.add_gap(node, GapKind::OldAgent, OLD_AGENT_MESSAGE.to_owned()),
         }
 
         for (position, (key, sum)) in flows.into_iter().enumerate() {
@@ -90,15 +99,26 @@ impl ReportBuilder {
         }
     }
 
-    fn add_loss(&mut self, reporter: &str, record: LossRecord, now: u64) {
-        let node = if record.loss == Loss::RemovedNode {
-            record.subject.as_deref().unwrap_or("further nodes")
-        } else {
-            reporter
-        };
-        let age = now.saturating_sub(record.until);
-        let least_age = self.losses.entry(record.loss).or_default().entry(node.to_owned()).or_insert(age);
-        *least_age = age.min(*least_age);
+    /// Counts a node whose log begins at `started`.
+    fn count_answer(&mut self, started: u64) {
+        let report = &mut self.report;
+        report.answered += 1;
+        report.oldest_start = Some(report.oldest_start.map_or(started, |oldest| oldest.min(started)));
+        report.newest_start = report.newest_start.max(Some(started));
+    }
+
+    /// Adds the losses in the answer of `reporter`. `now` is the time of that node's clock.
+    fn add_losses(&mut self, reporter: &str, records: &[LossRecord], now: u64) {
+        for record in records {
+            let node = match record.scope() {
+                Scope::AllNamespaces | Scope::Namespace(_) => reporter,
+                Scope::RemovedNode(host_name) => host_name,
+                Scope::RemovedNodes => "further nodes",
+            };
+            let age = now.saturating_sub(record.until);
+            let least_age = self.losses.entry(record.loss).or_default().entry(node.to_owned()).or_insert(age);
+            *least_age = age.min(*least_age);
+        }
     }
 
     fn add_gap(&mut self, node: &str, kind: GapKind, message: String) {
@@ -107,22 +127,25 @@ impl ReportBuilder {
 
     fn add_flow(&mut self, node: &str, key: FlowKey, sum: Sum, has_late_replies: bool) {
         if let Some(flow) = self.flows.get_mut(&key) {
-            flow.sum.merge(sum);
-            flow.has_late_replies |= has_late_replies;
-            if flow.nodes.len() < MAX_NAMED_NODES && !flow.nodes.iter().any(|named| named == node) {
-                flow.nodes.push(node.to_owned());
-            }
-        } else if self.flow_bytes + self.ends.bytes() < self.max_bytes {
-            self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
-            let source = self.ends.share(&key.source);
-            let destination = self.ends.share(&key.destination);
-            self.flows.insert(
-                FlowKey { source, destination, ..key },
-                MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
-            );
-        } else {
-            self.left_out += 1;
+            flow.merge(node, sum, has_late_replies);
+            return;
         }
+        if self.is_full() {
+            self.left_out += 1;
+            return;
+        }
+
+        self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
+        let source = self.ends.share(&key.source);
+        let destination = self.ends.share(&key.destination);
+        self.flows.insert(
+            FlowKey { source, destination, ..key },
+            MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
+        );
+    }
+
+    const fn is_full(&self) -> bool {
+        self.flow_bytes + self.ends.bytes() >= self.max_bytes
     }
 
     /// Returns the report.
@@ -142,11 +165,18 @@ impl ReportBuilder {
             report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
         }
 
-        let flows = self.flows.into_iter().map(|(key, merged)| {
-            let MergedFlow { sum: Sum { connections, first, last }, nodes, has_late_replies } = merged;
-            Flow { key, connections, first, last, nodes: BTreeSet::from_iter(nodes), has_late_replies }
-        });
+        let flows = self.flows.into_iter().map(|(key, merged)| merged.into_flow(key));
         FlowReport { flows: flows.collect(), ..report }
+    }
+}
+
+fn gap_of_failure(code: FailureCode) -> GapKind {
+    if code == FailureCode::Unsupported {
+        GapKind::NoLog
+    } else if code == FailureCode::Denied {
+        GapKind::NoAccess
+    } else {
+        GapKind::NoAnswer
     }
 }
 
