@@ -31,11 +31,36 @@ const AMBIGUOUS_KEYS: [&str; 2] = ["role", "release"];
 /// The value of a key with one of these words changes with a release or a run.
 const VOLATILE_WORDS: [&str; 10] =
     ["version", "revision", "chart", "hash", "checksum", "commit", "created", "digest", "job-name", "-uid"];
-/// The kinds of workloads that keep their names. Each object of another kind may be one of many runs or
-/// replicas.
-const LASTING_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Rollout", "Compose"];
 /// The shortest word in a name that Docker or podman generates.
 const MIN_WORD_LEN: usize = 3;
+
+/// The kinds of workloads, as far as they differ in how they are named.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WorkloadClass {
+    /// A controller of Kubernetes that keeps its name.
+    Controller,
+    ComposeService,
+    NomadJob,
+    /// A container without a controller.
+    Container,
+    /// A pod without a controller.
+    Pod,
+    /// Any other object. It may be one of many runs or replicas.
+    Other,
+}
+
+impl WorkloadClass {
+    fn of(workload: &Workload) -> Self {
+        match workload.kind.as_str() {
+            "Deployment" | "StatefulSet" | "DaemonSet" | "CronJob" | "Rollout" => Self::Controller,
+            "Compose" => Self::ComposeService,
+            "Nomad" => Self::NomadJob,
+            "Container" => Self::Container,
+            "Pod" => Self::Pod,
+            _ => Self::Other,
+        }
+    }
+}
 
 /// Returns whether the key is known to change its value with a release or a run.
 pub(crate) fn is_volatile(key: &str) -> bool {
@@ -43,13 +68,14 @@ pub(crate) fn is_volatile(key: &str) -> bool {
     VOLATILE_WORDS.iter().any(|word| name.contains(word))
 }
 
+/// Returns whether the workload keeps its name from one release or run to the next.
 pub(crate) fn is_lasting(workload: &Workload) -> bool {
-    LASTING_KINDS.contains(&workload.kind.as_str())
+    matches!(WorkloadClass::of(workload), WorkloadClass::Controller | WorkloadClass::ComposeService)
 }
 
 /// Returns whether the workload is one pod or container without a controller.
 pub(crate) fn is_single(workload: &Workload) -> bool {
-    matches!(workload.kind.as_str(), "Pod" | "Container")
+    matches!(WorkloadClass::of(workload), WorkloadClass::Pod | WorkloadClass::Container)
 }
 
 /// Returns the labels that name a workload's application, the best first. Only these may appear in a
@@ -58,6 +84,7 @@ pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str,
     let mut labels = candidate_labels(workload);
     labels.retain(|(_, value)| !names_run(workload, value));
 
+    // Without labels, only its name selects a container. A stopped one with a generated name never returns.
     let may_return = !has_random_name(workload) && !is_numbered(&workload.name);
     if labels.is_empty() && workload.is_container() && (is_running || may_return) {
         labels.push((CONTAINER_NAME_LABEL, workload.name.as_str()));
@@ -68,19 +95,19 @@ pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str,
 /// Returns the labels that usually name a workload of this kind, the best first.
 fn candidate_labels(workload: &Workload) -> Vec<(&str, &str)> {
     let mut labels;
-    match workload.kind.as_str() {
-        "Compose" => labels = labels_with_keys(workload, &[COMPOSE_SERVICE]),
-        "Nomad" => {
+    match WorkloadClass::of(workload) {
+        WorkloadClass::ComposeService => labels = labels_with_keys(workload, &[COMPOSE_SERVICE]),
+        WorkloadClass::NomadJob => {
             labels = labels_with_keys(workload, &[NOMAD_JOB, NOMAD_GROUP]);
             // Each run of a periodic or dispatched job has an ID such as `backup/periodic-1798675200`.
             labels.retain(|(_, id)| !id.contains('/'));
         }
-        "Container" => {
+        WorkloadClass::Container => {
             labels = labels_with_keys(workload, &NAMING_KEYS);
             // A container has the labels of its image, and some base images set `name`.
             labels.retain(|(key, _)| *key != "name");
         }
-        _ => {
+        WorkloadClass::Controller | WorkloadClass::Pod | WorkloadClass::Other => {
             labels = labels_with_keys(workload, &NAMING_KEYS);
             labels.extend(workload.labels.iter().filter(|(key, value)| repeats_name(workload, key, value)));
         }
@@ -94,15 +121,19 @@ fn labels_with_keys<'a>(workload: &'a Workload, keys: &[&'static str]) -> Vec<(&
 
 /// Returns whether a label with an unusual key names the workload.
 fn repeats_name(workload: &Workload, key: &str, value: &str) -> bool {
+    if NAMING_KEYS.contains(&key) || is_volatile(key) {
+        return false;
+    }
+
     let name = workload.name.as_str();
-    let is_in_name = AMBIGUOUS_KEYS.contains(&key) && format!("-{name}-").contains(&format!("-{value}-"));
     let keeps_name = is_lasting(workload) || !is_numbered(name);
-    keeps_name && (value == name || is_in_name) && !is_volatile(key) && !NAMING_KEYS.contains(&key)
+    let is_in_name = AMBIGUOUS_KEYS.contains(&key) && format!("-{name}-").contains(&format!("-{value}-"));
+    keeps_name && (value == name || is_in_name)
 }
 
 /// Returns whether the next run or release probably has another value in this label.
 fn names_run(workload: &Workload, value: &str) -> bool {
-    if is_lasting(workload) || workload.kind == "Nomad" {
+    if is_lasting(workload) || WorkloadClass::of(workload) == WorkloadClass::NomadJob {
         return value.split('-').any(|part| is_generated(part) && !workload.name.contains(part));
     }
     // If a label varies, the log has already cut the suffix of the run from the workload's name.

@@ -19,29 +19,54 @@ pub fn openings(before: &ClusterState, after: &ClusterState) -> BTreeSet<String>
     let mut found = BTreeSet::new();
     for pod in after.pods.values() {
         for direction in [Direction::Ingress, Direction::Egress] {
-            let old = before.policies_of(pod, direction);
-            let new = after.policies_of(pod, direction);
-            if old.is_empty() || (old == new && before.namespaces == after.namespaces) {
-                continue;
-            }
-            if new.is_empty() {
-                found.insert(format!("{pod} loses its isolation for {direction}"));
-                continue;
-            }
-            let change = PodChange { before, after, pod, direction, policies: [old, new].concat() };
-            found.extend(change.openings());
+            found.extend(openings_of_pod(before, after, pod, direction));
         }
     }
+    found.extend(unchecked_changes(before, after));
+    found
+}
 
+fn openings_of_pod(
+    before: &ClusterState,
+    after: &ClusterState,
+    pod: &Pod,
+    direction: Direction,
+) -> Vec<String> {
+    let old = before.policies_of(pod, direction);
+    // Without a policy, everything is open already.
+    if old.is_empty() {
+        return Vec::new();
+    }
+    let new = after.policies_of(pod, direction);
+    if new.is_empty() {
+        return vec![format!("{pod} loses its isolation for {direction}")];
+    }
+    // The same rules match other pods if the labels of namespaces change.
+    if old == new && before.namespaces == after.namespaces {
+        return Vec::new();
+    }
+    PodChange { before, after, pod, direction, policies: [old, new].concat() }.openings()
+}
+
+/// Returns a sentence for each changed or removed policy that has no pod on which it can be tried.
+fn unchecked_changes(before: &ClusterState, after: &ClusterState) -> Vec<String> {
+    let mut sentences = Vec::new();
     for (name, policy) in &before.policies {
         let has_pods = before.pods.values().any(|pod| before.selects(&policy.subject, pod));
         if !has_pods && after.policies.get(name) != Some(policy) {
-            found.insert(format!(
+            sentences.push(format!(
                 "possibly the containers of {policy}: none runs, so its change is not checked"
             ));
         }
     }
-    found
+    sentences
+}
+
+/// An example of the other end of a pod's connections.
+struct OtherEnd<'a> {
+    /// What a sentence calls it. Several ends can have one name.
+    name: String,
+    endpoint: Endpoint<'a>,
 }
 
 /// One direction of a pod whose policies change.
@@ -58,17 +83,24 @@ impl PodChange<'_> {
     fn openings(&self) -> Vec<String> {
         let patterns = BTreeSet::from_iter(self.policies.iter().flat_map(|policy| policy.domains()));
         let domains = Vec::from_iter(patterns.iter().map(|pattern| [pattern.representative()]));
-        let mut ends = self.other_ends();
+        let mut ends = self.ends_with_addresses();
         if self.direction == Direction::Egress {
             for (pattern, names) in patterns.iter().zip(&domains) {
-                ends.push((pattern.to_string(), Endpoint { names, ..Endpoint::default() }));
+                let endpoint = Endpoint { names, ..Endpoint::default() };
+                ends.push(OtherEnd { name: pattern.to_string(), endpoint });
             }
         }
 
+        let opened = self.opened_ports(ends);
+        opened.into_iter().map(|(ports, names)| self.sentence(&ports, names)).collect()
+    }
+
+    /// Returns each list of ports that the change opens, with the names of the ends for which it does.
+    fn opened_ports(&self, ends: Vec<OtherEnd<'_>>) -> BTreeMap<String, Vec<String>> {
         let spans = self.port_spans();
         let mut names_by_ports = BTreeMap::<String, Vec<String>>::new();
-        for (name, end) in ends {
-            let opened = Vec::from_iter(spans.iter().copied().filter(|&span| self.is_opened(end, span)));
+        for OtherEnd { name, endpoint } in ends {
+            let opened = Vec::from_iter(spans.iter().copied().filter(|&span| self.is_opened(endpoint, span)));
             if opened.is_empty() {
                 continue;
             }
@@ -78,39 +110,35 @@ impl PodChange<'_> {
                 names.push(name);
             }
         }
-
-        let mut sentences = Vec::new();
-        for (ports, names) in names_by_ports {
-            let names = abridged(names, MAX_NAMED);
-            sentences.push(match self.direction {
-                Direction::Ingress => format!("{} accepts {ports} from {names}", self.pod),
-                Direction::Egress => format!("{} may connect to {ports} of {names}", self.pod),
-            });
-        }
-        sentences
+        names_by_ports
     }
 
-    fn other_ends(&self) -> Vec<(String, Endpoint<'_>)> {
-        let mut ends = vec![("any outside host".to_owned(), self.after.endpoint(OUTSIDE_HOST))];
+    fn sentence(&self, ports: &str, names: Vec<String>) -> String {
+        let names = abridged(names, MAX_NAMED);
+        match self.direction {
+            Direction::Ingress => format!("{} accepts {ports} from {names}", self.pod),
+            Direction::Egress => format!("{} may connect to {ports} of {names}", self.pod),
+        }
+    }
+
+    /// Returns an outside host, all pods, all nodes, and both ends of each range in the policies.
+    fn ends_with_addresses(&self) -> Vec<OtherEnd<'_>> {
+        let outside = self.after.endpoint(OUTSIDE_HOST);
+        let mut ends = vec![OtherEnd { name: "any outside host".to_owned(), endpoint: outside }];
         for pod in self.after.pods.values() {
-            ends.push((pod.to_string(), Endpoint::from(&**pod)));
+            ends.push(OtherEnd { name: pod.to_string(), endpoint: Endpoint::from(&**pod) });
         }
         for node in self.after.nodes.values() {
-            let end = Endpoint {
-                node: Some(node),
-                address: node.addresses.first().copied(),
-                ..Endpoint::default()
-            };
-            ends.push((format!("the node {}", node.host_name()), end));
+            let address = node.addresses.first().copied();
+            let endpoint = Endpoint { node: Some(node), address, ..Endpoint::default() };
+            ends.push(OtherEnd { name: format!("the node {}", node.host_name()), endpoint });
         }
         for peer in self.policies.iter().flat_map(|policy| policy.peers()) {
             let Peer::Block(block) = peer else { continue };
             for range in std::iter::once(&block.cidr).chain(&block.except) {
                 for address in [range.network(), range.broadcast()] {
-                    ends.push((
-                        range.to_string(),
-                        Endpoint { address: Some(address), ..Endpoint::default() },
-                    ));
+                    let endpoint = Endpoint { address: Some(address), ..Endpoint::default() };
+                    ends.push(OtherEnd { name: range.to_string(), endpoint });
                 }
             }
         }

@@ -74,34 +74,85 @@ pub fn replay(flows: &[Flow], before: &Cluster, after: &Cluster) -> Replay {
     let opened = opened_flows(flows, before, after);
     let mut replay = Replay { flows: names.len(), opened, ..Replay::default() };
 
-    let changes = [
-        (Direction::Egress, after.changed_policies(before, Direction::Egress)),
-        (Direction::Ingress, after.changed_policies(before, Direction::Ingress)),
-    ];
+    let change = Change {
+        before,
+        after,
+        egress_policies: after.changed_policies(before, Direction::Egress),
+        ingress_policies: after.changed_policies(before, Direction::Ingress),
+    };
     for flow in allowed.into_iter().filter(|flow| is_subject_to_policies(flow)) {
-        let old = before.decide(flow);
-        let new = after.decide(flow);
+        match change.effect_on(flow) {
+            Effect::Unaffected => {}
+            Effect::Denied(policies) => add_denial(&mut replay.denied, flow, policies),
+            Effect::Uncertain(policies) => add_denial(&mut replay.uncertain, flow, policies),
+        }
+    }
+    replay
+}
+
+/// A change of the cluster, with the policies whose effect in each direction may be another afterwards.
+struct Change<'a> {
+    before: &'a Cluster,
+    after: &'a Cluster,
+    egress_policies: Vec<&'a Policy>,
+    ingress_policies: Vec<&'a Policy>,
+}
+
+/// What a change does to a flow that the log has as allowed.
+enum Effect {
+    Unaffected,
+    /// These policies or rules deny it.
+    Denied(Vec<String>),
+    /// These policies or rules may deny it. The log knows too little about one of its ends.
+    Uncertain(Vec<String>),
+}
+
+impl Change<'_> {
+    fn effect_on(&self, flow: &Flow) -> Effect {
+        let old = self.before.decide(flow);
+        let new = self.after.decide(flow);
         if new.is_allowed() || new == old {
             // The verdicts lack the policies of an unknown end itself.
-            let suspects = suspects(flow, &changes, before);
-            if !suspects.is_empty() {
-                add_denial(&mut replay.uncertain, flow, suspects);
-            }
-            continue;
+            let suspects = self.suspects(flow);
+            return if suspects.is_empty() { Effect::Unaffected } else { Effect::Uncertain(suspects) };
         }
 
-        let is_known = before.knows(&flow.key.source) && before.knows(&flow.key.destination);
+        let is_known = self.before.knows(&flow.key.source) && self.before.knows(&flow.key.destination);
         // The log lacks the addresses of many outside hosts, so an `ipBlock` may match them all.
         let may_match_block = has_many_hosts(flow) && (has_blocks(&old) || has_blocks(&new));
-        let is_uncertain = !is_known || may_match_block || after.may_allow_by_name(flow);
-        if is_uncertain {
-            add_denial(&mut replay.uncertain, flow, deniers(&new));
+        if !is_known || may_match_block || self.after.may_allow_by_name(flow) {
+            Effect::Uncertain(deniers(&new))
         } else if old.is_allowed() {
-            add_denial(&mut replay.denied, flow, deniers(&new));
+            Effect::Denied(deniers(&new))
+        } else {
+            // Today's policies deny the flow already.
+            Effect::Unaffected
         }
     }
 
-    replay
+    /// Returns the changed policies that may apply to an unknown end of the flow.
+    fn suspects(&self, flow: &Flow) -> Vec<String> {
+        let source = &*flow.key.source;
+        let destination = &*flow.key.destination;
+        // The remainder of a destination has only connections from outside the overlay.
+        let is_from_outside = *source == End::Many && *destination != End::Many;
+
+        let mut suspects = Vec::new();
+        if !is_from_outside {
+            suspects.extend(self.suspects_at(source, Direction::Egress));
+        }
+        suspects.extend(self.suspects_at(destination, Direction::Ingress));
+        suspects
+    }
+
+    fn suspects_at(&self, end: &End, direction: Direction) -> Vec<String> {
+        let changed = match direction {
+            Direction::Egress => &self.egress_policies,
+            Direction::Ingress => &self.ingress_policies,
+        };
+        let applying = changed.iter().filter(|policy| self.before.may_hide_subject(end, policy));
+        applying.map(|policy| format!("{policy} ({direction})")).collect()
+    }
 }
 
 /// Returns the flows that are denied in the log and before the change, but allowed after it.
@@ -131,25 +182,6 @@ fn has_blocks(verdict: &Verdict<'_>) -> bool {
         }
     }
     false
-}
-
-/// Returns the changed policies that may apply to an unknown end of the flow.
-fn suspects(flow: &Flow, changes: &[(Direction, Vec<&Policy>)], cluster: &Cluster) -> Vec<String> {
-    let source = &*flow.key.source;
-    let destination = &*flow.key.destination;
-    // The remainder of a destination has only connections from outside the overlay.
-    let is_from_outside = *source == End::Many && *destination != End::Many;
-    let mut suspects = Vec::new();
-    for (direction, policies) in changes {
-        let end = match direction {
-            Direction::Egress if is_from_outside => continue,
-            Direction::Egress => source,
-            Direction::Ingress => destination,
-        };
-        let applying = policies.iter().filter(|policy| cluster.may_hide_subject(end, policy));
-        suspects.extend(applying.map(|policy| format!("{policy} ({direction})")));
-    }
-    suspects
 }
 
 fn add_denial(denials: &mut BTreeMap<FlowName, Denial>, flow: &Flow, denied_by: Vec<String>) {

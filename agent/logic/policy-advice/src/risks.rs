@@ -46,6 +46,12 @@ impl Change {
     }
 }
 
+/// A connection that a flow may need after a change.
+struct Variation {
+    change: Change,
+    key: FlowKey,
+}
+
 /// Returns one sentence for each policy and each change after which it would deny flows.
 pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Cluster) -> Vec<String> {
     let allowed: Vec<_> =
@@ -58,7 +64,7 @@ pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Clust
         if is_subject_to_policies(flow) && !after.decide(flow).is_allowed() {
             continue;
         }
-        for (change, key) in variations(flow, before, &lookups) {
+        for Variation { change, key } in variations(flow, before, &lookups) {
             let next = Flow { key, ..flow.clone() };
             let verdict = after.decide(&next);
             if !verdict.is_allowed() && before.decide(&next).is_allowed() {
@@ -109,38 +115,62 @@ pub(crate) fn examples<'a>(flows: impl Iterator<Item = &'a FlowName>) -> String 
 }
 
 /// Returns the connections that a flow may need tomorrow, each with the change that leads to it.
-fn variations(flow: &Flow, cluster: &Cluster, lookups: &Lookups<'_>) -> Vec<(Change, FlowKey)> {
-    let source = &*flow.key.source;
-    let destination = &*flow.key.destination;
+fn variations(flow: &Flow, cluster: &Cluster, lookups: &Lookups<'_>) -> Vec<Variation> {
     let mut variations = Vec::new();
+    variations.extend(from_successor(flow, cluster));
+    variations.extend(to_successor(flow, cluster, lookups));
+    variations.extend(to_each_name(flow));
+    variations.extend(first_lookups(flow, lookups));
+    variations
+}
 
-    if node_role(flow, cluster) != Some(NodeRole::Prober)
-        && let Some((change, end)) = successor(source, cluster)
-    {
-        variations.push((change, FlowKey { source: Arc::new(end), ..flow.key.clone() }));
+/// Returns the flow from a host that may replace its source. Probes always come from a pod's own node.
+fn from_successor(flow: &Flow, cluster: &Cluster) -> Option<Variation> {
+    if node_role(flow, cluster) == Some(NodeRole::Prober) {
+        return None;
     }
-    let is_fixed =
-        bare_address(destination).is_some_and(|address| lookups.is_fixed_destination(flow, address));
-    if !is_fixed && let Some((change, end)) = successor(destination, cluster) {
-        variations.push((change, with_destination(flow, end)));
+    let (change, end) = successor(&flow.key.source, cluster)?;
+    Some(Variation { change, key: FlowKey { source: Arc::new(end), ..flow.key.clone() } })
+}
+
+/// Returns the flow to a host that may replace its destination, unless the source keeps that address.
+fn to_successor(flow: &Flow, cluster: &Cluster, lookups: &Lookups<'_>) -> Option<Variation> {
+    let destination = &*flow.key.destination;
+    if bare_address(destination).is_some_and(|address| lookups.is_fixed_destination(flow, address)) {
+        return None;
+    }
+    let (change, end) = successor(destination, cluster)?;
+    Some(Variation { change, key: with_destination(flow, end) })
+}
+
+/// Returns the flow to any address of each name that its destination has.
+fn to_each_name(flow: &Flow) -> Vec<Variation> {
+    // A pod finds its resolver without a name.
+    if is_lookup(flow) {
+        return Vec::new();
     }
 
-    if !is_lookup(flow) {
-        let change = if destination.domains().count() > 1 { Change::OtherName } else { Change::OtherAddress };
-        for name in destination.domains() {
-            let hosts = End::Hosts { domains: vec![name.to_owned()], gateway: None };
-            variations.push((change, with_destination(flow, hosts)));
-        }
+    let destination = &*flow.key.destination;
+    let change = if destination.domains().count() > 1 { Change::OtherName } else { Change::OtherAddress };
+    let mut variations = Vec::new();
+    for name in destination.domains() {
+        let hosts = End::Hosts { domains: vec![name.to_owned()], gateway: None };
+        variations.push(Variation { change, key: with_destination(flow, hosts) });
+    }
+    variations
+}
+
+/// Returns the DNS queries that the flow's source may need, if the log has none of it.
+fn first_lookups(flow: &Flow, lookups: &Lookups<'_>) -> Vec<Variation> {
+    let Some(client) = flow.key.source.workload() else { return Vec::new() };
+    if lookups.has_client(client) {
+        return Vec::new();
     }
 
-    if let Some(client) = source.workload()
-        && !lookups.has_client(client)
-    {
-        for server in lookups.presumed_servers(&client.namespace).servers {
-            let lookup =
-                FlowKey { protocol: Protocol::Udp, port: DNS_PORT, ..with_destination(flow, server) };
-            variations.push((Change::FirstLookup, lookup));
-        }
+    let mut variations = Vec::new();
+    for server in lookups.presumed_servers(&client.namespace).servers {
+        let key = FlowKey { protocol: Protocol::Udp, port: DNS_PORT, ..with_destination(flow, server) };
+        variations.push(Variation { change: Change::FirstLookup, key });
     }
     variations
 }
@@ -164,6 +194,21 @@ fn successor(end: &End, cluster: &Cluster) -> Option<(Change, End)> {
 
 /// Returns one sentence for each part of a policy that the log cannot vouch for.
 pub(crate) fn doubts_about_policy(policy: &Policy, cluster: &Cluster) -> Vec<String> {
+    let mut doubts = Vec::new();
+    for key in volatile_keys(policy) {
+        doubts.push(format!("{policy} selects by the label {key}, which the next release or run may change"));
+    }
+    if cluster.divides_pod_range(policy) {
+        doubts.push(format!(
+            "{policy} has an ipBlock for a part of the pods' range. The log has no addresses of pods, so it cannot tell \
+             which pods that block matches"
+        ));
+    }
+    doubts
+}
+
+/// Returns the labels whose values a policy compares, although they change with a release or a run.
+fn volatile_keys(policy: &Policy) -> BTreeSet<&String> {
     let mut selectors = vec![&policy.subject];
     for peer in policy.peers() {
         if let Peer::Pods(selector) = peer {
@@ -178,16 +223,5 @@ pub(crate) fn doubts_about_policy(policy: &Policy, cluster: &Cluster) -> Vec<Str
             keys.insert(&requirement.key);
         }
     }
-
-    let mut doubts = Vec::new();
-    for key in keys {
-        doubts.push(format!("{policy} selects by the label {key}, which the next release or run may change"));
-    }
-    if cluster.divides_pod_range(policy) {
-        doubts.push(format!(
-            "{policy} has an ipBlock for a part of the pods' range. The log has no addresses of pods, so it cannot tell \
-             which pods that block matches"
-        ));
-    }
-    doubts
+    keys
 }

@@ -1,7 +1,7 @@
 //! Sums up whether policies are safe to apply. The result becomes the exit status of the commands.
 
 use weave_flow_log::{Flow, FlowReport};
-use weave_policy::{ClusterState, NodeNaming};
+use weave_policy::{ClusterState, NodeNaming, Policy};
 
 use crate::blind_spots;
 use crate::cluster::{Cluster, has_rules};
@@ -53,6 +53,7 @@ impl Trial {
         Self::of_change(report, cluster, &after, manifests)
     }
 
+    /// Tries manifests that the operator has written. Unlike suggested ones, their rules may not last.
     fn of_change(report: &FlowReport, cluster: &Cluster, after: &Cluster, manifests: &ClusterState) -> Self {
         let mut trial = Self::new(report, cluster, after, manifests);
         trial.add_doubts(blind_spots::replaced_policies(&report.flows, after, manifests));
@@ -78,21 +79,22 @@ impl Trial {
         trial.doubt = suggestion.doubts.iter().map(|doubt| doubt.mark).max().max(trial.doubt);
 
         let remaining = cluster.policies().filter(|policy| {
-            has_rules(policy)
-                && policy.namespace == suggestion.namespace
-                && !parsed.policies.contains_key(&policy.object_name())
+            policy.namespace == suggestion.namespace && !parsed.policies.contains_key(&policy.object_name())
         });
-        for policy in remaining {
-            trial.notes.push(format!("{policy} stays in force, and may allow more"));
-            // The log has domain names only under such a policy, so every suggestion by name has one next to
-            // it.
-            let collects_names =
-                policy.domains().next().is_some() && policy.ingress.iter().all(Vec::is_empty);
-            if !collects_names {
-                trial.doubt = Some(Mark::Widened);
-            }
+        for policy in remaining.filter(|policy| has_rules(policy)) {
+            trial.add_remaining_policy(policy);
         }
         trial
+    }
+
+    /// Notes a policy with rules that stays in force next to a suggestion.
+    fn add_remaining_policy(&mut self, policy: &Policy) {
+        self.notes.push(format!("{policy} stays in force, and may allow more"));
+        // The log has domain names only under such a policy, so every suggestion by name has one next to it.
+        let collects_names = policy.domains().next().is_some() && policy.ingress.iter().all(Vec::is_empty);
+        if !collects_names {
+            self.doubt = Some(Mark::Widened);
+        }
     }
 
     /// Adds a doubt if the manifests would deny flows of `whole_log` that are older than the period of the
@@ -107,6 +109,7 @@ impl Trial {
         }
     }
 
+    /// Makes the checks that written and suggested policies have in common.
     fn new(report: &FlowReport, before: &Cluster, after: &Cluster, manifests: &ClusterState) -> Self {
         let replay = replay(&report.flows, before, after);
         let is_complete = report.is_complete() && replay.uncertain.is_empty();

@@ -3,6 +3,7 @@
 //! No lasting selector tells these workloads apart, so they share one policy. Usually they are runs or
 //! replicas of one thing.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -58,14 +59,11 @@ impl<'a> Applications<'a> {
             let Some(first) = own.first() else { continue };
             let namespace = name.namespace.as_str();
             let is_running = cluster.running.contains_key(name);
-            let mut labels = naming_labels(first, is_running);
-            labels
-                .retain(|label| own.iter().all(|variant| naming_labels(variant, is_running).contains(label)));
-
-            let id = *by_labels.entry((namespace, labels.clone())).or_insert(applications.all.len());
-            if id == applications.all.len() {
-                applications.all.push(Application { namespace, labels, ..Application::default() });
-            }
+            let labels = common_labels(first, own.iter(), is_running);
+            let id = match by_labels.entry((namespace, labels.clone())) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => *new.insert(applications.add(namespace, labels)),
+            };
 
             let application = &mut applications.all[id];
             application.workloads.push(first);
@@ -73,13 +71,32 @@ impl<'a> Applications<'a> {
             application.is_running |= is_running;
             applications.by_workload.insert(name, id);
         }
-        applications.find_mixed_traffic(allowed);
+        applications.mark_mixed_traffic(allowed);
         applications
     }
 
-    fn find_mixed_traffic(&mut self, flows: &[&Flow]) {
+    /// Adds an application that has no workloads yet.
+    fn add(&mut self, namespace: &'a str, labels: Vec<(&'a str, &'a str)>) -> ApplicationId {
+        self.all.push(Application { namespace, labels, ..Application::default() });
+        self.all.len() - 1
+    }
+
+    /// Marks the applications whose workloads have different flows.
+    fn mark_mixed_traffic(&mut self, flows: &[&Flow]) {
+        let contacts = self.contacts(flows);
+        for (id, application) in self.all.iter_mut().enumerate() {
+            let members = application.workloads.iter().map(|workload| Member::new(id, workload));
+            let distinct: BTreeSet<_> = members.map(|member| contacts.get(&member)).collect();
+            application.has_mixed_traffic = distinct.len() > 1;
+        }
+    }
+
+    /// Returns the flows of each workload that need a rule. DNS is left out, because each client gets it.
+    fn contacts<'f>(&self, flows: &[&'f Flow]) -> BTreeMap<Member<'f>, BTreeSet<Contact>> {
         let mut traffic = BTreeMap::<Member<'_>, BTreeSet<Contact>>::new();
-        for Flow { key, .. } in flows.iter().filter(|flow| is_subject_to_policies(flow) && !is_lookup(flow)) {
+        for Flow { key, .. } in
+            flows.iter().copied().filter(|flow| is_subject_to_policies(flow) && !is_lookup(flow))
+        {
             for direction in [Direction::Egress, Direction::Ingress] {
                 let (own, peer) = match direction {
                     Direction::Egress => (&key.source, &key.destination),
@@ -92,18 +109,27 @@ impl<'a> Applications<'a> {
                 traffic.entry(Member::new(id, own)).or_default().insert(contact);
             }
         }
-
-        for (id, application) in self.all.iter_mut().enumerate() {
-            let members = application.workloads.iter().map(|workload| Member::new(id, workload));
-            let distinct: BTreeSet<_> = members.map(|member| traffic.get(&member)).collect();
-            application.has_mixed_traffic = distinct.len() > 1;
-        }
+        traffic
     }
 
     /// Returns the application of a workload. `None` if its labels are not known.
     pub(super) fn of(&self, workload: &Workload) -> Option<ApplicationId> {
         self.by_workload.get(&WorkloadName::from(workload)).copied()
     }
+}
+
+/// Returns those naming labels of the `first` variant of a workload that all its variants have.
+fn common_labels<'a>(
+    first: &'a Workload,
+    variants: impl Iterator<Item = &'a Workload>,
+    is_running: bool,
+) -> Vec<(&'a str, &'a str)> {
+    let mut common = naming_labels(first, is_running);
+    for variant in variants {
+        let labels = naming_labels(variant, is_running);
+        common.retain(|label| labels.contains(label));
+    }
+    common
 }
 
 /// A workload of an application, with all its runs.
@@ -141,11 +167,11 @@ fn peer_name(end: &End) -> String {
 impl Application<'_> {
     /// Returns a name that stays the same from run to run.
     pub(super) fn name(&self) -> &str {
-        let first = self.workloads[0];
-        match (&self.distinct_names()[..], self.labels.last()) {
-            ([_], Some(&(_, value))) if has_random_name(first) => value,
-            (&[name], _) => name,
-            (_, label) => label.map_or("unlabelled", |&(_, value)| value),
+        let label_value = self.labels.last().map(|&(_, value)| value);
+        let [only_name] = self.distinct_names()[..] else { return label_value.unwrap_or("unlabelled") };
+        match label_value {
+            Some(value) if has_random_name(self.workloads[0]) => value,
+            Some(_) | None => only_name,
         }
     }
 

@@ -85,8 +85,33 @@ impl Reason {
     }
 }
 
-/// The destination ports that are used with each peer. Peers that are in doubt get rules of their own.
-pub(super) type PortsByPeer = BTreeMap<(Option<Reason>, Peer), BTreeSet<Port>>;
+/// A peer in a rule. Peers with different doubts get different rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RulePeer {
+    pub(super) doubt: Option<Reason>,
+    pub(super) peer: Peer,
+}
+
+impl RulePeer {
+    /// All clients. Nodes connect from addresses in the pods' range, so no block has all future nodes without
+    /// the pods.
+    const ANY_CLIENT: Self = Self::doubtful(Peer::Anyone, Reason::ChangingClients);
+
+    const fn certain(peer: Peer) -> Self {
+        Self { doubt: None, peer }
+    }
+
+    const fn doubtful(peer: Peer, reason: Reason) -> Self {
+        Self { doubt: Some(reason), peer }
+    }
+
+    fn networks(networks: impl IntoIterator<Item = Cidr>, reason: Reason) -> Vec<Self> {
+        networks.into_iter().map(|network| Self::doubtful(Peer::Network(network), reason)).collect()
+    }
+}
+
+/// The destination ports that are used with each peer.
+pub(super) type PortsByPeer = BTreeMap<RulePeer, BTreeSet<Port>>;
 
 /// The connections that a subject accepts and opens.
 #[derive(Debug, Default)]
@@ -166,25 +191,39 @@ impl Collector<'_> {
             return;
         }
 
-        let ports = if is_lookup(flow) { DNS_PORTS.to_vec() } else { vec![port] };
         if let Some(id) = self.subject(&flow.key.source) {
-            let (reason, servers) = self.servers(flow);
-            let traffic = self.traffic.entry(id).or_default();
-            traffic
-                .domains
-                .extend(domains_of(&flow.key.destination).into_iter().map(|domain| (domain, port)));
-            for server in servers {
-                traffic.egress.entry((doubt.or(reason), server)).or_default().extend(&ports);
-            }
+            self.add_egress(id, flow, port, doubt);
         }
         if let Some(id) = self.subject(&flow.key.destination) {
-            let client = self.client(flow);
-            let traffic = self.traffic.entry(id).or_default();
-            if let Some(client) = client {
-                traffic.ingress.entry(client).or_default().extend(&ports);
-            } else if node_role(flow, self.cluster) == Some(NodeRole::PossibleProber) {
-                traffic.possible_probes.insert(port);
+            self.add_ingress(id, flow, port);
+        }
+    }
+
+    fn add_egress(&mut self, subject: ApplicationId, flow: &Flow, port: Port, doubt: Option<Reason>) {
+        let servers = self.servers(flow);
+        let traffic = self.traffic.entry(subject).or_default();
+        for domain in domains_of(&flow.key.destination) {
+            traffic.domains.insert((domain, port));
+        }
+        for server in servers {
+            let server = RulePeer { doubt: doubt.or(server.doubt), ..server };
+            traffic.egress.entry(server).or_default().extend(needed_ports(flow, port));
+        }
+    }
+
+    fn add_ingress(&mut self, subject: ApplicationId, flow: &Flow, port: Port) {
+        let client = match node_role(flow, self.cluster) {
+            Some(NodeRole::Prober) => return,
+            Some(NodeRole::PossibleProber) => {
+                self.traffic.entry(subject).or_default().possible_probes.insert(port);
+                return;
             }
+            Some(NodeRole::Client) => Some(RulePeer::ANY_CLIENT),
+            None => self.client(&flow.key.source),
+        };
+        if let Some(client) = client {
+            let traffic = self.traffic.entry(subject).or_default();
+            traffic.ingress.entry(client).or_default().extend(needed_ports(flow, port));
         }
     }
 
@@ -210,21 +249,21 @@ impl Collector<'_> {
     fn find_changing_ports(&mut self, flows: &[&Flow]) {
         let mut pairs = BTreeMap::<_, BTreeMap<FlowName, u64>>::new();
         for &flow in flows {
-            if flow.key.port >= FIRST_EPHEMERAL_PORT
-                && is_subject_to_policies(flow)
-                && let Some(id) =
-                    self.subject(&flow.key.destination).or_else(|| self.subject(&flow.key.source))
-            {
-                let name = FlowName::from(flow);
-                let pair = Pair {
-                    subject: id,
-                    source: name.source.clone(),
-                    destination: name.destination.clone(),
-                    protocol: name.protocol,
-                };
-                let connections = pairs.entry(pair).or_default().entry(name).or_default();
-                *connections = connections.saturating_add(flow.connections);
+            if flow.key.port < FIRST_EPHEMERAL_PORT || !is_subject_to_policies(flow) {
+                continue;
             }
+            let subject = self.subject(&flow.key.destination).or_else(|| self.subject(&flow.key.source));
+            let Some(subject) = subject else { continue };
+
+            let name = FlowName::from(flow);
+            let pair = Pair {
+                subject,
+                source: name.source.clone(),
+                destination: name.destination.clone(),
+                protocol: name.protocol,
+            };
+            let connections = pairs.entry(pair).or_default().entry(name).or_default();
+            *connections = connections.saturating_add(flow.connections);
         }
 
         for (pair, mut used) in pairs {
@@ -235,71 +274,79 @@ impl Collector<'_> {
         }
     }
 
-    /// Returns the peer that stands for the source of a flow. `None` if it needs no rule, or no rule can name
-    /// it.
-    fn client(&self, flow: &Flow) -> Option<(Option<Reason>, Peer)> {
-        // Nodes connect from addresses in the pods' range, so no block has all future nodes without the pods.
-        let anyone = (Some(Reason::ChangingClients), Peer::Anyone);
-        match (node_role(flow, self.cluster), &*flow.key.source) {
-            (Some(NodeRole::Client), _) => Some(anyone),
-            (Some(NodeRole::Prober | NodeRole::PossibleProber), _) => None,
-            (None, End::Outside { address, .. }) if private_network(*address).is_some() => {
-                Some((Some(Reason::PrivateClients), Peer::Address(*address)))
+    /// Returns the peer that stands for a source other than a node. `None` if no rule can name it.
+    fn client(&self, source: &End) -> Option<RulePeer> {
+        match source {
+            End::Outside { address, .. } if private_network(*address).is_some() => {
+                Some(RulePeer::doubtful(Peer::Address(*address), Reason::PrivateClients))
             }
-            (None, End::Outside { .. } | End::Hosts { .. }) => Some(anyone),
-            (None, end) => Some((None, Peer::Application(self.application(end)?))),
+            End::Outside { .. } | End::Hosts { .. } => Some(RulePeer::ANY_CLIENT),
+            End::Workload(_) | End::Container { .. } | End::Node { .. } | End::Unnamed { .. } | End::Many => {
+                Some(RulePeer::certain(Peer::Application(self.application(source)?)))
+            }
         }
     }
 
     /// Returns the peers that stand for the destination of a flow. A destination with a domain name needs
     /// none.
-    fn servers(&self, flow: &Flow) -> (Option<Reason>, Vec<Peer>) {
+    fn servers(&self, flow: &Flow) -> Vec<RulePeer> {
         let end = &*flow.key.destination;
         if let Some(id) = self.application(end) {
             let doubt = if flow.has_late_replies { Some(Reason::LateReplies) } else { None };
-            return (doubt, vec![Peer::Application(id)]);
+            return vec![RulePeer { doubt, peer: Peer::Application(id) }];
         }
         match (bare_address(end), end) {
-            (Some(address), _) => self.servers_at(flow, address),
+            (Some(address), _) => self.servers_for_address(flow, address),
             // A pod asks its resolver before it can know that resolver's name.
-            (None, End::Outside { address, .. }) if is_lookup(flow) => self.servers_at(flow, *address),
+            (None, End::Outside { address, .. }) if is_lookup(flow) => {
+                self.servers_for_address(flow, *address)
+            }
             (None, End::Hosts { domains, .. }) if domains.is_empty() => {
                 let families =
                     self.cluster.pod_ranges().map(Cidr::first).chain([Ipv4Addr::UNSPECIFIED.into()]);
                 let networks = families.filter_map(|address| Cidr::containing(address, 0));
-                (Some(Reason::ManyServers), networks.map(Peer::Network).collect())
+                RulePeer::networks(networks, Reason::ManyServers)
             }
-            (None, _) if *end == usual_dns_server() => (None, vec![Peer::UsualDnsServer]),
-            (None, _) => (None, Vec::new()),
+            (None, _) if *end == usual_dns_server() => vec![RulePeer::certain(Peer::UsualDnsServer)],
+            (None, _) => Vec::new(),
         }
     }
 
-    fn servers_at(&self, flow: &Flow, address: IpAddr) -> (Option<Reason>, Vec<Peer>) {
+    /// Returns the peers for a destination that is known by its address: that address if it lasts, and the
+    /// network of all nodes if it is a node's.
+    fn servers_for_address(&self, flow: &Flow, address: IpAddr) -> Vec<RulePeer> {
         if is_lookup(flow) && self.cluster.is_agent_dns(address) {
-            (None, vec![Peer::Address(DNS_ADDRESS.into())])
+            vec![RulePeer::certain(Peer::Address(DNS_ADDRESS.into()))]
         } else if self.lookups.is_fixed_destination(flow, address) {
-            (None, vec![Peer::Address(address)])
+            vec![RulePeer::certain(Peer::Address(address))]
         } else if !self.cluster.is_node(&flow.key.destination) {
-            (Some(Reason::UnnamedServers), vec![Peer::Address(address)])
+            vec![RulePeer::doubtful(Peer::Address(address), Reason::UnnamedServers)]
         } else if self.cluster.is_in_pod_range(address) {
-            (Some(Reason::NodesAsServers), self.cluster.pod_ranges().map(Peer::Network).collect())
+            RulePeer::networks(self.cluster.pod_ranges(), Reason::NodesAsServers)
         } else {
             let network = private_network(address).or_else(|| Cidr::containing(address, 0));
-            (Some(Reason::NodesAsServers), network.map(Peer::Network).into_iter().collect())
+            RulePeer::networks(network, Reason::NodesAsServers)
         }
     }
+}
+
+/// Returns the ports that a rule must have for a flow to `port`.
+fn needed_ports(flow: &Flow, port: Port) -> Vec<Port> {
+    if is_lookup(flow) { DNS_PORTS.to_vec() } else { vec![port] }
 }
 
 impl Traffic {
     /// Leaves only one doubt about a port that is open to all. Its rules for pods stay, for an operator who
     /// narrows that one.
     fn drop_doubts_about_open_ports(&mut self) {
-        let Some(open) = self.ingress.get(&(Some(Reason::ChangingClients), Peer::Anyone)).cloned() else {
+        let Some(open) = self.ingress.get(&RulePeer::ANY_CLIENT).cloned() else {
             return;
         };
         self.possible_probes.retain(|port| !open.contains(port));
-        self.ingress.retain(|(reason, _), ports| {
-            ports.retain(|port| *reason != Some(Reason::PrivateClients) || !open.contains(port));
+        self.ingress.retain(|client, ports| {
+            if client.doubt == Some(Reason::PrivateClients) {
+                ports.retain(|port| !open.contains(port));
+            }
             !ports.is_empty()
         });
     }

@@ -14,7 +14,7 @@ use weave_proto::ports::DNS_ADDRESS;
 use self::syntax::{comment, in_namespace, ip_block, object_name, port_items, scalar, selector};
 use super::applications::{Application, ApplicationId, Applications};
 use super::selectors::{Condition, select};
-use super::traffic::{Peer, Port, PortsByPeer, Reason, Traffic};
+use super::traffic::{Peer, Port, PortsByPeer, Reason, RulePeer, Traffic};
 use super::{Doubt, Mark};
 use crate::cluster::Cluster;
 use crate::risks::examples;
@@ -24,14 +24,10 @@ use crate::roles::{DNS_NAMESPACE, USUAL_DNS_LABEL};
 /// servers of a cloud. Tomorrow they are others, so the rule gets one block around them.
 const MAX_OUTSIDE_ADDRESSES: usize = 16;
 
-/// Writes policies, and collects the doubts about them.
+/// Writes the policies of a namespace, and collects the doubts about them.
 pub(super) struct PolicyWriter<'a> {
     cluster: &'a Cluster,
     applications: &'a Applications<'a>,
-    /// The name, the namespace and the lines of the current policy.
-    name: String,
-    namespace: &'a str,
-    lines: Vec<String>,
     used_names: BTreeSet<String>,
     /// The applications whose selectors have had their comments.
     explained: BTreeSet<ApplicationId>,
@@ -43,9 +39,6 @@ impl<'a> PolicyWriter<'a> {
         Self {
             cluster,
             applications,
-            name: String::new(),
-            namespace: "",
-            lines: Vec::new(),
             used_names: BTreeSet::new(),
             explained: BTreeSet::new(),
             doubts: BTreeSet::new(),
@@ -55,16 +48,75 @@ impl<'a> PolicyWriter<'a> {
     /// Returns the document of the policy that allows this traffic of an application.
     pub(super) fn policy(&mut self, subject: ApplicationId, traffic: &Traffic) -> String {
         let application = &self.applications.all[subject];
-        self.name = self.choose_name(application);
-        self.namespace = application.namespace;
+        let name = self.unused_name(application);
+        self.used_names.insert(name.clone());
 
-        self.lines = vec!["apiVersion: networking.k8s.io/v1".to_owned(), "kind: NetworkPolicy".to_owned()];
-        self.write_metadata(traffic);
+        let mut document = Document {
+            cluster: self.cluster,
+            applications: self.applications,
+            explained: &mut self.explained,
+            doubts: &mut self.doubts,
+            name,
+            namespace: application.namespace,
+            lines: vec!["apiVersion: networking.k8s.io/v1".to_owned(), "kind: NetworkPolicy".to_owned()],
+        };
+        document.write_metadata(traffic);
+        document.write_spec(subject, traffic);
+        document.lines.join("\n") + "\n"
+    }
+
+    /// Returns a name that a policy written by hand is unlikely to have, because `kubectl apply` would
+    /// replace that one.
+    fn unused_name(&self, application: &Application<'_>) -> String {
+        let has_namesake = self.applications.all.iter().any(|other| {
+            other.namespace == application.namespace
+                && other.kind() != application.kind()
+                && other.name() == application.name()
+        });
+        let mut stem = object_name(application.name());
+        if has_namesake {
+            stem = format!("{stem}.{}", object_name(application.kind()));
+        }
+
+        let mut name = format!("{stem}-observed");
+        let mut number = 1;
+        while self.used_names.contains(&name) {
+            number += 1;
+            name = format!("{stem}-observed-{number}");
+        }
+        name
+    }
+}
+
+/// The document of one policy while it is written.
+struct Document<'a> {
+    cluster: &'a Cluster,
+    applications: &'a Applications<'a>,
+    explained: &'a mut BTreeSet<ApplicationId>,
+    doubts: &'a mut BTreeSet<Doubt>,
+    name: String,
+    namespace: &'a str,
+    lines: Vec<String>,
+}
+
+impl Document<'_> {
+    fn write_spec(&mut self, subject: ApplicationId, traffic: &Traffic) {
         self.lines.push("spec:".to_owned());
         self.explain_selector("  ", subject);
         self.lines.push(format!("  {}", self.pod_selector(subject)));
         self.lines.push("  policyTypes: [Ingress, Egress]".to_owned());
+        self.write_doubts_about_ports(traffic);
 
+        self.write_rules(Direction::Ingress, &traffic.ingress);
+        if traffic.ingress.is_empty() && !self.cluster.is_kubernetes() {
+            self.lines
+                .push("  # Ports that Docker publishes stay open, because they pass no policy.".to_owned());
+        }
+        self.write_rules(Direction::Egress, &traffic.egress);
+    }
+
+    /// Writes the doubts that belong to no single rule.
+    fn write_doubts_about_ports(&mut self, traffic: &Traffic) {
         if !traffic.possible_probes.is_empty() {
             let ports = port_items(&traffic.possible_probes).join(", ");
             let text = format!(
@@ -79,14 +131,6 @@ impl<'a> PolicyWriter<'a> {
             );
             self.write_doubt("  ", Mark::Unsure, text);
         }
-
-        self.write_rules(Direction::Ingress, &traffic.ingress);
-        if traffic.ingress.is_empty() && !self.cluster.is_kubernetes() {
-            self.lines
-                .push("  # Ports that Docker publishes stay open, because they pass no policy.".to_owned());
-        }
-        self.write_rules(Direction::Egress, &traffic.egress);
-        self.lines.join("\n") + "\n"
     }
 
     fn write_doubt(&mut self, indent: &str, mark: Mark, text: String) {
@@ -113,33 +157,13 @@ impl<'a> PolicyWriter<'a> {
         }
     }
 
-    /// Returns a name that a policy written by hand is unlikely to have, because `kubectl apply` would
-    /// replace that one.
-    fn choose_name(&mut self, application: &Application<'_>) -> String {
-        let has_namesake = self.applications.all.iter().any(|other| {
-            other.namespace == application.namespace
-                && other.kind() != application.kind()
-                && other.name() == application.name()
-        });
-        let mut stem = object_name(application.name());
-        if has_namesake {
-            stem = format!("{stem}.{}", object_name(application.kind()));
-        }
-
-        let mut name = format!("{stem}-observed");
-        let mut number = 1;
-        while !self.used_names.insert(name.clone()) {
-            number += 1;
-            name = format!("{stem}-observed-{number}");
-        }
-        name
-    }
-
     /// Writes the doubt about an application's selector, unless an earlier line has it.
     fn explain_selector(&mut self, indent: &str, id: ApplicationId) {
-        if self.explained.insert(id)
-            && let Some((mark, text)) = select(&self.applications.all[id], self.applications).doubt
-        {
+        let is_first_use = self.explained.insert(id);
+        if !is_first_use {
+            return;
+        }
+        if let Some((mark, text)) = select(&self.applications.all[id], self.applications).doubt {
             self.write_doubt(indent, mark, text);
         }
     }
@@ -158,33 +182,42 @@ impl<'a> PolicyWriter<'a> {
             return self.lines.push(format!("  # No {direction} needs a rule, so all of it is denied."));
         }
 
+        let mut rules = BTreeMap::<_, Vec<Peer>>::new();
+        for (&RulePeer { doubt, peer }, ports) in peers {
+            rules.entry((doubt, ports)).or_default().push(peer);
+        }
+
+        self.lines.push(format!("  {direction}:"));
+        for ((doubt, ports), mut peers) in rules {
+            let folded = fold_addresses(&mut peers);
+            self.write_doubt_about_rule(doubt, folded);
+            self.write_rule(direction, &peers, ports);
+        }
+    }
+
+    /// Writes at most one doubt. That `folded` addresses have become a block matters more than any other.
+    fn write_doubt_about_rule(&mut self, doubt: Option<Reason>, folded: usize) {
+        if folded > 0 {
+            self.write_doubt("  ", Mark::Widened, format!("only {folded} addresses of this block were seen"));
+        } else if let Some((mark, text)) = doubt.map(Reason::doubt) {
+            self.write_doubt("  ", mark, text.to_owned());
+        }
+    }
+
+    fn write_rule(&mut self, direction: Direction, peers: &[Peer], ports: &BTreeSet<Port>) {
         let field = match direction {
             Direction::Ingress => "from",
             Direction::Egress => "to",
         };
-        self.lines.push(format!("  {direction}:"));
-        let mut rules = BTreeMap::<_, Vec<Peer>>::new();
-        for (&(reason, peer), ports) in peers {
-            rules.entry((reason, ports)).or_default().push(peer);
+        if peers == [Peer::Anyone] {
+            self.lines.push(format!("  - {field}: []"));
+        } else {
+            self.lines.push(format!("  - {field}:"));
         }
-
-        for ((reason, ports), mut peers) in rules {
-            let folded = fold_addresses(&mut peers);
-            if folded > 0 {
-                self.write_doubt(
-                    "  ",
-                    Mark::Widened,
-                    format!("only {folded} addresses of this block were seen"),
-                );
-            } else if let Some((mark, text)) = reason.map(Reason::doubt) {
-                self.write_doubt("  ", mark, text.to_owned());
-            }
-            self.lines.push(format!("  - {field}:{}", if peers == [Peer::Anyone] { " []" } else { "" }));
-            for peer in peers {
-                self.write_peer(peer);
-            }
-            self.lines.push(format!("    ports: [{}]", port_items(ports).join(", ")));
+        for &peer in peers {
+            self.write_peer(peer);
         }
+        self.lines.push(format!("    ports: [{}]", port_items(ports).join(", ")));
     }
 
     fn write_peer(&mut self, peer: Peer) {
@@ -222,19 +255,21 @@ impl<'a> PolicyWriter<'a> {
 /// Replaces the addresses of a family by one block if they are too many. Returns how many it has replaced.
 fn fold_addresses(peers: &mut Vec<Peer>) -> usize {
     let mut folded = 0;
-    for is_ipv4 in [true, false] {
-        let in_family = |peer: &Peer| {
-            let Peer::Address(address) = *peer else { return None };
-            if address.is_ipv4() == is_ipv4 && address != DNS_ADDRESS { Some(address) } else { None }
-        };
-        let addresses: Vec<_> = peers.iter().filter_map(in_family).collect();
+    for has_family in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
+        let addresses: Vec<_> = peers.iter().filter_map(outside_address).filter(has_family).collect();
         if addresses.len() > MAX_OUTSIDE_ADDRESSES {
-            peers.retain(|peer| in_family(peer).is_none());
+            peers.retain(|peer| outside_address(peer).filter(has_family).is_none());
             peers.push(Peer::Network(block_around(&addresses)));
             folded += addresses.len();
         }
     }
     folded
+}
+
+/// Returns the address of a peer that is a single host. The shared DNS address belongs to the nodes.
+fn outside_address(peer: &Peer) -> Option<IpAddr> {
+    let Peer::Address(address) = *peer else { return None };
+    if address == DNS_ADDRESS { None } else { Some(address) }
 }
 
 /// Returns the smallest block that has all these addresses of one family. There must be at least one.
