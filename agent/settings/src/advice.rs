@@ -4,13 +4,17 @@
 //! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies
 //! from such a node.
 
+mod helm;
+mod options;
 mod unit;
 
 use std::fmt;
 
+use self::helm::helm_options;
+use self::options::OptionRule;
 use self::unit::is_unit_active;
 use crate::sources::{Decision, Source};
-use crate::table::{LOCKED, NO_GATEWAY, RANGE, SECOND_NAMES, Setting, Sharing};
+use crate::table::{SECOND_NAMES, Setting, Sharing};
 
 pub(crate) use self::unit::is_hidden_from_unit;
 pub use self::unit::{has_unit, has_unit_below, is_service};
@@ -20,30 +24,6 @@ pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
 
 /// The steps that replace an agent that the operator has started with one of the unit.
 pub const MOVE_TO_UNIT: &str = "write the agent's present options into that file as variables, and run `weave stop; systemctl enable --now weave`";
-
-/// The options outside the table for which the chart has a key.
-const OTHER_CHART_KEYS: [(&str, &str); 4] = [
-    ("flow-log", "flowLog"),
-    ("no-masquerade", "noMasquerade"),
-    ("migrate-from", "migrateFrom"),
-    ("password", "encryption.passwordSecret"),
-];
-
-/// The options that the DaemonSet decides, or that an agent in Kubernetes refuses.
-const FIXED_IN_KUBERNETES: &[&str] = &[
-    "kubernetes",
-    "handover",
-    "node-name",
-    "proc-sys",
-    "peers",
-    "token",
-    "token-file",
-    "locked",
-    "open-to-anyone",
-    "outside-cluster",
-    "policy-dir",
-    "no-policies",
-];
 
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,52 +102,67 @@ impl Deployment {
         if source == Source::Password {
             return "give the secret with --secret-file instead of --password".to_owned();
         }
-        if source == Source::Cluster || [RANGE.name, SECOND_NAMES.name].contains(&name) {
-            return "only a new mesh can have another value, after `weave reset`".to_owned();
-        }
-        if self.is_in_kubernetes() && FIXED_IN_KUBERNETES.contains(&name) {
-            return "it is fixed in Kubernetes".to_owned();
-        }
-        if name == LOCKED.name {
-            return "run `weave lock` or `weave unlock`".to_owned();
-        }
-        if name == "peers" {
-            let place = if self == Self::Unit { "WEAVE_PEERS" } else { "the PEERs of `weave launch`" };
-            return format!("run `weave connect` or `weave forget`, and change {place} for the next start");
-        }
-        if let Some(setting) = Setting::named(name)
-            && is_locked
-            && setting.sharing != Sharing::Never
-        {
-            return setting.advice_for_member("VALUE");
-        }
+        // The values of a cluster are as lasting as its mesh.
+        let rule = if source == Source::Cluster {
+            OptionRule::FixedInMesh
+        } else {
+            OptionRule::of(name, self.is_in_kubernetes())
+        };
 
-        // A variable would not overrule the option.
-        let variable = if source == Source::Option { None } else { decision.variable.as_deref() };
-        match (decision.is_flag, source) {
+        match rule {
+            OptionRule::FixedInMesh => {
+                "only a new mesh can have another value, after `weave reset`".to_owned()
+            }
+            OptionRule::FixedInKubernetes => "it is fixed in Kubernetes".to_owned(),
+            OptionRule::Lock => "run `weave lock` or `weave unlock`".to_owned(),
+            OptionRule::Peers => {
+                let place = if self == Self::Unit { "WEAVE_PEERS" } else { "the PEERs of `weave launch`" };
+                format!("run `weave connect` or `weave forget`, and change {place} for the next start")
+            }
+            OptionRule::Shared(setting) if is_locked => setting.advice_for_member("VALUE"),
+            OptionRule::Shared(_) | OptionRule::Own => self.how_to_change_on_node(name, decision),
+        }
+    }
+
+    /// Returns the steps that change an option which only this node decides.
+    fn how_to_change_on_node(self, name: &str, decision: &Decision) -> String {
+        let variable = decision.variable.as_deref();
+        match (decision.is_flag, decision.chosen.source) {
             (true, Source::Option) => format!("start the agent without `--{name}`"),
+            // A variable would not overrule the option.
+            (false, Source::Option) => self.steps(name, None, "VALUE"),
             (true, Source::Default) => self.steps(name, variable, "true"),
             _ => self.steps(name, variable, "VALUE"),
         }
     }
 
+    /// Returns the steps that set an option, by its variable if one is given.
     fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
+        // Quoting fails only for a NUL byte, which no option or variable can have.
         let value = shlex::try_quote(value).unwrap_or_default();
-        let option = if value == "true" { format!("`--{name}`") } else { format!("`--{name}={value}`") };
-        let Some(variable) = variable else {
-            return match self {
-                Self::Manual | Self::InactiveUnit => format!("restart the agent with {option}"),
-                Self::Unit => format!(
-                    "set {option} with `systemctl edit --full weave`, and run `systemctl restart weave`"
-                ),
-                Self::Manifest(daemon_set) => {
-                    format!("set {option} in EXTRA_ARGS of the DaemonSet {daemon_set}")
-                }
-                Self::Helm => format!("set {option} in the chart's value env.EXTRA_ARGS"),
-            };
-        };
+        match variable {
+            Some(variable) => self.steps_for_variable(name, variable, &value),
+            None => self.steps_for_option(name, &value),
+        }
+    }
+
+    fn steps_for_option(self, name: &str, value: &str) -> String {
+        let option = option_text(name, value);
         match self {
-            Self::Manual => format!("restart the agent with {option} (or {variable}={value})"),
+            Self::Manual | Self::InactiveUnit => format!("restart the agent with {option}"),
+            Self::Unit => {
+                format!("set {option} with `systemctl edit --full weave`, and run `systemctl restart weave`")
+            }
+            Self::Manifest(daemon_set) => format!("set {option} in EXTRA_ARGS of the DaemonSet {daemon_set}"),
+            Self::Helm => format!("set {option} in the chart's value env.EXTRA_ARGS"),
+        }
+    }
+
+    fn steps_for_variable(self, name: &str, variable: &str, value: &str) -> String {
+        match self {
+            Self::Manual => {
+                format!("restart the agent with {} (or {variable}={value})", option_text(name, value))
+            }
             Self::InactiveUnit => format!("set `{variable}={value}` in {SETTINGS_FILE}, {MOVE_TO_UNIT}"),
             Self::Unit => {
                 format!("set `{variable}={value}` in {SETTINGS_FILE} and run `systemctl restart weave`")
@@ -180,7 +175,7 @@ impl Deployment {
             Self::Helm => {
                 format!(
                     "run `helm upgrade` with `--atomic --reset-then-reuse-values {}`",
-                    helm_options(name, variable, &value)
+                    helm_options(name, variable, value)
                 )
             }
         }
@@ -190,33 +185,16 @@ impl Deployment {
     pub(crate) fn spell(self, setting: &Setting, value: &str) -> String {
         let Setting { name, variable, .. } = setting;
         match self {
-            Self::Manual if value == "true" => format!("`--{name}`"),
-            Self::Manual => format!("`--{name}={value}`"),
+            Self::Manual => option_text(name, value),
             Self::Helm => format!("`{}`", helm_options(name, variable, value)),
             Self::InactiveUnit | Self::Unit | Self::Manifest(_) => format!("`{variable}={value}`"),
         }
     }
 }
 
-/// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or
-/// `env` so far.
-fn helm_options(name: &str, variable: &str, value: &str) -> String {
-    let row = Setting::named(name);
-    let other_key = OTHER_CHART_KEYS.iter().find(|(option, _)| *option == name).map(|(_, key)| *key);
-    let Some(key) = row.and_then(|setting| setting.chart_key).or(other_key) else {
-        // `--set` would split a list at its commas.
-        return format!("--set-literal env.{variable}={value}");
-    };
-
-    // The chart passes no default on, and only an explicit value confirms the end of a protection.
-    let ends_protection = row.is_some_and(|setting| setting.protection.is_some() && setting.default == value);
-    let in_env = if ends_protection { value } else { "null" };
-    let value = match name {
-        "no-masquerade" => &format!("'{{{value}}}'"),
-        "password" => "NAME-OF-SECRET",
-        _ => value,
-    };
-    format!("--set {key}={value},env.{variable}={in_env}")
+/// Returns an option as the operator types it. A switch needs no value to be on.
+fn option_text(name: &str, value: &str) -> String {
+    if value == "true" { format!("`--{name}`") } else { format!("`--{name}={value}`") }
 }
 
 impl Setting {
@@ -241,11 +219,10 @@ impl Setting {
 
     /// Returns the step that gives one member of a locked mesh a value, and opens no other.
     pub(crate) fn advice_for_member(&self, value: &str) -> String {
-        if self.name == NO_GATEWAY.name {
-            return "name the open nodes with `weave set no-gateway=true gateways=NODE,…` on the admin node"
-                .to_owned();
+        match self.for_single_members {
+            Some(advice) => advice.to_owned(),
+            None => format!("{}, for all nodes", self.advice(value, true)),
         }
-        format!("{}, for all nodes", self.advice(value, true))
     }
 
     /// Like [`Self::advice`], for all nodes.

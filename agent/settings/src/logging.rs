@@ -8,22 +8,20 @@
 //! expects. Fields of the event come next, then those of its spans, such as the connection. Values can come
 //! from other machines, so line ends and other control characters are escaped.
 
+mod line;
 mod recent;
 
-use std::fmt::{self, Write as _};
-
 use jiff::Timestamp;
-use serde::Serialize;
-use serde_json::{Map, Value};
-use tracing::field::{Field, Visit};
+use serde_json::Value;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::Tee;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
+use self::line::{Fields, json_line, text_line};
 use crate::{LogFormat, LogLevel, LogSettings};
 
 pub use recent::recent_lines;
@@ -64,13 +62,17 @@ fn filter(level: LogLevel) -> Targets {
         // This module logs whole answers of the API server that it cannot parse. They can contain the cluster
         // secret.
         .with_target("kube_client::client", LevelFilter::OFF)
-        .with_target("weave", own)
+        .with_target(OWN_PREFIX, own)
         .with_target("ipalloc", own)
 }
 
-/// The names in the log, by the start of a module's path. The first match counts, so `weave` gets all our
-/// other modules.
-const MODULE_NAMES: [(&str, &str); 15] = [
+/// How the names of all our crates begin.
+const OWN_PREFIX: &str = "weave";
+/// The name in the log of our modules that [`MODULE_NAMES`] lacks.
+const OTHER_MODULES: &str = "agent";
+
+/// The names in the log of some modules, and of all modules inside them.
+const MODULE_NAMES: [(&str, &str); 14] = [
     ("weave_ipam", "ipalloc"),
     ("weave_topology", "mesh"),
     ("weave_paths", "overlay"),
@@ -85,17 +87,19 @@ const MODULE_NAMES: [(&str, &str); 15] = [
     ("weave_api::control", "control"),
     ("weave_state_files::identity", "identity"),
     ("weave_kube", "kube"),
-    ("weave", "agent"),
 ];
 
 fn module_name(target: &str) -> &str {
-    let belongs = |prefix: &str| {
-        target
-            .strip_prefix(prefix)
-            .is_some_and(|rest| prefix == "weave" || rest.is_empty() || rest.starts_with("::"))
-    };
-    // A target that is no module path is already a name for the log: `target: "ipalloc"`.
-    MODULE_NAMES.iter().find(|(prefix, _)| belongs(prefix)).map_or(target, |(_, module)| module)
+    if let Some((_, name)) = MODULE_NAMES.iter().find(|(module, _)| is_inside(target, module)) {
+        return name;
+    }
+    // Any other target is a library's path, or already a name for the log: `target: "ipalloc"`.
+    if target.starts_with(OWN_PREFIX) { OTHER_MODULES } else { target }
+}
+
+/// Returns whether a path is that of the module, or of one inside it.
+fn is_inside(path: &str, module: &str) -> bool {
+    path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
 /// Writes one line per event.
@@ -138,6 +142,7 @@ where
             }
         }
 
+        // With a clock beyond the year 9999, the line has the time 0 and is still written.
         let now = Timestamp::try_from(std::time::SystemTime::now()).unwrap_or_default();
         let metadata = event.metadata();
         let line = match self.format {
@@ -146,126 +151,6 @@ where
         };
         // If the log cannot be written, there is no other place to report it.
         let _ = std::io::Write::write_all(&mut self.writer.make_writer(), line.as_bytes());
-    }
-}
-
-/// The message of an event and its fields, in their order.
-#[derive(Default)]
-struct Fields {
-    message: String,
-    values: Vec<(String, Value)>,
-}
-
-impl Fields {
-    fn keep(&mut self, field: &Field, value: Value) {
-        match (field.name(), value) {
-            ("message", Value::String(text)) => self.message = text,
-            (name, value) => self.values.push((name.to_owned(), value)),
-        }
-    }
-}
-
-impl Visit for Fields {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.keep(field, Value::String(format!("{value:?}")));
-    }
-
-    fn record_str(&mut self, field: &Field, value: &str) {
-        self.keep(field, Value::String(value.to_owned()));
-    }
-
-    fn record_i64(&mut self, field: &Field, value: i64) {
-        self.keep(field, value.into());
-    }
-
-    fn record_u64(&mut self, field: &Field, value: u64) {
-        self.keep(field, value.into());
-    }
-
-    fn record_bool(&mut self, field: &Field, value: bool) {
-        self.keep(field, value.into());
-    }
-
-    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        let mut text = value.to_string();
-        let mut cause = value.source();
-        while let Some(error) = cause {
-            let _ = write!(text, ": {error}");
-            cause = error.source();
-        }
-        self.keep(field, Value::String(text));
-    }
-}
-
-fn text_line(now: Timestamp, level: Level, module: &str, fields: &Fields) -> String {
-    // Weave Net's levels have four letters.
-    let level = match level {
-        Level::ERROR => "ERRO",
-        Level::WARN => "WARN",
-        Level::INFO => "INFO",
-        Level::DEBUG => "DEBU",
-        Level::TRACE => "TRAC",
-    };
-    let time = now.strftime("%Y/%m/%d %H:%M:%S%.6f");
-    let mut line = format!("{level}: {time} [{module}] {}", escaped(&fields.message));
-    for (name, value) in &fields.values {
-        let text = value.as_str().map_or_else(|| value.to_string(), quoted_if_needed);
-        let _ = write!(line, " {name}={text}");
-    }
-    line.push('\n');
-    line
-}
-
-/// A line of the log as JSON. Its keys are in alphabetical order.
-#[derive(Serialize)]
-struct JsonLine<'a> {
-    fields: Map<String, Value>,
-    level: String,
-    message: String,
-    module: &'a str,
-    /// The name of `module` in an earlier release.
-    room: &'a str,
-    time: String,
-}
-
-fn json_line(now: Timestamp, level: Level, module: &str, fields: Fields) -> String {
-    // The event's own fields come first. Fields of spans do not replace them.
-    let mut values = Map::new();
-    for (name, value) in fields.values {
-        values.entry(name).or_insert(value);
-    }
-
-    let line = JsonLine {
-        fields: values,
-        level: level.as_str().to_ascii_lowercase(),
-        message: fields.message,
-        module,
-        room: module,
-        time: format!("{now:.6}"),
-    };
-    // Texts and JSON values can always be serialised.
-    serde_json::to_string(&line).unwrap_or_default() + "\n"
-}
-
-fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if letter.is_control() {
-            let _ = write!(out, "{}", letter.escape_default());
-        } else {
-            out.push(letter);
-        }
-    }
-    out
-}
-
-fn quoted_if_needed(text: &str) -> String {
-    let plain =
-        |letter: char| !letter.is_whitespace() && !letter.is_control() && !matches!(letter, '"' | '=');
-    if !text.is_empty() && text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("\"{}\"", escaped(&text.replace('\\', "\\\\").replace('"', "\\\"")))
     }
 }
 

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use weave_paths::Method;
 
-use crate::Settings;
 use crate::conflict::Conflict;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
 use crate::table::{
-    DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, TABLE,
-    Values,
+    DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, METHODS, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting,
+    Sharing, TABLE, Values,
 };
 use crate::values::ValueError;
+use crate::{Settings, token_options};
 
 /// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
 pub const MESH_POLICIES: &str = "the policies of `weave policy apply`";
@@ -66,9 +66,10 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     if own.tunnels.password().is_some() {
         resolved.offer(&ENCRYPT, "true", Source::Password)?;
     }
+    // `--no-policies` is an explicit way to choose the default of `--policy-dir`.
     if own.policies.no_policies && own.network.policy_dir.is_none() {
         let source = resolved.chosen(&NO_POLICIES).source;
-        resolved.decision(&POLICY_DIR).add(POLICY_DIR.default, source);
+        resolved.decision_entry(&POLICY_DIR).add(POLICY_DIR.default, source);
     }
 
     resolved.add_token(&sources.token)?;
@@ -82,7 +83,8 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
 }
 
 impl Resolved {
-    fn decision(&mut self, setting: &Setting) -> &mut Decision {
+    /// Returns the decision about a setting. Creates it with the default if no source has a value yet.
+    fn decision_entry(&mut self, setting: &Setting) -> &mut Decision {
         let first = Decision::new(setting.default, Some(setting.variable));
         self.decisions.entry(setting.name.to_owned()).or_insert(first)
     }
@@ -90,7 +92,7 @@ impl Resolved {
     /// Adds the value of a source, and applies it unless a stronger source has one.
     fn offer(&mut self, setting: &Setting, text: &str, source: Source) -> Result<(), ValueError> {
         let value = (setting.normalise)(text)?;
-        self.decision(setting).add(&value, source);
+        self.decision_entry(setting).add(&value, source);
         if self.chosen(setting).source == source {
             (setting.write)(&mut self.settings, &value)?;
         }
@@ -108,27 +110,38 @@ impl Resolved {
                 .map_err(|error| ResolveError::TokenValue { name: name.clone(), error })?;
         }
 
-        let Err(conflict) = self.settings.check() else { return Ok(()) };
-        let options = crate::token_options::line(token);
-        Err(ResolveError::TokenConflict { conflict, options })
+        self.settings
+            .check()
+            .map_err(|conflict| ResolveError::TokenConflict { conflict, options: token_options::line(token) })
     }
 
     fn add_mesh(&mut self, mesh: &MeshValues) {
         self.settings.is_locked = mesh.source != Source::UnlockedMesh;
         if mesh.has_policies {
-            self.decision(&POLICY_DIR).add(MESH_POLICIES, mesh.source);
+            self.decision_entry(&POLICY_DIR).add(MESH_POLICIES, mesh.source);
             self.settings.has_mesh_policies = self.chosen(&POLICY_DIR).source == mesh.source;
         }
-        for (name, value) in &mesh.values {
-            match self.clone().with_shared(name, value, mesh.source) {
+
+        let refusals = self.add_shared_values(&mesh.values, mesh.source);
+        if self.settings.is_locked {
+            self.refusals = refusals;
+        } else {
+            // The values of an unlocked mesh are only defaults, so no node must have them.
+            self.decision_entry(&LOCKED).add("false", Source::Mesh);
+        }
+    }
+
+    /// Adds each value that this node can have. Returns the others, each with its reason.
+    fn add_shared_values(&mut self, values: &Values, source: Source) -> Vec<String> {
+        let mut refusals = Vec::new();
+        for (name, value) in values {
+            // Each value is tried on a copy, so that a refused one leaves no trace.
+            match self.clone().with_shared(name, value, source) {
                 Ok(changed) => *self = changed,
-                Err(reason) => self.refusals.push(format!("{name}={value}: {reason}")),
+                Err(reason) => refusals.push(format!("{name}={value}: {reason}")),
             }
         }
-        if !self.settings.is_locked {
-            self.refusals.clear();
-            self.decision(&LOCKED).add("false", Source::Mesh);
-        }
+        refusals
     }
 
     fn with_shared(mut self, name: &str, value: &str, source: Source) -> Result<Self, SharedValueError> {
@@ -141,16 +154,22 @@ impl Resolved {
             return Err(SharedValueError::Password);
         }
 
-        // Otherwise `--methods=fastdp` would switch encryption off.
-        if self.settings.network.encrypt && !self.settings.tunnels.allows_user_space() {
-            self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);
-            self.decision(&Setting::plain("methods", "")).add("fastdp,sleeve,quic", Source::Mesh);
-        }
-
+        self.allow_encrypting_methods();
         self.settings.check_network()?;
         Ok(self)
     }
 
+    /// Adds the transports that can encrypt, if the node must encrypt and has none. Otherwise
+    /// `--methods=fastdp` would switch the mesh's encryption off.
+    fn allow_encrypting_methods(&mut self) {
+        if !self.settings.network.encrypt || self.settings.tunnels.allows_user_space() {
+            return;
+        }
+        self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);
+        self.decision_entry(&METHODS).add("fastdp,sleeve,quic", Source::Mesh);
+    }
+
+    /// Returns the value in force, and its source.
     pub fn chosen(&self, setting: &Setting) -> SourcedValue {
         match self.decisions.get(setting.name) {
             Some(decision) => decision.chosen.clone(),
@@ -185,8 +204,10 @@ impl Resolved {
                 values.insert(setting.name.to_owned(), passed.value.clone());
             }
         }
-        // The token has a line for the first. In a cluster, the second is the domain of Kubernetes' own DNS.
+
+        // The token has a line of its own for this option.
         values.remove(OUTSIDE_CLUSTER.name);
+        // In a cluster, the domain is that of Kubernetes' own DNS.
         if self.settings.kubernetes.kubernetes {
             values.remove(DNS_DOMAIN.name);
         }
@@ -205,21 +226,25 @@ impl Resolved {
     /// options, and no value that opens a node. `shared` are the values from an earlier lock. An empty value
     /// removes a key.
     pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
-        let mut changes = shared;
-        changes.retain(|name, value| {
-            let Some(setting) = Setting::named(name) else { return false };
-            let own = self.chosen(setting);
-            // Nodes may have protected themselves since.
-            let opens_nodes = name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != value);
-            opens_nodes || (own.source > Source::UnlockedMesh && own.value != *value)
-        });
-        for value in changes.values_mut() {
-            value.clear();
+        let mut changes = Values::new();
+        for (name, value) in shared {
+            if Setting::named(&name).is_some_and(|setting| self.drops_at_lock(setting, &value)) {
+                changes.insert(name, String::new());
+            }
         }
-
         if all_nodes_encrypt {
             changes.insert(ENCRYPT.name.to_owned(), "true".to_owned());
         }
         changes
+    }
+
+    /// Returns whether a new lock removes a value of an earlier one.
+    fn drops_at_lock(&self, setting: &Setting, earlier: &str) -> bool {
+        // Nodes may have protected themselves since.
+        let opens_nodes =
+            setting.name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != earlier);
+        let own = self.chosen(setting);
+        let is_overruled_here = own.source > Source::UnlockedMesh && own.value != earlier;
+        opens_nodes || is_overruled_here
     }
 }

@@ -48,6 +48,8 @@ pub struct Setting {
     pub obstacle: Option<ProblemKind>,
     /// How the operator changes the value, if another command than `weave set` does that.
     pub(crate) other_command: Option<&'static str>,
+    /// How the operator gives only some members of a locked mesh another value, if that is possible.
+    pub(crate) for_single_members: Option<&'static str>,
     /// Checks a value, and returns its usual spelling.
     pub normalise: fn(&str) -> Result<String, ValueError>,
     pub(crate) read: fn(&Settings) -> String,
@@ -105,6 +107,7 @@ impl Setting {
             after_change: None,
             obstacle: None,
             other_command: None,
+            for_single_members: None,
             normalise: |text| Ok(text.to_ascii_lowercase()),
             read: |_| String::new(),
             write: |_, _| Ok(()),
@@ -187,6 +190,7 @@ table! {
         protection: Some("true"),
         loss: Some("hosts in the node's network can reach all containers"),
         after_change: Some("with no-gateway=true, only the nodes of `weave set gateways=NODE,…` are open"),
+        for_single_members: Some("name the open nodes with `weave set no-gateway=true gateways=NODE,…` on the admin node"),
     }
 
     /// Carry multicast and broadcast between pods. Only nodes with this option take part
@@ -363,3 +367,6 @@ pub(crate) const NO_POLICIES: Setting = Setting::plain("no-policies", "WEAVE_NO_
 
 /// The option that founds a locked mesh. `weave unlock` overrules it.
 pub(crate) const LOCKED: Setting = Setting::plain("locked", "WEAVE_LOCKED");
+
+/// The option that lists the transports. A mesh that encrypts can add to it.
+pub(crate) const METHODS: Setting = Setting::plain("methods", "");

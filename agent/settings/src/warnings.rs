@@ -35,6 +35,18 @@ const CONDITIONS: [Condition; 7] = [
     Condition { name: "dns-ttl", other: "kubernetes", needed: "false" },
 ];
 
+/// What the value of a setting means for the expected one.
+enum Finding<'a> {
+    /// An invited node assumes the value until it has the member list. The expectation stays.
+    Provisional,
+    /// The node lacks this expected value, and the operator has chosen no other.
+    Lost(&'a str),
+    /// Later starts must expect this value.
+    Watched(String),
+    /// Later starts expect no value.
+    Unwatched,
+}
+
 impl Resolved {
     /// Returns a warning for each option or variable that has no effect.
     pub fn ignored_options(&self) -> Vec<String> {
@@ -44,17 +56,20 @@ impl Resolved {
             warnings.extend(ignored.map(|own| overruled_warning(name, decision, own)));
         }
 
-        for Condition { name, other, needed } in CONDITIONS {
-            let Some(decision) = self.decisions.get(name) else { continue };
-            let Some(other_decision) = self.decisions.get(other) else { continue };
-            let found = other_decision.chosen.value.as_str();
-            let is_set = decision.chosen.source.is_explicit()
-                && decision.overruled.last().is_some_and(|default| default.value != decision.chosen.value);
-            if is_set && found != needed && found != MESH_POLICIES {
-                warnings.push(format!("--{name} has no effect, because {other} is {found}: remove it"));
-            }
-        }
+        warnings.extend(CONDITIONS.iter().filter_map(|condition| self.unmet_condition_warning(condition)));
         warnings
+    }
+
+    /// Returns a warning if the operator has set an option whose condition is not met.
+    fn unmet_condition_warning(&self, condition: &Condition) -> Option<String> {
+        let &Condition { name, other, needed } = condition;
+        let found = self.decisions.get(other)?.chosen.value.as_str();
+        // The mesh's policies overrule an option, which has a warning of its own.
+        let is_met = found == needed || found == MESH_POLICIES;
+        if is_met || !is_changed_by_operator(self.decisions.get(name)?) {
+            return None;
+        }
+        Some(format!("--{name} has no effect, because {other} is {found}: remove it"))
     }
 
     /// Updates the expected values. Returns a warning for each that these settings have lost.
@@ -62,26 +77,40 @@ impl Resolved {
         let mut warnings = Vec::new();
         for setting in TABLE {
             let Some(effect) = setting.loss else { continue };
-            let SourcedValue { value, source } = self.chosen(setting);
-            if source == Source::Joining {
-                continue;
-            }
-
-            let is_watched = self.is_watched(setting, &value, source);
-            // The operator has chosen any value from a stronger source.
-            let is_accidental = source <= Source::Token;
-            if is_accidental
-                && let Some(last) = expected.get(setting.name)
-                && !meets_expectation(last, &value, is_watched)
-            {
-                warnings.push(format!("{effect}, because {}", self.describe_loss(setting, last, deployment)));
-            } else if is_watched {
-                expected.insert(setting.name.to_owned(), value);
-            } else {
-                expected.remove(setting.name);
+            match self.judge(setting, expected.get(setting.name).map(String::as_str)) {
+                Finding::Provisional => {}
+                Finding::Lost(last) => {
+                    warnings
+                        .push(format!("{effect}, because {}", self.describe_loss(setting, last, deployment)));
+                }
+                Finding::Watched(value) => {
+                    expected.insert(setting.name.to_owned(), value);
+                }
+                Finding::Unwatched => {
+                    expected.remove(setting.name);
+                }
             }
         }
         warnings
+    }
+
+    /// Compares the value of a setting with the expected one.
+    fn judge<'a>(&self, setting: &Setting, expected: Option<&'a str>) -> Finding<'a> {
+        let SourcedValue { value, source } = self.chosen(setting);
+        if source == Source::Joining {
+            return Finding::Provisional;
+        }
+
+        let is_watched = self.is_watched(setting, &value, source);
+        // The operator has chosen any value from a stronger source.
+        let is_accidental = source <= Source::Token;
+        match expected {
+            Some(last) if is_accidental && !meets_expectation(last, &value, is_watched) => {
+                Finding::Lost(last)
+            }
+            Some(_) | None if is_watched => Finding::Watched(value),
+            Some(_) | None => Finding::Unwatched,
+        }
     }
 
     /// Returns whether later starts must expect this value.
@@ -100,29 +129,11 @@ impl Resolved {
 
     /// Says why a value is lost, how to restore it, and how to confirm the loss.
     fn describe_loss(&self, setting: &Setting, last: &str, deployment: Deployment) -> String {
-        let name = setting.name;
         let chosen = self.chosen(setting);
-        let (last, cause) = match (last, chosen.source) {
-            (GUESSED, _) => (
-                "true",
-                format!("this start lacks --{name}, although all its paths were encrypted before the update"),
-            ),
-            (_, Source::Token) => {
-                (last, format!("--{name} has the value of the join token, and not that of an earlier start"))
-            }
-            _ => (last, format!("this start lacks --{name}, which an earlier one had")),
-        };
-
-        let restore = if self.settings.is_locked && setting.is_shared() {
-            setting.advice(last, true)
-        } else if deployment.has_unit() && advice::is_hidden_from_unit(last) {
-            format!(
-                "copy {last} to {READABLE_FOLDER}, and {}",
-                deployment.how_to_set(setting, READABLE_FOLDER)
-            )
-        } else {
-            deployment.how_to_set(setting, last)
-        };
+        let cause = cause_of_loss(setting.name, last, chosen.source);
+        // Only a switch that was on is ever guessed.
+        let last = if last == GUESSED { "true" } else { last };
+        let restore = self.how_to_restore(setting, last, deployment);
 
         let confirmation = if setting.sharing == Sharing::Policies {
             deployment.spell(&NO_POLICIES, "true")
@@ -131,6 +142,36 @@ impl Resolved {
         };
         format!("{cause}: {restore}; if this is intended, use {confirmation} instead")
     }
+
+    fn how_to_restore(&self, setting: &Setting, last: &str, deployment: Deployment) -> String {
+        if self.settings.is_locked && setting.is_shared() {
+            setting.advice(last, true)
+        } else if deployment.has_unit() && advice::is_hidden_from_unit(last) {
+            format!(
+                "copy {last} to {READABLE_FOLDER}, and {}",
+                deployment.how_to_set(setting, READABLE_FOLDER)
+            )
+        } else {
+            deployment.how_to_set(setting, last)
+        }
+    }
+}
+
+/// Says why an option lacks its `last` value. `source` is that of its present one.
+fn cause_of_loss(name: &str, last: &str, source: Source) -> String {
+    if last == GUESSED {
+        format!("this start lacks --{name}, although all its paths were encrypted before the update")
+    } else if source == Source::Token {
+        format!("--{name} has the value of the join token, and not that of an earlier start")
+    } else {
+        format!("this start lacks --{name}, which an earlier one had")
+    }
+}
+
+/// Returns whether an option or a variable has replaced the default by another value.
+fn is_changed_by_operator(decision: &Decision) -> bool {
+    let Some(default) = decision.overruled.last() else { return false };
+    decision.chosen.source.is_explicit() && default.value != decision.chosen.value
 }
 
 /// Returns whether a value is the expected one. Any watched value confirms a guess.
@@ -151,17 +192,25 @@ fn is_ignored(name: &str, decision: &Decision, own: &SourcedValue) -> bool {
 
 fn overruled_warning(name: &str, decision: &Decision, own: &SourcedValue) -> String {
     let SourcedValue { value, source } = &decision.chosen;
-    let given = match &decision.variable {
-        _ if name == POLICY_DIR.name && own.value == POLICY_DIR.default => format!("--{}", NO_POLICIES.name),
+    let given = as_given(name, decision, own);
+    let stronger = if value == MESH_POLICIES { value.clone() } else { format!("{name}={value}") };
+    let warning =
+        format!("{given} has no effect, because {} has {stronger}: remove it", source.description());
+    match Setting::named(name) {
+        Some(setting) if setting.is_shared() && *source == Source::Mesh => {
+            format!("{warning}, or {}", setting.advice_for_member(&own.value))
+        }
+        Some(_) | None => warning,
+    }
+}
+
+/// Returns the option or the variable with which the operator has given a value.
+fn as_given(name: &str, decision: &Decision, own: &SourcedValue) -> String {
+    if name == POLICY_DIR.name && own.value == POLICY_DIR.default {
+        return format!("--{}", NO_POLICIES.name);
+    }
+    match &decision.variable {
         Some(variable) if own.source == Source::Variable => format!("{variable}={}", own.value),
         Some(_) | None => format!("--{name}={}", own.value),
-    };
-    let stronger = if value == MESH_POLICIES { value.clone() } else { format!("{name}={value}") };
-    let shared = Setting::named(name).filter(|setting| setting.is_shared() && *source == Source::Mesh);
-    let alternative = shared.map(|setting| format!(", or {}", setting.advice_for_member(&own.value)));
-    format!(
-        "{given} has no effect, because {} has {stronger}: remove it{}",
-        source.description(),
-        alternative.unwrap_or_default()
-    )
+    }
 }

@@ -1,0 +1,61 @@
+//! Spells a setting as options of `helm upgrade`.
+
+use crate::table::Setting;
+
+/// The options outside the table for which the chart has a key.
+const OTHER_CHART_KEYS: [(&str, ChartKey); 4] = [
+    ("flow-log", ChartKey { path: "flowLog", form: Form::Plain }),
+    ("no-masquerade", ChartKey { path: "noMasquerade", form: Form::List }),
+    ("migrate-from", ChartKey { path: "migrateFrom", form: Form::Plain }),
+    ("password", ChartKey { path: "encryption.passwordSecret", form: Form::SecretName }),
+];
+
+/// The place of an option in the chart's values.
+#[derive(Clone, Copy)]
+struct ChartKey {
+    path: &'static str,
+    form: Form,
+}
+
+/// How the chart takes the value of an option.
+#[derive(Clone, Copy)]
+enum Form {
+    Plain,
+    List,
+    /// The chart takes the name of a Secret that has the value.
+    SecretName,
+}
+
+impl ChartKey {
+    /// Returns `None` if the chart takes the option's variable in `env`.
+    fn of(option: &str) -> Option<Self> {
+        if let Some(path) = Setting::named(option).and_then(|setting| setting.chart_key) {
+            return Some(Self { path, form: Form::Plain });
+        }
+        OTHER_CHART_KEYS.iter().find(|(name, _)| *name == option).map(|&(_, key)| key)
+    }
+
+    fn assignment(self, value: &str) -> String {
+        let path = self.path;
+        match self.form {
+            Form::Plain => format!("{path}={value}"),
+            Form::List => format!("{path}='{{{value}}}'"),
+            Form::SecretName => format!("{path}=NAME-OF-SECRET"),
+        }
+    }
+}
+
+/// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or
+/// `env` so far.
+pub(super) fn helm_options(name: &str, variable: &str, value: &str) -> String {
+    let Some(key) = ChartKey::of(name) else {
+        // `--set` would split a list at its commas.
+        return format!("--set-literal env.{variable}={value}");
+    };
+
+    // The chart passes no default on, and only an explicit value confirms the end of a protection.
+    let ends_protection =
+        Setting::named(name).is_some_and(|setting| setting.protection.is_some() && setting.default == value);
+    let in_env = if ends_protection { value } else { "null" };
+    format!("--set {},env.{variable}={in_env}", key.assignment(value))
+}

@@ -1,0 +1,63 @@
+//! Says by which means each option can be changed.
+
+use crate::table::{LOCKED, RANGE, SECOND_NAMES, Setting, Sharing};
+
+/// The list of peers on the command line.
+const PEERS: &str = "peers";
+
+/// The options that a mesh keeps from its start.
+const FIXED_IN_MESH: [&str; 2] = [RANGE.name, SECOND_NAMES.name];
+
+/// The options that the DaemonSet decides, or that an agent in Kubernetes refuses.
+const FIXED_IN_KUBERNETES: &[&str] = &[
+    "kubernetes",
+    "handover",
+    "node-name",
+    "proc-sys",
+    "peers",
+    "token",
+    "token-file",
+    "locked",
+    "open-to-anyone",
+    "outside-cluster",
+    "policy-dir",
+    "no-policies",
+];
+
+/// How an option can be changed.
+#[derive(Clone, Copy)]
+pub(super) enum OptionRule {
+    /// Only with a new mesh.
+    FixedInMesh,
+    /// Not in this deployment.
+    FixedInKubernetes,
+    /// By the commands that lock and unlock the mesh.
+    Lock,
+    /// By the commands that add and remove targets.
+    Peers,
+    /// On the admin node if the mesh is locked, and otherwise on this node.
+    Shared(&'static Setting),
+    /// On this node.
+    Own,
+}
+
+impl OptionRule {
+    pub(super) fn of(name: &str, is_in_kubernetes: bool) -> Self {
+        if FIXED_IN_MESH.contains(&name) {
+            return Self::FixedInMesh;
+        }
+        if is_in_kubernetes && FIXED_IN_KUBERNETES.contains(&name) {
+            return Self::FixedInKubernetes;
+        }
+        if name == LOCKED.name {
+            return Self::Lock;
+        }
+        if name == PEERS {
+            return Self::Peers;
+        }
+        match Setting::named(name) {
+            Some(setting) if setting.sharing != Sharing::Never => Self::Shared(setting),
+            Some(_) | None => Self::Own,
+        }
+    }
+}
