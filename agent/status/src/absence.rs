@@ -56,6 +56,8 @@ fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
 }
 
 /// Returns the marked members of a locked mesh.
+///
+/// Items that cannot be parsed mark no member. They are the IDs of invitations, or come from a later version.
 pub fn marks(mesh: &MembershipStatus) -> BTreeMap<PeerName, AbsenceMark> {
     if !mesh.locked {
         return BTreeMap::new();

@@ -52,10 +52,17 @@ impl From<&MemberList> for AppliedParts {
     }
 }
 
-/// The result for the last list. Its copies are the same.
+/// How far the agent has come with the parts of one list.
+#[derive(Debug)]
+struct Outcome {
+    parts: AppliedParts,
+    result: Applied,
+}
+
+/// The result for the last list. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct AppliedHandle {
-    last: watch::Sender<Option<(AppliedParts, Applied)>>,
+    last: watch::Sender<Option<Outcome>>,
     notes: Notes,
 }
 
@@ -65,7 +72,7 @@ impl AppliedHandle {
     }
 
     pub fn publish(&self, list: &MemberList, result: Applied) {
-        self.last.send_replace(Some((list.into(), result)));
+        self.last.send_replace(Some(Outcome { parts: list.into(), result }));
     }
 
     /// Holds new containers for a reason, or releases them. The node is not ready meanwhile.
@@ -77,6 +84,7 @@ impl AppliedHandle {
     pub async fn wait_for_release(&self) -> Result<(), HoldError> {
         let mut notes = self.notes.subscribe();
         let released = notes.wait_for(|notes| !HOLDS.iter().any(|kind| notes.contains_key(kind)));
+        // However the wait ends, the notes decide below.
         drop(tokio::time::timeout(HOLD_TIMEOUT, released).await);
 
         match HOLDS.into_iter().find_map(|kind| self.note(kind)) {
@@ -92,19 +100,23 @@ impl AppliedHandle {
             return Applied::Pending(reason);
         }
         let result = match &*self.last.borrow() {
-            Some((parts, result)) if *parts == AppliedParts::from(list) => result.clone(),
+            Some(last) if last.parts == AppliedParts::from(list) => last.result.clone(),
             Some(_) | None => return Applied::Pending("the agent is applying it".to_owned()),
         };
         if result != Applied::Yes {
             return result;
         }
 
-        if node.mtu.is_none() || !node.problems.is_empty() {
-            let reason = node.problems.first().map_or("the agent is starting", String::as_str);
+        if let Some(reason) = kernel_delay(node) {
             return Applied::Pending(reason.to_owned());
         }
-        let mut relevant = list.settings.value.keys().filter_map(|name| Setting::named(name)?.obstacle);
-        relevant.find_map(|kind| self.note(kind)).map_or(result, Applied::Failed)
+        self.obstacle(&list.settings.value).map_or(Applied::Yes, Applied::Failed)
+    }
+
+    /// Returns a problem of this node that leaves one of the settings without its effect.
+    fn obstacle(&self, settings: &Values) -> Option<String> {
+        let mut relevant = settings.keys().filter_map(|name| Setting::named(name)?.obstacle);
+        relevant.find_map(|kind| self.note(kind))
     }
 
     /// Returns whether the last write to the store has failed.
@@ -114,6 +126,16 @@ impl AppliedHandle {
 
     fn note(&self, kind: ProblemKind) -> Option<String> {
         self.notes.subscribe().borrow().get(&kind).cloned()
+    }
+}
+
+/// Returns why the kernel lacks the desired state. `None` if it has it.
+fn kernel_delay(node: &NodeStatus) -> Option<&str> {
+    match node.problems.first() {
+        Some(problem) => Some(problem),
+        // The node has an MTU once it has been configured.
+        None if node.mtu.is_none() => Some("the agent is starting"),
+        None => None,
     }
 }
 

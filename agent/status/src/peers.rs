@@ -19,15 +19,8 @@ type KnownPeers<'a> = BTreeMap<PeerName, Vec<&'a Nickname>>;
 fn known_peers(status: &Status) -> KnownPeers<'_> {
     let mut known = KnownPeers::new();
     for peer in &status.router.peers {
-        // A node that has left may have returned as a new peer, with the same host name.
-        let is_replaced = has_left(status, peer)
-            && status
-                .router
-                .peers
-                .iter()
-                .any(|other| other.nickname == peer.nickname && !has_left(status, other));
         let nicknames = known.entry(peer.name).or_default();
-        if !is_replaced {
+        if !has_returned_as_new_peer(status, peer) {
             nicknames.push(&peer.nickname);
         }
     }
@@ -49,6 +42,12 @@ fn known_peers(status: &Status) -> KnownPeers<'_> {
         }
     }
     known
+}
+
+/// Returns whether a peer has left, and one that has not has the same host name.
+fn has_returned_as_new_peer(status: &Status, peer: &PeerStatus) -> bool {
+    let mut namesakes = status.router.peers.iter().filter(|other| other.nickname == peer.nickname);
+    has_left(status, peer) && namesakes.any(|other| !has_left(status, other))
 }
 
 /// Returns all peers that this node knows, with their host names. An unreachable peer counts only if it may

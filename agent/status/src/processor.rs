@@ -47,15 +47,17 @@ impl ProcessorTimes {
         let throttled =
             folders.iter().find_map(|folder| throttled_time(&read_or_empty(folder.join("cpu.stat"))));
         let mut times = Self { throttled: throttled.unwrap_or_default(), ..Self::default() };
-        for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
-            if read_or_empty(thread.path().join("comm")).starts_with(THREAD_PREFIX) {
-                let schedstat = read_or_empty(thread.path().join("schedstat"));
-                let mut fields = schedstat.split(' ').flat_map(str::parse).map(Duration::from_nanos);
-                times.running += fields.next().unwrap_or_default();
-                times.waiting += fields.next().unwrap_or_default();
-            }
+        for thread in packet_threads() {
+            times.add_thread(&read_or_empty(thread.join("schedstat")));
         }
         times
+    }
+
+    /// Adds the times in a thread's `schedstat`. It begins with the nanoseconds of running and of waiting.
+    fn add_thread(&mut self, schedstat: &str) {
+        let mut fields = schedstat.split(' ').flat_map(str::parse).map(Duration::from_nanos);
+        self.running += fields.next().unwrap_or_default();
+        self.waiting += fields.next().unwrap_or_default();
     }
 
     fn shortage_since(self, earlier: Self, elapsed: Duration) -> Option<Shortage> {
@@ -118,6 +120,15 @@ impl Shortage {
         };
         format!("{problem}; {remedy} (docs/tasks/encryption.md#processor-time)")
     }
+}
+
+/// Returns the directories in /proc of the threads that carry packets.
+///
+/// Threads that cannot be listed are left out, for the reasons that [`read_or_empty`] gives.
+fn packet_threads() -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir("/proc/self/task") else { return Vec::new() };
+    let threads = entries.filter_map(Result::ok).map(|entry| entry.path());
+    threads.filter(|thread| read_or_empty(thread.join("comm")).starts_with(THREAD_PREFIX)).collect()
 }
 
 /// Returns the text of a file of the kernel, or an empty text if it cannot be read.

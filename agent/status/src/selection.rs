@@ -11,6 +11,8 @@ use std::sync::Arc;
 use weave_proto::PeerName;
 use weave_proto::local::status::{MethodStatus, PeerStatus, Status};
 
+use crate::absence::excused;
+
 /// The most nodes for which metrics, `weave check` and the bundle cover all pairs. 200 nodes have 39,800
 /// paths.
 pub const MAX_ALL_PAIRS: usize = 200;
@@ -37,37 +39,15 @@ impl PeerSelection {
             return None;
         }
 
-        let shares = || status.ipam.iter().flat_map(|ipam| &ipam.shares);
-        let others = || status.router.peers.iter().filter(|peer| peer.name != status.name);
-        let owners: BTreeSet<_> = shares().map(|share| share.peer).collect();
-        let connections = status.router.connections.iter();
-        let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
-
-        let lost = shares().filter(|share| !share.reachable).map(|share| share.peer);
-        let mut unreachable: BTreeSet<_> =
-            lost.chain(others().filter(|peer| !peer.reachable).map(|peer| peer.name)).collect();
-        let excused = crate::absence::excused(status);
-        unreachable.retain(|peer| !excused.contains_key(peer));
-
-        let mut impaired = Vec::new();
-        let mut active = Vec::new();
-        for peer in others().filter(|peer| peer.reachable) {
-            let has_path = peer.method.as_ref().is_some_and(MethodStatus::has_path);
-            let is_linked = linked.contains(&peer.name);
-            let bytes = received_bytes(status, peer.name);
-            // Each list is sorted by a rank, and `false` sorts before `true`.
-            let is_cut_off = !has_path && owners.contains(&peer.name);
-            if is_cut_off || peer.method.as_ref().is_some_and(is_slow) {
-                impaired.push((has_path, peer.name));
-            } else if is_linked || bytes > 0 {
-                active.push((Reverse((is_linked, bytes)), peer.name));
-            }
-        }
+        let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+        let owners: BTreeSet<_> = shares.map(|share| share.peer).collect();
+        let (impaired, healthy): (Vec<_>, Vec<_>) =
+            other_peers(status).filter(|peer| peer.reachable).partition(|peer| is_impaired(peer, &owners));
 
         Some(Self {
-            unreachable: unreachable.into_iter().take(MAX_SELECTED).collect(),
-            impaired: first(impaired),
-            active: first(active),
+            unreachable: first_unreachable(status),
+            impaired: most_impaired(impaired),
+            active: most_active(status, &healthy),
         })
     }
 
@@ -81,8 +61,56 @@ fn has_many_nodes(status: &Status) -> bool {
     status.router.peers.len().max(owners) > MAX_ALL_PAIRS
 }
 
+fn other_peers(status: &Status) -> impl Iterator<Item = &PeerStatus> {
+    status.router.peers.iter().filter(|peer| peer.name != status.name)
+}
+
+fn has_path(peer: &PeerStatus) -> bool {
+    peer.method.as_ref().is_some_and(MethodStatus::has_path)
+}
+
+/// Returns whether a peer's path is slow, or missing although the peer is one of the `owners` of addresses.
+fn is_impaired(peer: &PeerStatus, owners: &BTreeSet<PeerName>) -> bool {
+    let is_cut_off = !has_path(peer) && owners.contains(&peer.name);
+    is_cut_off || peer.method.as_ref().is_some_and(is_slow)
+}
+
 fn is_slow(method: &MethodStatus) -> bool {
     method.via.is_some() || !method.blocked.is_empty()
+}
+
+/// Returns [`PeerSelection::unreachable`]. Peers that may be absent are left out.
+fn first_unreachable(status: &Status) -> Vec<PeerName> {
+    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
+    let mut peers: BTreeSet<_> = shares.filter(|share| !share.reachable).map(|share| share.peer).collect();
+    peers.extend(other_peers(status).filter(|peer| !peer.reachable).map(|peer| peer.name));
+
+    let excused = excused(status);
+    peers.into_iter().filter(|peer| !excused.contains_key(peer)).take(MAX_SELECTED).collect()
+}
+
+/// Returns [`PeerSelection::impaired`].
+fn most_impaired(mut peers: Vec<&PeerStatus>) -> Vec<PeerName> {
+    // `false` sorts before `true`.
+    peers.sort_unstable_by_key(|peer| (has_path(peer), peer.name));
+    peers.iter().take(MAX_SELECTED).map(|peer| peer.name).collect()
+}
+
+/// Returns [`PeerSelection::active`].
+fn most_active(status: &Status, peers: &[&PeerStatus]) -> Vec<PeerName> {
+    let connections = status.router.connections.iter();
+    let linked: BTreeSet<_> = connections.filter_map(|connection| connection.peer).collect();
+
+    let mut ranked = Vec::new();
+    for peer in peers {
+        let is_linked = linked.contains(&peer.name);
+        let bytes = received_bytes(status, peer.name);
+        if is_linked || bytes > 0 {
+            ranked.push((Reverse((is_linked, bytes)), peer.name));
+        }
+    }
+    ranked.sort_unstable();
+    ranked.into_iter().take(MAX_SELECTED).map(|(_, peer)| peer).collect()
 }
 
 /// Returns the bytes received from a peer, by VXLAN and by tunnels. Each dropped packet counts as one byte.
@@ -91,12 +119,6 @@ fn received_bytes(status: &Status, peer: PeerName) -> u64 {
     let transports = status.node.vxlan_peers.get(&peer).into_iter().chain(by_tunnel);
     let counts = transports.flat_map(|traffic| traffic.drops.values().chain([&traffic.received_bytes]));
     counts.copied().fold(0, u64::saturating_add)
-}
-
-/// Returns the [`MAX_SELECTED`] peers with the lowest ranks.
-fn first<R: Ord>(mut ranked: Vec<(R, PeerName)>) -> Vec<PeerName> {
-    ranked.sort_unstable();
-    ranked.into_iter().take(MAX_SELECTED).map(|(_, peer)| peer).collect()
 }
 
 /// Returns the status for another agent. It omits the links of other peers, because each peer reports its
@@ -115,11 +137,18 @@ pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     let Some(mut selected) = PeerSelection::new(status).map(PeerSelection::into_set) else { return excerpt };
     let is_traced = |peer: &&PeerStatus| traced.is_some() && peer.overlay == traced;
     selected.extend(status.router.peers.iter().find(is_traced).map(|peer| peer.name));
+    selected.insert(status.name);
+    shorten(&mut excerpt, &selected);
+    excerpt
+}
 
-    let is_listed = |peer: &PeerName| *peer == status.name || selected.contains(peer);
+/// Removes all that concerns other peers than the `listed` ones, and the targets that have no problem.
+fn shorten(excerpt: &mut Status, listed: &BTreeSet<PeerName>) {
+    let is_listed = |peer: &PeerName| listed.contains(peer);
+    let all_peers = excerpt.router.peers.len();
     excerpt.router.peers.retain(|peer| is_listed(&peer.name));
     excerpt.router.absent_peers.retain(|peer| is_listed(&peer.name));
-    excerpt.omitted_peers = Some(status.router.peers.len() - excerpt.router.peers.len());
+    excerpt.omitted_peers = Some(all_peers - excerpt.router.peers.len());
     excerpt.router.targets.retain(|target| target.problem.is_some());
     excerpt.node.vxlan_peers.retain(|peer, _| is_listed(peer));
     if let Some(tunnels) = &mut excerpt.tunnels {
@@ -129,7 +158,6 @@ pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
         ipam.shares.retain(|share| is_listed(&share.peer));
         ipam.entries.retain(|entry| is_listed(&entry.owner));
     }
-    excerpt
 }
 
 /// Returns the status for the web page. `open` is the peer whose details the page shows.

@@ -118,11 +118,12 @@ impl PolicyObjects {
 
     /// Keeps one pod of each workload and set of labels in these namespaces, or in all if the list is empty.
     fn select_workloads(mut cluster: ClusterState, namespaces: &[String]) -> Self {
-        let mut seen = BTreeSet::new();
         cluster.pods.retain(|_, pod| {
             let is_selected = namespaces.is_empty() || namespaces.iter().any(|name| *name == *pod.namespace);
-            is_selected && !pod.finished && seen.insert(Workload::from(&**pod))
+            is_selected && !pod.finished
         });
+        let mut seen = BTreeSet::new();
+        cluster.pods.retain(|_, pod| seen.insert(Workload::from(&**pod)));
         Self { cluster, connectivity: None, resolved: Resolved::new(), probes: ProbePorts::new() }
     }
 }

@@ -70,6 +70,8 @@ pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPee
     }
 
     match resolve_among(&known, text) {
+        // If the name selects no single revoked peer either, the first error is the useful one: it suggests
+        // the names of members.
         Err(unknown @ NoSuchPeer::Unknown { .. }) => resolve_among(&revoked, text).map_err(|_| unknown),
         result => result,
     }

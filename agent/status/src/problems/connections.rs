@@ -2,13 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use weave_proto::local::status::{ConnectionState, ConnectionStatus, InvitationState, MethodName, Status};
+use weave_proto::PeerName;
+use weave_proto::local::status::{
+    ConnectionState, ConnectionStatus, InvitationState, MembershipStatus, MethodName, Status,
+};
 use weave_reporting::notes::ProblemKind;
 
 use super::model::{Affected, Problem, if_affected};
-use super::reachability::OtherPeers;
+use super::reachability::{OtherPeer, OtherPeers};
 use crate::absence::excused;
 use crate::peers::{locked_membership, owns_nothing};
+
+/// How `topology` ends the error of a connection that it has refused because the peer was revoked. The status
+/// has no field for that reason.
+const REVOKED_ENDING: &str = ") was revoked";
 
 pub(super) fn failed_connections(
     status: &Status,
@@ -29,16 +36,18 @@ pub(super) fn failed_connections(
         }
         affected.push(describe(connection));
     }
+    if_affected(ProblemKind::FailedConnections, "connections fail", affected, Some(remedy(status)))
+}
 
+fn remedy(status: &Status) -> &'static str {
     let awaits_admission = status.membership.as_ref().is_some_and(|membership| membership.admin.is_none());
     let has_other_secret =
         status.router.connections.iter().any(|connection| connection.outbound && connection.other_secret);
-    let remedy = if awaits_admission && has_other_secret {
+    if awaits_admission && has_other_secret {
         "if the mesh secret has changed, this node needs a new invitation: run `weave invite` on the admin node"
     } else {
         "`weave status connections` lists all attempts; `weave forget` ends those to a wrong address"
-    };
-    if_affected(ProblemKind::FailedConnections, "connections fail", affected, Some(remedy))
+    }
 }
 
 fn describe(connection: &ConnectionStatus) -> Affected {
@@ -81,15 +90,22 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
         return true;
     }
 
-    if let Some(peer) = peers.get(&name) {
-        // The method `quic` has the port of links.
-        let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
-        let is_udp_dial = connection.outbound && !connection.tcp;
-        // A peer with another secret has answered.
-        let is_expected_silence = cannot_answer && is_udp_dial && !connection.other_secret;
-        return !peer.is_reachable || is_expected_silence;
+    match peers.get(&name) {
+        Some(peer) => !peer.is_reachable || is_silence_expected(connection, peer),
+        None => is_dial_to_departed(connection, name, status),
     }
+}
 
+/// Returns whether the connection is a dial by UDP that NAT or a network without UDP keeps from the peer.
+fn is_silence_expected(connection: &ConnectionStatus, peer: &OtherPeer<'_>) -> bool {
+    // The method `quic` has the port of links.
+    let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
+    let is_udp_dial = connection.outbound && !connection.tcp;
+    // A peer with another secret has answered.
+    cannot_answer && is_udp_dial && !connection.other_secret
+}
+
+fn is_dial_to_departed(connection: &ConnectionStatus, name: PeerName, status: &Status) -> bool {
     // After a peer has left, the agent still dials it for an hour. At first the peer is still listed, and
     // `info` is the error of the closed link. Later the dials get no answer, or reach the node in its next
     // mesh.
@@ -112,7 +128,7 @@ fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> 
 /// Returns whether this agent has refused the other end as revoked. That node may have a new name, which no
 /// list has.
 fn has_met_revoked(connection: &ConnectionStatus) -> bool {
-    connection.info.ends_with(") was revoked")
+    connection.info.ends_with(REVOKED_ENDING)
 }
 
 /// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.
@@ -123,11 +139,15 @@ fn may_all_be_excused(status: &Status) -> bool {
     );
     let hosts = BTreeSet::from_iter(failing.iter().map(|connection| connection.address.ip()));
 
-    // Of a node that was reset, the list keeps only the used invitation.
+    let has_other_target = failing.len() != status.router.targets.len();
+    hosts.len() <= excused(status).len() + reset_nodes(mesh) && has_other_target
+}
+
+/// Returns how many members have left by a reset. Of such a node, the list keeps only the used invitation.
+fn reset_nodes(mesh: &MembershipStatus) -> usize {
     let of_members =
         BTreeSet::from_iter(mesh.members.iter().filter_map(|member| member.invitation.as_deref()));
     let used = mesh.invitations.iter().filter(|invitation| invitation.state == InvitationState::Used);
     let departed = used.filter(|invitation| !of_members.contains(invitation.id.as_str())).count();
-    let reset = departed.saturating_sub(mesh.revoked.len());
-    hosts.len() <= excused(status).len() + reset && failing.len() != status.router.targets.len()
+    departed.saturating_sub(mesh.revoked.len())
 }

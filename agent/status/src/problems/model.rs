@@ -6,6 +6,8 @@ use weave_os::time::timestamp;
 use weave_proto::local::status::{ProblemCategory, ProblemStatus, Status};
 use weave_reporting::notes::ProblemKind;
 
+/// Maximum number of objects that a problem names. The detailed views of `weave status` list all.
+pub(super) const MAX_NAMED: usize = 5;
 /// A problem shows the time of its first object. An object that follows more than this many seconds later
 /// also shows its own.
 const MAX_SAME_TIME: u64 = 60;

@@ -9,8 +9,7 @@ use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
 use weave_reporting::notes::ProblemKind;
 
-use super::MAX_NAMED;
-use super::model::{Affected, Problem, if_affected};
+use super::model::{Affected, MAX_NAMED, Problem, if_affected};
 
 /// Free addresses are few below 1/20 of the range. New pods then soon wait for donations of other peers.
 const FEW_ADDRESSES_RATIO: u128 = 20;

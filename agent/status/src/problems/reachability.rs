@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_proto::local::status::{MethodName, MethodStatus, Status};
+use weave_proto::local::status::{MethodName, MethodStatus, PeerStatus, ShareStatus, Status};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 use weave_reporting::notes::ProblemKind;
@@ -26,10 +26,42 @@ pub(super) struct OtherPeer<'a> {
     /// The host name, or the name if that is unknown.
     label: String,
     pub(super) is_reachable: bool,
-    /// Whether this agent has ever received an advertisement that the peer has signed.
-    has_proved_key: bool,
-    owns_addresses: bool,
+    role: Role,
     pub(super) method: Option<&'a MethodStatus>,
+}
+
+/// What is known of a peer's addresses and its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It is listed, and owns no addresses.
+    WithoutAddresses,
+    Owner,
+    /// It owns addresses, but this agent has never received an advertisement that it has signed.
+    UnprovedOwner,
+}
+
+impl<'a> OtherPeer<'a> {
+    fn from_share(share: &ShareStatus) -> Self {
+        Self {
+            label: share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string),
+            is_reachable: share.reachable,
+            role: if share.key_unproved { Role::UnprovedOwner } else { Role::Owner },
+            method: None,
+        }
+    }
+
+    fn from_listed(peer: &'a PeerStatus, role: Role) -> Self {
+        Self {
+            label: peer.nickname.to_string(),
+            is_reachable: peer.reachable,
+            role,
+            method: peer.method.as_ref(),
+        }
+    }
+
+    fn owns_addresses(&self) -> bool {
+        self.role != Role::WithoutAddresses
+    }
 }
 
 pub(super) type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
@@ -40,15 +72,7 @@ pub(super) fn other_peers(status: &Status) -> OtherPeers<'_> {
     // An unreachable peer is listed for a minute only, but it keeps its addresses.
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
     for share in shares.filter(|share| share.peer != status.name && !share.node_deleted) {
-        let label = share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string);
-        let owner = OtherPeer {
-            label,
-            is_reachable: share.reachable,
-            has_proved_key: !share.key_unproved,
-            owns_addresses: true,
-            method: None,
-        };
-        peers.insert(share.peer, owner);
+        peers.insert(share.peer, OtherPeer::from_share(share));
     }
 
     // A brief status lists no peers, but its connections show some of the methods.
@@ -62,14 +86,9 @@ pub(super) fn other_peers(status: &Status) -> OtherPeers<'_> {
 
     for peer in &status.router.peers {
         if peer.name != status.name && !has_left(status, peer) {
-            let label = peer.nickname.to_string();
-            let method = peer.method.as_ref();
-            let owns_addresses = peers.contains_key(&peer.name);
-            let is_reachable = peer.reachable;
-            peers.insert(
-                peer.name,
-                OtherPeer { label, is_reachable, has_proved_key: true, owns_addresses, method },
-            );
+            // A listed peer has proved its key.
+            let role = if peers.contains_key(&peer.name) { Role::Owner } else { Role::WithoutAddresses };
+            peers.insert(peer.name, OtherPeer::from_listed(peer, role));
         }
     }
     peers
@@ -88,7 +107,7 @@ pub fn reached_peers(status: &Status) -> BTreeSet<PeerName> {
 
 pub(super) fn no_path(peers: &OtherPeers<'_>) -> Option<Problem> {
     let mut affected = Vec::new();
-    for peer in peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses) {
+    for peer in peers.values().filter(|peer| peer.is_reachable && peer.owns_addresses()) {
         if let Some(method) = peer.method
             && !method.has_path()
         {
@@ -119,21 +138,24 @@ pub(super) fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPee
         if outside.contains(name) {
             facts.push("outside the cluster, keeps its addresses");
         }
-        if !peer.has_proved_key {
+        if peer.role == Role::UnprovedOwner {
             facts.push("has never proved its key to this agent");
         }
         affected.push(Affected::new(&peer.label, facts.join("; ")));
     }
 
     let summary = format!("{} of {} peers unreachable", affected.len(), peers.len());
+    if_affected(ProblemKind::UnreachablePeers, summary, affected, Some(&unreachable_remedy(names, status)))
+}
+
+fn unreachable_remedy(names: &Names, status: &Status) -> String {
     // `weave rmpeer` would leave a lost node a member.
     let is_locked = locked_membership(status).is_some();
     let command = if is_locked { "`weave revoke` on the admin node" } else { "`weave rmpeer`" };
-    let remedy = format!(
+    format!(
         "check that an agent runs there and that UDP {} is open; remove peers that will never return with {command}",
         names.control_port
-    );
-    if_affected(ProblemKind::UnreachablePeers, summary, affected, Some(&remedy))
+    )
 }
 
 /// Returns why the last connection to a peer has failed.

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use weave_proto::Cidr;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, MethodStatus, PeerLinkStatus, ShareStatus, Status,
+    ConnectionState, ConnectionStatus, MethodStatus, PeerLinkStatus, PeerStatus, ShareStatus, Status,
 };
 
 use super::table::{Table, aligned, clean, widths};
@@ -23,31 +23,35 @@ pub(super) fn targets(status: &Status) -> String {
 pub(super) fn connections(status: &Status) -> String {
     let mut table = Table::default();
     for connection in &status.router.connections {
-        // A target has no address if its host name cannot be resolved.
-        let address = connection.address;
-        let address = if address.ip().is_unspecified() {
-            "no address".to_owned()
-        } else if connection.tcp {
-            format!("tcp://{address}")
-        } else {
-            address.to_string()
-        };
-        let other_end = format!("{} {address}", direction(connection.outbound));
+        let other_end = format!("{} {}", direction(connection.outbound), address_text(connection));
         table.row([other_end, connection.state.name().to_owned(), connection_info(status, connection)]);
     }
 
-    // A peer that is relayed because of an obstacle may have no address to dial, and so no connection.
-    for peer in &status.router.peers {
-        let Some(method) = &peer.method else { continue };
-        let has_obstacle = method.via.is_some() && method.obstacle.is_some();
-        if has_obstacle
-            && status.router.connections.iter().all(|connection| connection.peer != Some(peer.name))
-        {
-            let info = joined([named(peer.name, Some(&peer.nickname)), relayed(status, Some(method))], " ");
-            table.row(["   no address".to_owned(), "relayed".to_owned(), info]);
-        }
+    for peer in status.router.peers.iter().filter(|peer| is_relayed_without_dial(status, peer)) {
+        let name = named(peer.name, Some(&peer.nickname));
+        let info = joined([Some(name), relay_text(status, peer.method.as_ref())], " ");
+        table.row(["   no address".to_owned(), "relayed".to_owned(), info.unwrap_or_default()]);
     }
     table.to_string()
+}
+
+fn address_text(connection: &ConnectionStatus) -> String {
+    let address = connection.address;
+    // A target has no address if its host name cannot be resolved.
+    if address.ip().is_unspecified() {
+        "no address".to_owned()
+    } else if connection.tcp {
+        format!("tcp://{address}")
+    } else {
+        address.to_string()
+    }
+}
+
+/// Returns whether a peer is relayed because of an obstacle, and has no address to dial, and so no connection.
+fn is_relayed_without_dial(status: &Status, peer: &PeerStatus) -> bool {
+    let Some(method) = &peer.method else { return false };
+    let has_obstacle = method.via.is_some() && method.obstacle.is_some();
+    has_obstacle && status.router.connections.iter().all(|connection| connection.peer != Some(peer.name))
 }
 
 const fn direction(outbound: bool) -> &'static str {
@@ -57,47 +61,57 @@ const fn direction(outbound: bool) -> &'static str {
 /// Returns the text behind a connection's state. For an open connection: encryption, method, peer and MTU.
 /// For a failed one: the error and the time of the next attempt.
 fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
-    let peer = connection.peer.map(|peer| named(peer, connection.nickname.as_ref())).unwrap_or_default();
-    let info = connection.info.clone();
-    let relay = relayed(status, connection.method.as_ref());
+    let peer = connection.peer.map(|peer| named(peer, connection.nickname.as_ref()));
+    let info = non_empty(&connection.info).map(str::to_owned);
+    let relay = relay_text(status, connection.method.as_ref());
 
-    match connection.state {
+    let text = match connection.state {
         ConnectionState::Established | ConnectionState::Pending => match &connection.method {
             Some(method) if method.via.is_none() => {
                 let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
-                let mtu = method.mtu.map(|mtu| format!("mtu={mtu}")).unwrap_or_default();
-                let reason =
-                    if method.reason.is_empty() { String::new() } else { format!("({})", method.reason) };
-                joined([format!("{encrypted:<11} {:<6}", method.name), peer, mtu, reason, info], " ")
+                let transport = format!("{encrypted:<11} {:<6}", method.name);
+                let mtu = method.mtu.map(|mtu| format!("mtu={mtu}"));
+                let reason = non_empty(&method.reason).map(|reason| format!("({reason})"));
+                joined([Some(transport), peer, mtu, reason, info], " ")
             }
             Some(_) | None => joined([peer, relay, info], " "),
         },
         ConnectionState::Retrying | ConnectionState::Failed => {
-            let retry = match connection.retry_in_seconds {
-                Some(seconds) => format!("retry: in {seconds} s"),
-                None if connection.outbound => "retry: never".to_owned(),
-                // The other peer opens inbound connections, so this one does not know when.
-                None => String::new(),
-            };
-            joined([joined([peer, info], ": "), retry, relay], ", ")
+            joined([joined([peer, info], ": "), retry_text(connection), relay], ", ")
         }
         ConnectionState::Connecting => joined([joined([peer, info], " "), relay], ", "),
+    };
+    text.unwrap_or_default()
+}
+
+/// Says when a failed connection is tried again. `None` for an inbound one, which the other peer opens.
+fn retry_text(connection: &ConnectionStatus) -> Option<String> {
+    match connection.retry_in_seconds {
+        Some(seconds) => Some(format!("retry: in {seconds} s")),
+        None if connection.outbound => Some("retry: never".to_owned()),
+        None => None,
     }
 }
 
-/// Describes the relay through which a peer is reached. Empty if it is reached directly.
-fn relayed(status: &Status, method: Option<&MethodStatus>) -> String {
-    let Some(method @ &MethodStatus { via: Some(via), .. }) = method else { return String::new() };
+/// Describes the relay through which a peer is reached. `None` if there is none.
+fn relay_text(status: &Status, method: Option<&MethodStatus>) -> Option<String> {
+    let method = method?;
+    let via = method.via?;
     let peers = &status.router.peers;
     let relay = named(via, peers.iter().find(|peer| peer.name == via).map(|peer| &peer.nickname));
     let by = method.by.as_ref().map(|by| format!(" ({by})")).unwrap_or_default();
     let mtu = method.mtu.map(|mtu| format!("mtu={mtu} ")).unwrap_or_default();
-    format!("encrypted relay through {relay}{by}, {mtu}({})", method.reason)
+    Some(format!("encrypted relay through {relay}{by}, {mtu}({})", method.reason))
 }
 
-/// Joins the parts that are not empty.
-fn joined<const N: usize>(parts: [String; N], between: &str) -> String {
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(between)
+/// Returns a text of the status, which has an empty one for none.
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
+/// Joins the parts that exist. `None` if there are none.
+fn joined<const N: usize>(parts: [Option<String>; N], between: &str) -> Option<String> {
+    parts.into_iter().flatten().reduce(|text, part| text + between + &part)
 }
 
 pub(super) fn peers(status: &Status) -> String {
@@ -105,14 +119,7 @@ pub(super) fn peers(status: &Status) -> String {
     let widths = widths(status.router.peers.iter().flat_map(|peer| peer.links.iter().map(link_cells)));
     let mut out = String::new();
     for peer in &status.router.peers {
-        let lost = match (peer.reachable, has_left(status, peer)) {
-            (true, _) => "",
-            (false, true) => " - has left, and is forgotten within a minute",
-            (false, false) => " - unreachable!",
-        };
-        let relay = relayed(status, peer.method.as_ref());
-        let relay = if relay.is_empty() { relay } else { format!(" - {relay}") };
-        let _ = writeln!(out, "{}{lost}{}", clean(&named(peer.name, Some(&peer.nickname))), clean(&relay));
+        let _ = writeln!(out, "{}", peer_heading(status, peer));
         for link in peer.links.iter() {
             let _ = writeln!(out, "   {}", aligned(&link_cells(link), &widths));
         }
@@ -120,8 +127,23 @@ pub(super) fn peers(status: &Status) -> String {
     out
 }
 
+/// Returns a peer's name, and what is unusual about its path.
+fn peer_heading(status: &Status, peer: &PeerStatus) -> String {
+    let mut parts = vec![clean(&named(peer.name, Some(&peer.nickname)))];
+    if has_left(status, peer) {
+        parts.push("has left, and is forgotten within a minute".to_owned());
+    } else if !peer.reachable {
+        parts.push("unreachable!".to_owned());
+    }
+    if let Some(relay) = relay_text(status, peer.method.as_ref()) {
+        parts.push(clean(&relay));
+    }
+    parts.join(" - ")
+}
+
 fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
     vec![
+        // Only a link by TCP is advertised without a port.
         if link.address.port() == 0 {
             "by TCP".to_owned()
         } else {

@@ -205,6 +205,14 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
         out.line("Pending", pending);
     }
 
+    removed_peers(ipam, out);
+    for refused in &ipam.refused {
+        out.line("Refused", refused);
+    }
+}
+
+/// Adds a line for each removal that is under way, and one for all that have ended.
+fn removed_peers(ipam: &IpamStatus, out: &mut Summary) {
     let (done, open): (Vec<_>, Vec<_>) =
         ipam.removed.iter().partition(|removed| removed.state == RemovalState::Acknowledged);
     for removed in open {
@@ -217,9 +225,6 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
             "Removed",
             &format!("{} peers for good; `weave report --format /ipam/removed` lists them", many.len()),
         ),
-    }
-    for refused in &ipam.refused {
-        out.line("Refused", refused);
     }
 }
 
@@ -234,6 +239,28 @@ fn without_repetition<'a>(pending: &'a str, state: &str) -> Option<&'a str> {
 fn node_summary(node: &NodeStatus, out: &mut Summary) {
     out.line("Service", "node");
     out.line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
+    node_addresses(node, out);
+    out.line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
+    out.line("Pods", &node.pods.to_string());
+    if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
+        let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
+        out.line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
+    }
+
+    if let Some(cache) = &node.flow_cache {
+        flow_cache(cache, out);
+    }
+    if let Some(log) = &node.flow_log {
+        out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
+    }
+    if !node.top_senders.is_empty() {
+        out.line("TopSenders", &top_senders(node));
+    }
+    out.counters("Repairs", &node.repairs);
+    out.counters("Drops", &node.drops);
+}
+
+fn node_addresses(node: &NodeStatus, out: &mut Summary) {
     let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
     let address = node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}"));
     out.line("Address", &address);
@@ -245,31 +272,17 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
         let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();
         out.line("ExtraAddresses", &addresses.join(", "));
     }
-
-    out.line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
-    out.line("Pods", &node.pods.to_string());
-    if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
-        let packets: u64 = denied.iter().map(|denied| denied.packets).sum();
-        out.line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
-    }
-
-    if let Some(cache) = &node.flow_cache {
-        flow_cache(out, cache);
-    }
-    if let Some(log) = &node.flow_log {
-        out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
-    }
-    if !node.top_senders.is_empty() {
-        let mut senders = Vec::from_iter(&node.top_senders);
-        senders.sort_by_key(|&(_, rate)| std::cmp::Reverse(rate));
-        let texts = senders.iter().map(|&(pod, rate)| format!("{pod} ({} Mbit/s)", rate / BITS_PER_MEGABIT));
-        out.line("TopSenders", &Vec::from_iter(texts).join(", "));
-    }
-    out.counters("Repairs", &node.repairs);
-    out.counters("Drops", &node.drops);
 }
 
-fn flow_cache(out: &mut Summary, cache: &FlowCacheStatus) {
+/// Lists the pods that send the most, the fastest first.
+fn top_senders(node: &NodeStatus) -> String {
+    let mut senders = Vec::from_iter(&node.top_senders);
+    senders.sort_by_key(|&(_, rate)| std::cmp::Reverse(rate));
+    let texts = senders.iter().map(|&(pod, rate)| format!("{pod} ({} Mbit/s)", rate / BITS_PER_MEGABIT));
+    Vec::from_iter(texts).join(", ")
+}
+
+fn flow_cache(cache: &FlowCacheStatus, out: &mut Summary) {
     let state = match cache.state {
         CacheState::On => format!("{} flows ({} packets forwarded)", cache.flows, cache.packets),
         CacheState::Off => "off (--accelerate=never)".to_owned(),
