@@ -34,10 +34,10 @@ use weave_kernel::Netlink;
 use weave_kernel::conntrack::{Connection, Tuple};
 use weave_proto::Names;
 
-use crate::Published;
 use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port_with};
 use crate::layout::{Entry, Flow, State};
 use crate::programs::{Program, Programs};
+use crate::published::{Origin, Published};
 use crate::shortcut::{Shortcut, Underlay};
 
 /// The size of the programs' map of flows. Further flows are not cached.
@@ -57,11 +57,23 @@ const TOO_MANY: &str = "there are too many busy flows, and some take the ordinar
 
 struct Permit {
     expires_at: Instant,
-    is_from_vxlan: bool,
+    origin: Origin,
     /// `None` unless the shortcut is on, and the flow is between a pod and a VXLAN device.
     underlay: Option<Underlay>,
     /// The entry as it was last read.
     last_read: Entry,
+}
+
+/// The last error of the thread. The status shows it for a while, although later steps succeed.
+struct RecentError {
+    reason: String,
+    shown_until: Instant,
+}
+
+impl RecentError {
+    fn new(error: &anyhow::Error, now: Instant) -> Self {
+        Self { reason: format!("{error:#}"), shown_until: now + PERMIT_LIFETIME }
+    }
 }
 
 /// Why the thread has stopped waiting.
@@ -123,8 +135,7 @@ impl<'a> Admission<'a> {
     /// Runs until the other end of `stop_pipe` is closed, and then ends all permits.
     pub(crate) fn run(mut self, stop_pipe: &PipeReader) -> Result<()> {
         let mut ticked_at = Instant::now();
-        let mut last_error = None;
-        let mut shown_until = Instant::now();
+        let mut recent_error: Option<RecentError> = None;
         loop {
             let result = match self.wait(stop_pipe, ticked_at)? {
                 // Every permit expires within its lifetime.
@@ -139,13 +150,11 @@ impl<'a> Admission<'a> {
                 },
                 Wake::Report => self.read_report(Instant::now()),
             };
-            if let Err(error) = result {
-                last_error = Some(format!("{error:#}"));
-                shown_until = Instant::now() + PERMIT_LIFETIME;
-            } else if Instant::now() >= shown_until {
-                last_error = None;
-            }
-            self.publish(last_error.as_ref());
+            recent_error = match result {
+                Ok(()) => recent_error.filter(|error| Instant::now() < error.shown_until),
+                Err(error) => Some(RecentError::new(&error, Instant::now())),
+            };
+            self.publish(recent_error.as_ref().map(|error| &error.reason));
         }
     }
 
@@ -227,7 +236,7 @@ impl<'a> Admission<'a> {
     /// Checks the uplinks of all permits, and publishes why a flow does not take the shortcut.
     fn review_uplinks(&mut self, now: Instant) {
         let Some(shortcut) = &mut self.shortcut else { return };
-        shortcut.forget();
+        shortcut.clear_findings();
         for permit in self.permits.values() {
             if let Some(Underlay::Uplink(uplink)) = permit.underlay {
                 shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
@@ -267,15 +276,23 @@ impl<'a> Admission<'a> {
         Ok(())
     }
 
-    /// Reads the next report, and gives its flow a permit if it meets the requirements.
+    /// Reads the next report, if there is one, and answers it.
     fn read_report(&mut self, now: Instant) -> Result<()> {
-        let Some(flow) = self.programs.reports.next().and_then(|it| Flow::from_bytes(&it)) else {
-            return Ok(());
-        };
-        let reports = self.report_counts.entry(flow.device).or_default();
+        let Some(flow) = self.programs.next_report() else { return Ok(()) };
+        self.count_report(flow.device)?;
+        self.admit(flow, now)
+    }
+
+    /// Returns an error if the device has exceeded its share of this tick's reports.
+    fn count_report(&mut self, device: u32) -> Result<()> {
+        let reports = self.report_counts.entry(device).or_default();
         *reports += 1;
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
+        Ok(())
+    }
 
+    /// Gives a busy flow a permit if it meets the requirements.
+    fn admit(&mut self, flow: Flow, now: Instant) -> Result<()> {
         let Some(input) = self.devices.towards(flow.tuple().source) else { return Ok(()) };
         if self.devices.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
@@ -284,12 +301,21 @@ impl<'a> Admission<'a> {
         if Some(flow.device) == self.bridge && input.is_port {
             return self.programs.attach(Program::Repeat, &input, now);
         }
+        // The flow does not arrive by the route to its source, so it may be forged.
         if flow.device != input.index {
             return Ok(());
         }
 
-        ensure!(self.permits.contains_key(&flow) || self.permits.len() < MAX_FLOWS, TOO_MANY);
+        let has_room = self.permits.contains_key(&flow) || self.permits.len() < MAX_FLOWS;
+        ensure!(has_room, TOO_MANY);
         let Some(passage) = self.find_passage(flow)? else { return Ok(()) };
+        self.prepare_passage(&input, &passage, now)?;
+
+        self.collect_traffic(flow);
+        let has_live_permit = self.permits.contains_key(&flow) && self.state_of(flow).is_cached();
+        if has_live_permit {
+            return Ok(());
+        }
         self.grant_permit(flow, &input, &passage, now)
     }
 
@@ -304,19 +330,22 @@ impl<'a> Admission<'a> {
         Ok(output.map(|output| Passage { connection, translated, output }))
     }
 
-    /// Prepares the devices and connection tracking, and gives the flow a permit unless it has one that is in use.
-    fn grant_permit(&mut self, flow: Flow, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
-        let Passage { connection, translated, output } = passage;
+    /// Gives both devices their programs, and relaxes the checks of connection tracking.
+    fn prepare_passage(&mut self, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
         self.programs.attach(Program::Repeat, input, now)?;
-        self.programs.attach(Program::Witness, output, now)?;
-        connection.tolerate_gaps(&self.conntrack).context("cannot change a tracked connection")?;
-        self.collect_traffic(flow);
-        if self.permits.contains_key(&flow) && self.state_of(flow).is_cached() {
-            return Ok(());
-        }
+        self.programs.attach(Program::Witness, &passage.output, now)?;
+        passage.connection.tolerate_gaps(&self.conntrack).context("cannot change a tracked connection")
+    }
 
-        let skips_port =
-            output.is_port && self.devices.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness();
+    /// Returns whether cached packets may go directly into the pod, because nothing else on its port needs to see them.
+    fn may_skip_port(&mut self, output: &Device) -> Result<bool> {
+        Ok(output.is_port && self.devices.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness())
+    }
+
+    /// Writes the flow's entry into the programs' map. Replaces an earlier permit.
+    fn grant_permit(&mut self, flow: Flow, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
+        let Passage { translated, output, .. } = passage;
+        let skips_port = self.may_skip_port(output)?;
         let mut entry = Entry::new(*translated, skips_port.then_some(output.index));
         let underlay = self.underlay_of(flow, input, passage);
         if let Some(shortcut) = &mut self.shortcut
@@ -327,9 +356,9 @@ impl<'a> Admission<'a> {
         }
 
         self.programs.insert(flow, entry)?;
-        let is_from_vxlan = input.is_vxlan();
+        let origin = if input.is_vxlan() { Origin::Vxlan(flow.peer()) } else { Origin::Other };
         let expires_at = now + PERMIT_LIFETIME;
-        self.permits.insert(flow, Permit { expires_at, is_from_vxlan, underlay, last_read: entry });
+        self.permits.insert(flow, Permit { expires_at, origin, underlay, last_read: entry });
         Ok(())
     }
 
@@ -369,21 +398,9 @@ impl<'a> Admission<'a> {
     fn collect_traffic(&mut self, flow: Flow) {
         let Some(permit) = self.permits.get_mut(&flow) else { return };
         let Some(entry) = self.programs.entry(flow) else { return };
-        let packets = entry.traffic().packets.saturating_sub(permit.last_read.traffic().packets);
-        let bytes = entry.traffic().bytes.saturating_sub(permit.last_read.traffic().bytes);
-        let shortcut_packets = entry.shortcut_packets.saturating_sub(permit.last_read.shortcut_packets);
-        permit.last_read = entry;
+        let before = std::mem::replace(&mut permit.last_read, entry);
         self.published.send_if_modified(|published| {
-            published.status.packets += packets;
-            if let Some(shortcut) = &mut published.status.shortcut {
-                let sum = if permit.is_from_vxlan { &mut shortcut.received } else { &mut shortcut.sent };
-                *sum += shortcut_packets;
-            }
-            if permit.is_from_vxlan && packets > 0 {
-                let sum = published.received.entry(flow.peer()).or_default();
-                sum.packets += packets;
-                sum.bytes += bytes;
-            }
+            published.add_traffic(permit.origin, &before, &entry);
             // New counts wake no receiver.
             false
         });

@@ -48,9 +48,14 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// Finds the bridge or a tunnel device.
+    /// Finds the bridge or a tunnel device. A failed lookup counts as a missing device, and the next tick repeats it.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(Self { index: sys::device_index(name).ok()?, name: name.to_owned(), is_port: false })
+    }
+
+    /// Returns whether the name still belongs to this device. The kernel reports a missing name as an error.
+    pub(crate) fn exists(&self) -> bool {
+        sys::device_index(&self.name).is_ok_and(|index| index == self.index)
     }
 
     /// Returns whether the cache's program `Witness` is the device's only egress program. A later one could drop packets that

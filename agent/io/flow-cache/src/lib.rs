@@ -25,6 +25,7 @@ mod ipsec;
 mod layout;
 mod notifications;
 mod programs;
+mod published;
 mod shortcut;
 mod steering;
 mod uplink;
@@ -40,12 +41,13 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{oneshot, watch};
 use weave_kernel::tun::Steering;
-use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ReceivedTraffic, ShortcutStatus};
+use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ShortcutStatus};
 use weave_proto::{Names, PeerName};
 
 use self::admission::{Admission, TICK};
 use self::devices::has_port_with;
 use self::programs::Programs;
+use self::published::Published;
 use self::shortcut::Shortcut;
 
 /// A flow can be busy only after its pod has sent or received this many packets. `bpf/cache.c` has the same constant.
@@ -55,21 +57,11 @@ const BUSY_PACKETS: u64 = 64;
 /// lock for devices. A new node needs both to join the mesh and to attach its first pods.
 const LOAD_DELAY: Duration = Duration::from_secs(60);
 
-/// What the cache's thread publishes. Receivers are notified only of a new state or problem.
-#[derive(Debug, Default)]
-struct Published {
-    status: FlowCacheStatus,
-    /// The cached packets that arrived by VXLAN.
-    received: BTreeMap<PeerName, ReceivedTraffic>,
-    /// Why encrypted tunnels have no express queue.
-    warning: Option<String>,
-}
-
 /// The handle of the cache's thread. The cache ends when it is dropped.
 #[derive(Debug)]
 pub struct CacheThread {
     /// Closing the pipe stops the thread.
-    writer: PipeWriter,
+    stop_writer: PipeWriter,
     /// The channel closes when the thread has ended.
     ended: oneshot::Receiver<()>,
 }
@@ -77,7 +69,8 @@ pub struct CacheThread {
 impl CacheThread {
     /// Returns when all flows take the ordinary way, and connection tracking is corrected.
     pub async fn stop(self) {
-        drop(self.writer);
+        drop(self.stop_writer);
+        // Nothing is ever sent, so the result is the error of a closed channel.
         drop(self.ended.await);
     }
 }
@@ -104,7 +97,7 @@ impl FlowCache {
         has_shortcut: bool,
     ) -> io::Result<(Self, CacheThread)> {
         let cache = Self::off();
-        let (stop_pipe, writer) = io::pipe()?;
+        let (stop_pipe, stop_writer) = io::pipe()?;
         let (running, ended) = oneshot::channel();
         let published = cache.published.clone();
         published.send_modify(|it| {
@@ -115,15 +108,11 @@ impl FlowCache {
             if let Err(error) = run(names, steering, has_shortcut, &published, &stop_pipe) {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
-                published.send_modify(|Published { status, .. }| {
-                    status.state = CacheState::Unavailable;
-                    status.reason = Some(reason);
-                    status.flows = 0;
-                });
+                published.send_modify(|it| it.set_unavailable(reason));
             }
             drop(running);
         })?;
-        Ok((cache, CacheThread { writer, ended }))
+        Ok((cache, CacheThread { stop_writer, ended }))
     }
 
     /// Returns the status. Its counters are up to a second old.
@@ -184,12 +173,15 @@ fn run(
 /// Waits until a pod is busy, or for [`LOAD_DELAY`]. Returns `Break` if the other end of `stop_pipe` is closed first.
 fn wait_until_needed(names: &Names, stop_pipe: &PipeReader) -> Result<ControlFlow<()>> {
     let load_at = Instant::now() + LOAD_DELAY;
-    while Instant::now() < load_at
-        && !has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?
-    {
+    while Instant::now() < load_at {
+        let has_busy_pod = has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?;
+        if has_busy_pod {
+            break;
+        }
         let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
         let timeout = Timespec::try_from(TICK)?;
-        if rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))? > 0 {
+        let ready_files = rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))?;
+        if ready_files > 0 {
             return Ok(ControlFlow::Break(()));
         }
     }

@@ -54,6 +54,13 @@ impl Program {
     }
 }
 
+/// A program on a device.
+struct Attachment {
+    /// Dropping it detaches the program.
+    _link: SchedClassifierLink,
+    last_needed: Instant,
+}
+
 /// The loaded programs and their maps.
 pub(crate) struct Programs {
     object: Ebpf,
@@ -63,8 +70,8 @@ pub(crate) struct Programs {
     node: Array<MapData, Node>,
     /// The busy flows.
     pub(crate) reports: RingBuf<MapData>,
-    /// The attached programs by the device's index, with the time when they were last needed. Dropping one detaches it.
-    attached: BTreeMap<(u32, Program), (SchedClassifierLink, Instant)>,
+    /// The attached programs by the device's index.
+    attached: BTreeMap<(u32, Program), Attachment>,
 }
 
 impl Programs {
@@ -83,6 +90,11 @@ impl Programs {
         let node = map(".data.weave")?.try_into()?;
         check_support()?;
         Ok(Self { object, flows, ports, node, reports, attached: BTreeMap::new() })
+    }
+
+    /// Returns the next busy flow. `None` if no report waits.
+    pub(crate) fn next_report(&mut self) -> Option<Flow> {
+        Flow::from_bytes(&self.reports.next()?)
     }
 
     /// Returns `None` if the flow has no entry, which is the only way in which this lookup fails.
@@ -130,8 +142,8 @@ impl Programs {
     /// Attaches a program after the device's other programs, or notes that it is still needed. Attaching takes the kernel some
     /// milliseconds, in which no pod can be attached. So only busy pods get programs.
     pub(crate) fn attach(&mut self, program: Program, device: &Device, now: Instant) -> Result<()> {
-        if let Some((_, needed_at)) = self.attached.get_mut(&(device.index, program)) {
-            *needed_at = now;
+        if let Some(attachment) = self.attached.get_mut(&(device.index, program)) {
+            attachment.last_needed = now;
             return Ok(());
         }
         if device.is_tun() {
@@ -141,10 +153,11 @@ impl Programs {
         let after_others = TcAttachOptions::TcxOrder(LinkOrder::last());
         match classifier.attach_with_options(&device.name, program.hook(), after_others) {
             Ok(id) => {
-                self.attached.insert((device.index, program), (classifier.take_link(id)?, now));
+                let attachment = Attachment { _link: classifier.take_link(id)?, last_needed: now };
+                self.attached.insert((device.index, program), attachment);
             }
             // The pod has ended in the meantime.
-            Err(_) if sys::device_index(&device.name).ok() != Some(device.index) => {}
+            Err(_) if !device.exists() => {}
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot attach a program to {}", device.name));
             }
@@ -158,7 +171,7 @@ impl Programs {
 
     /// Detaches the programs that are no longer needed.
     pub(crate) fn detach_unused(&mut self, now: Instant) {
-        self.attached.retain(|_, (_, needed_at)| now < *needed_at + PROGRAM_LIFETIME);
+        self.attached.retain(|_, attachment| now < attachment.last_needed + PROGRAM_LIFETIME);
     }
 }
 
@@ -184,7 +197,8 @@ fn classifier(object: &mut Ebpf, program: Program) -> Result<&mut SchedClassifie
 /// the agent, and take the place that the CNI plugin `bandwidth` needs.
 fn check_support() -> Result<()> {
     let found = SchedClassifier::query_tcx("lo", TcAttachType::Ingress);
-    // Later calls fail if the device has programs that the agent may not inspect.
+    // Only a failure of the first system call means that TCX is missing, and aya identifies that call by its name. Later calls
+    // fail if the device has programs that the agent may not inspect.
     let is_missing =
         matches!(found, Err(ProgramError::SyscallError(error)) if error.call == "bpf_prog_query");
     ensure!(!is_missing, "the kernel lacks TCX, which Linux has since 6.6");

@@ -40,13 +40,28 @@ pub(crate) enum Underlay {
     Unknown,
 }
 
+/// The result of checking an uplink.
+enum Review {
+    /// The uplink has the programs.
+    Open,
+    /// The uplink has no shortcut. The status shows the reason.
+    Closed { reason: String },
+}
+
+/// The two devices between which the shortcut runs.
+struct Ends {
+    vxlan: Device,
+    uplink: Device,
+}
+
 pub(crate) struct Shortcut {
     vxlan_port: u16,
+    /// An error closes the shortcut on all uplinks, and is reported for each.
     ipsec: io::Result<Ipsec>,
     /// The underlays that were found since the last tick, by the peer's gateway.
     underlays: BTreeMap<Ipv4Addr, Underlay>,
-    /// The uplinks that were checked since the last tick. An error says why one has no shortcut.
-    reviews: BTreeMap<u32, Result<(), String>>,
+    /// The uplinks that were checked since the last tick.
+    reviews: BTreeMap<u32, Review>,
 }
 
 impl Shortcut {
@@ -69,7 +84,7 @@ impl Shortcut {
     }
 
     /// Makes the next calls ask the kernel again.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn clear_findings(&mut self) {
         self.underlays.clear();
         self.reviews.clear();
     }
@@ -96,13 +111,17 @@ impl Shortcut {
         if self.reviews.contains_key(&uplink) {
             return;
         }
-        let opened = self.open(uplink, devices, programs, now);
-        if opened.is_err() {
-            for program in PROGRAMS {
-                programs.detach(program, uplink);
+        let opened = self.check(uplink, devices, programs).and_then(|ends| self.open(&ends, programs, now));
+        let review = match opened {
+            Ok(()) => Review::Open,
+            Err(error) => {
+                for program in PROGRAMS {
+                    programs.detach(program, uplink);
+                }
+                Review::Closed { reason: format!("{error:#}") }
             }
-        }
-        self.reviews.insert(uplink, opened.map_err(|error| format!("{error:#}")));
+        };
+        self.reviews.insert(uplink, review);
     }
 
     /// Returns why a flow does not take the shortcut. `misses` is from its entry.
@@ -113,14 +132,15 @@ impl Shortcut {
             Underlay::Ipv6 => Some("VXLAN to a peer uses IPv6"),
             Underlay::Unknown => Some("the uplink to a peer is unknown"),
             Underlay::Uplink(index) => match self.reviews.get(&index)? {
-                Err(obstacle) => Some(obstacle),
-                Ok(()) if misses > MAX_MISSES => Some(CHANGED),
-                Ok(()) => None,
+                Review::Closed { reason } => Some(reason),
+                Review::Open if misses > MAX_MISSES => Some(CHANGED),
+                Review::Open => None,
             },
         }
     }
 
-    fn open(&self, uplink: u32, devices: &mut Devices, programs: &mut Programs, now: Instant) -> Result<()> {
+    /// Returns the devices of an uplink's shortcut, or an error with the first requirement that they do not meet.
+    fn check(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Ends> {
         const UNREADABLE: &str = "cannot read the IPsec policies";
         let ipsec = self.ipsec.as_ref().map_err(|error| anyhow!("{UNREADABLE}: {error}"))?;
         ensure!(!ipsec.has_policies().context(UNREADABLE)?, "the node has IPsec policies");
@@ -131,11 +151,16 @@ impl Shortcut {
         for device in [&vxlan, &uplink] {
             ensure!(!programs.has_others_on(device)?, "{} has another BPF program", device.name);
         }
+        Ok(Ends { vxlan, uplink })
+    }
+
+    /// Attaches the programs to the uplink, and lets flows take the shortcut.
+    fn open(&self, ends: &Ends, programs: &mut Programs, now: Instant) -> Result<()> {
         for program in PROGRAMS {
-            programs.attach(program, &uplink, now)?;
+            programs.attach(program, &ends.uplink, now)?;
         }
         programs.update_node(|node| {
-            node.vxlan = vxlan.index;
+            node.vxlan = ends.vxlan.index;
             node.vxlan_port = self.vxlan_port.to_be_bytes();
         })
     }
