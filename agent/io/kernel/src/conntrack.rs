@@ -46,6 +46,12 @@ const MAX_FILTERED_ADDRESSES: usize = 2;
 
 /// Deletes the entries of these addresses, and returns their number.
 pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::Result<usize> {
+    // Kernels before 5.8 ignore the filter and list all entries.
+    delete_matching(netfilter, &lists_for(addresses), |direction| addresses.contains(&direction.source))
+}
+
+/// Returns requests for lists that together have at least the entries of these addresses.
+fn lists_for(addresses: &BTreeSet<IpAddr>) -> Vec<Vec<u8>> {
     let mut requests = Vec::new();
     let mut ipv4 = Vec::new();
     for address in addresses {
@@ -68,9 +74,7 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
     if addresses.iter().any(IpAddr::is_ipv6) {
         requests.push(list_all(IpFamily::V6));
     }
-
-    // Kernels before 5.8 ignore the filter and list all entries.
-    delete_matching(netfilter, &requests, |direction| addresses.contains(&direction.source))
+    requests
 }
 
 /// Deletes the entries of UDP with one of these ports, and returns their number.
@@ -184,32 +188,47 @@ pub fn set_label(
     label: [u8; 16],
     mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
 ) -> io::Result<LabelChanges> {
-    // `deletions` has one request for each in `set`, for the case that it fails.
-    let mut set = Vec::new();
-    let mut deletions = Vec::new();
-    let mut clear = Vec::new();
+    let mut to_label = Vec::new();
+    let mut to_clear = Vec::new();
     for_each_entry(netfilter, &list_all(family), |entry| {
         let Some((original, replies)) = tuples(entry) else { return };
-        let needs_label = is_labelled(original, replies);
-        if needs_label && !has_label(entry, label) {
-            set.push(label_change(entry, label, label));
-            deletions.push(deletion(entry));
-        } else if !needs_label && has_label(entry, label) {
-            clear.push(label_change(entry, [0; 16], label));
+        match (is_labelled(original, replies), has_label(entry, label)) {
+            (true, false) => {
+                to_label.push(Labelling {
+                    request: label_change(entry, label, label),
+                    deletion: deletion(entry),
+                });
+            }
+            (false, true) => to_clear.push(label_change(entry, [0; 16], label)),
+            (true, true) | (false, false) => {}
         }
     })?;
 
-    change(netfilter, &clear)?;
+    let changes = LabelChanges { labelled: to_label.len(), cleared: to_clear.len() };
+    change(netfilter, &to_clear)?;
+    label_or_delete(netfilter, to_label)?;
+    Ok(changes)
+}
+
+/// The request that labels an entry, and the one that deletes it instead.
+struct Labelling {
+    request: Vec<u8>,
+    deletion: Vec<u8>,
+}
+
+/// Labels entries, and deletes those that have no room for labels.
+fn label_or_delete(netfilter: &Netlink, entries: Vec<Labelling>) -> io::Result<()> {
+    let (requests, deletions): (Vec<_>, Vec<_>) =
+        entries.into_iter().map(|entry| (entry.request, entry.deletion)).unzip();
 
     let mut without_room = Vec::new();
-    for (result, deletion) in netfilter.requests(&set)?.into_iter().zip(deletions) {
+    for (result, deletion) in netfilter.requests(&requests)?.into_iter().zip(deletions) {
         match result {
             Err(error) if errno(&error) == Some(Errno::NOSPC) => without_room.push(deletion),
             other => ignore_expired(other)?,
         }
     }
-    change(netfilter, &without_room)?;
-    Ok(LabelChanges { labelled: set.len(), cleared: clear.len() })
+    change(netfilter, &without_room)
 }
 
 /// Requests the entries that have this source address in one direction.

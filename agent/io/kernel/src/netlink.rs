@@ -133,22 +133,30 @@ impl Netlink {
         for chunk in messages.chunks(REQUESTS_PER_SEND) {
             let first = exchange.sequence.wrapping_add(1);
             self.send(&exchange.next_datagram(chunk))?;
-
-            let mut replies: Vec<Option<io::Result<()>>> = chunk.iter().map(|_| None).collect();
-            while replies.iter().any(Option::is_none) {
-                self.receive(&mut exchange, |header, payload| {
-                    let index = header.sequence.wrapping_sub(first) as usize;
-                    // An acknowledgement is an error message, too, with the error number 0.
-                    if header.kind == NLMSG_ERROR
-                        && let Some(slot) = replies.get_mut(index)
-                    {
-                        *slot = Some(acknowledgement(header.flags, payload));
-                    }
-                })?;
-            }
-            results.extend(replies.into_iter().flatten());
+            results.extend(self.receive_acknowledgements(&mut exchange, first, chunk.len())?);
         }
         Ok(results)
+    }
+
+    /// Waits for the results of `count` requests, whose sequence numbers begin at `first`.
+    fn receive_acknowledgements(
+        &self,
+        exchange: &mut Exchange,
+        first: u32,
+        count: usize,
+    ) -> io::Result<impl Iterator<Item = io::Result<()>> + use<>> {
+        let mut results: Vec<Option<io::Result<()>>> = (0..count).map(|_| None).collect();
+        while results.iter().any(Option::is_none) {
+            let datagram = self.receive(exchange, RecvFlags::empty())?;
+            for (header, payload) in each_message(datagram) {
+                if header.is_acknowledgement()
+                    && let Some(slot) = results.get_mut(header.position_after(first))
+                {
+                    *slot = Some(acknowledgement(header.flags, payload));
+                }
+            }
+        }
+        Ok(results.into_iter().flatten())
     }
 
     /// Sends messages that form one transaction, as one datagram. Only one of them asks for an
@@ -165,29 +173,24 @@ impl Netlink {
         }
         self.send(&datagram)?;
 
-        let mut result = None;
-        while result.is_none() {
-            let received = self.receive(&mut exchange, |header, payload| {
-                let index = header.sequence.wrapping_sub(first) as usize;
-                if result.is_none()
-                    && header.kind == NLMSG_ERROR
-                    && let Some(message) = messages.get(index)
-                {
-                    let name_object = |error| with_text(error, describe(message).to_string());
-                    result = Some(acknowledgement(header.flags, payload).map_err(name_object));
-                }
-            });
-            // Each failed message has a reply. If they overflow the socket, the first ones are still queued.
-            if let Err(error) = received
-                && errno(&error) != Some(Errno::NOBUFS)
-            {
-                return Err(error);
+        loop {
+            let replies = match self.receive(&mut exchange, RecvFlags::empty()) {
+                Ok(replies) => replies,
+                // Each failed message has a reply. If they overflow the socket, the first ones are still queued.
+                Err(error) if errno(&error) == Some(Errno::NOBUFS) => continue,
+                Err(error) => return Err(error),
+            };
+            if let Some(result) = transaction_result(replies, first, messages) {
+                self.discard_replies(&mut exchange);
+                return result;
             }
         }
+    }
 
-        // After an overflow, the kernel drops all replies until the queue is empty.
-        while self.read_datagram(&mut exchange.buffer, RecvFlags::DONTWAIT).is_ok() {}
-        result.unwrap_or(Ok(()))
+    /// Empties the socket's queue. After an overflow, the kernel drops all replies until it is empty.
+    fn discard_replies(&self, exchange: &mut Exchange) {
+        // An empty queue is reported as an error.
+        while self.receive(exchange, RecvFlags::DONTWAIT).is_ok() {}
     }
 
     /// Requests a list. `message` is a whole request with the dump flag.
@@ -227,29 +230,27 @@ impl Netlink {
         self.send(&exchange.next_datagram(&[message]))?;
         let sequence = exchange.sequence;
 
-        let mut interrupted = false;
-        let mut end: Option<io::Result<()>> = None;
-        while end.is_none() {
-            self.receive(&mut exchange, |header, payload| {
-                if header.sequence != sequence || end.is_some() {
-                    return;
+        let mut is_complete = true;
+        loop {
+            let datagram = self.receive(&mut exchange, RecvFlags::empty())?;
+            for (header, payload) in each_message(datagram).filter(|(header, _)| header.sequence == sequence)
+            {
+                if header.flags & NLM_F_DUMP_INTR != 0 {
+                    is_complete = false;
                 }
-                interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
                 match header.kind {
                     NLMSG_NOOP => {}
-                    NLMSG_DONE => end = Some(error_number(payload)),
-                    NLMSG_ERROR => end = Some(acknowledgement(header.flags, payload)),
+                    NLMSG_DONE => return error_number(payload).map(|()| is_complete),
+                    NLMSG_ERROR => return acknowledgement(header.flags, payload).map(|()| is_complete),
                     kind => {
                         on_reply(kind, payload);
                         if header.flags & NLM_F_MULTIPART == 0 {
-                            end = Some(Ok(()));
+                            return Ok(is_complete);
                         }
                     }
                 }
-            })?;
+            }
         }
-        end.unwrap_or(Ok(()))?;
-        Ok(!interrupted)
     }
 
     fn exchange(&self) -> MutexGuard<'_, Exchange> {
@@ -261,18 +262,12 @@ impl Netlink {
         Ok(())
     }
 
-    /// Reads one datagram and calls `on_message` with each of its messages.
-    fn receive(&self, exchange: &mut Exchange, mut on_message: impl FnMut(Header, &[u8])) -> io::Result<()> {
-        self.read_datagram(&mut exchange.buffer, RecvFlags::empty())?;
-        split(&exchange.buffer, &mut on_message);
-        Ok(())
-    }
-
-    /// Replaces the content of `buffer` with the next datagram.
-    fn read_datagram(&self, buffer: &mut Vec<u8>, flags: RecvFlags) -> io::Result<()> {
+    /// Reads the next datagram into the buffer, and returns it.
+    fn receive<'a>(&self, exchange: &'a mut Exchange, flags: RecvFlags) -> io::Result<&'a [u8]> {
+        let buffer = &mut exchange.buffer;
         buffer.clear();
         rustix::io::retry_on_intr(|| rustix::net::recv(&self.socket, spare_capacity(buffer), flags))?;
-        Ok(())
+        Ok(&exchange.buffer)
     }
 }
 
@@ -319,17 +314,47 @@ impl Header {
             sender: read_u32(message, SENDER_AT)?,
         })
     }
+
+    /// Returns whether the message is the result of a request. Success is an error message with the number 0.
+    const fn is_acknowledgement(self) -> bool {
+        self.kind == NLMSG_ERROR
+    }
+
+    /// Returns the position of the request in a series whose sequence numbers begin at `first`.
+    const fn position_after(self, first: u32) -> usize {
+        self.sequence.wrapping_sub(first) as usize
+    }
 }
 
 /// Calls `on_message` with each whole message of a datagram. Ignores the rest after a malformed one.
-pub fn split(mut datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
-    while let Some(header) = Header::read(datagram) {
-        let Some(length) = read_u32(datagram, LENGTH_AT) else { return };
-        let length = length as usize;
-        let Some(payload) = datagram.get(HEADER..length) else { return };
+pub fn split(datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
+    for (header, payload) in each_message(datagram) {
         on_message(header, payload);
-        datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
     }
+}
+
+/// Returns the header and the payload of each message, up to the first malformed one.
+fn each_message(mut datagram: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
+    std::iter::from_fn(move || {
+        let header = Header::read(datagram)?;
+        let length = read_u32(datagram, LENGTH_AT)? as usize;
+        let payload = datagram.get(HEADER..length)?;
+        datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
+        Some((header, payload))
+    })
+}
+
+/// Returns the first result in `replies` for one of the `messages`, whose sequence numbers begin at `first`.
+fn transaction_result(replies: &[u8], first: u32, messages: &[Vec<u8>]) -> Option<io::Result<()>> {
+    for (header, payload) in each_message(replies) {
+        if header.is_acknowledgement()
+            && let Some(message) = messages.get(header.position_after(first))
+        {
+            let result = acknowledgement(header.flags, payload);
+            return Some(result.map_err(|error| with_text(error, describe(message).to_string())));
+        }
+    }
+    None
 }
 
 /// Reads a 32-bit number in host byte order.

@@ -60,6 +60,14 @@ impl Tcp {
     }
 }
 
+/// A change of a TCP connection. Each also sets the flags that tolerate gaps. Timeouts are in seconds.
+#[derive(Clone, Copy)]
+enum TcpChange {
+    FlagsOnly,
+    Timeout(u32),
+    State { state: u8, timeout: u32 },
+}
+
 /// A tracked connection.
 #[derive(Debug, Clone)]
 pub struct Connection {
@@ -109,9 +117,8 @@ impl Connection {
     fn read(entry: &[u8]) -> Option<Self> {
         let (original, replies) = tuples(entry)?;
         let tcp = Tcp::read(entry);
-        let is_plain = !is_used_by_others(entry)
-            && (original.protocol == IPPROTO_UDP
-                || tcp.is_some_and(|tcp| tcp.state == TCP_CONNTRACK_ESTABLISHED));
+        let is_established = tcp.is_some_and(|tcp| tcp.state == TCP_CONNTRACK_ESTABLISHED);
+        let is_plain = !is_used_by_others(entry) && (original.protocol == IPPROTO_UDP || is_established);
         Some(Self { original, replies, is_plain, tcp, entry: entry.to_vec() })
     }
 
@@ -131,20 +138,25 @@ impl Connection {
     /// Makes the kernel accept the packets of a TCP connection of which it sees only some. Later packets can
     /// undo a part of this. So repeat it after each gibibyte, and call [`Self::end_gaps`] after the last gap.
     pub fn tolerate_gaps(&self, netfilter: &Netlink) -> io::Result<()> {
-        if self.tcp.is_some() { self.change_tcp(netfilter, None, None) } else { Ok(()) }
+        if self.tcp.is_some() { self.change_tcp(netfilter, TcpChange::FlagsOnly) } else { Ok(()) }
     }
 
     /// Gives an open TCP connection the state and the timeout that it would have if the kernel had seen all
     /// packets.
     pub fn end_gaps(&self, netfilter: &Netlink) -> io::Result<()> {
         let Some(tcp) = self.tcp else { return Ok(()) };
+        let was_reset = tcp.timeout <= RESET_TIMEOUT;
+        if was_reset {
+            return Ok(());
+        }
         match tcp.state {
-            // A reset has shortened the timeout.
-            _ if tcp.timeout <= RESET_TIMEOUT => Ok(()),
-            TCP_CONNTRACK_ESTABLISHED => self.change_tcp(netfilter, None, Some(timeout_of("established")?)),
+            TCP_CONNTRACK_ESTABLISHED => {
+                self.change_tcp(netfilter, TcpChange::Timeout(timeout_of("established")?))
+            }
             // The kernel has probably missed the acknowledgement of the FIN.
             TCP_CONNTRACK_FIN_WAIT | TCP_CONNTRACK_CLOSE_WAIT => {
-                self.change_tcp(netfilter, Some(TCP_CONNTRACK_CLOSE_WAIT), Some(timeout_of("close_wait")?))
+                let timeout = timeout_of("close_wait")?;
+                self.change_tcp(netfilter, TcpChange::State { state: TCP_CONNTRACK_CLOSE_WAIT, timeout })
             }
             _ => Ok(()),
         }
@@ -159,7 +171,8 @@ impl Connection {
                 | TCP_CONNTRACK_CLOSE_WAIT
                 | TCP_CONNTRACK_CLOSE,
             ) => {
-                self.change_tcp(netfilter, Some(TCP_CONNTRACK_ESTABLISHED), Some(timeout_of("established")?))
+                let timeout = timeout_of("established")?;
+                self.change_tcp(netfilter, TcpChange::State { state: TCP_CONNTRACK_ESTABLISHED, timeout })
             }
             _ => Ok(()),
         }
@@ -169,18 +182,17 @@ impl Connection {
     /// an unexpected sequence number. The connection then stays established, and newer kernels give it the
     /// same timeout as an open one with gaps.
     pub fn end_after_reset(&self, netfilter: &Netlink) -> io::Result<()> {
-        self.change_tcp(netfilter, None, Some(RESET_TIMEOUT))
+        self.change_tcp(netfilter, TcpChange::Timeout(RESET_TIMEOUT))
     }
 
-    /// Sets the flags that tolerate gaps, and maybe the state and the timeout.
-    fn change_tcp(&self, netfilter: &Netlink, state: Option<u8>, timeout: Option<u32>) -> io::Result<()> {
+    fn change_tcp(&self, netfilter: &Netlink, tcp_change: TcpChange) -> io::Result<()> {
         let mut request = request_for(&self.entry, IPCTNL_MSG_CT_NEW);
-        if let Some(timeout) = timeout {
+        if let TcpChange::Timeout(timeout) | TcpChange::State { timeout, .. } = tcp_change {
             request.number(CTA_TIMEOUT, timeout);
         }
         request.nest(CTA_PROTOINFO, |protocols| {
             protocols.nest(CTA_PROTOINFO_TCP, |tcp| {
-                if let Some(state) = state {
+                if let TcpChange::State { state, .. } = tcp_change {
                     tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]);
                 }
                 // The second byte is the mask of the flags to change.
