@@ -38,6 +38,11 @@ impl Batch {
         self.0.is_empty()
     }
 
+    /// Returns whether the result of [`Self::finish`] has more than the two messages that begin and end it.
+    pub const fn has_changes(transaction: &[Vec<u8>]) -> bool {
+        transaction.len() > 2
+    }
+
     /// Deletes a table with its contents. The transaction fails if the table does not exist.
     pub fn delete_table(&mut self, table_family: TableFamily, name: &str) {
         self.push(DELETE_TABLE, table_family, name, |_| {});

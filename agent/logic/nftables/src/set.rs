@@ -100,6 +100,7 @@ impl KeyField {
                 data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_LEN, length * 8);
             });
         } else {
+            // Only the name of the input device shares a key with raw bytes.
             data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_META);
             data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
                 data.number(NFTNL_UDATA_META_KEY, NFT_META_IIFNAME)

@@ -22,6 +22,10 @@ const MAX_COUNTERS: usize = 1000;
 const MAX_NAMED: usize = 3;
 /// The reason for a denial if the labels of one end are not known.
 const UNKNOWN_LABELS: &str = "unknown labels of a new pod";
+/// The reason if the current policies allow the connection. They have changed since the packet was denied.
+const EARLIER_POLICIES: &str = "earlier policies";
+/// Replaces the reason in the counters that sum up all further ones. Their port is 0.
+const OTHERS: &str = "others";
 
 /// A list of the kernel is nearly full from this number of denied connections on.
 const NEARLY_FULL: usize = MAX_DENIALS as usize * 9 / 10;
@@ -72,7 +76,7 @@ impl DenialCounter {
                 continue;
             }
 
-            let reason = reason(compiler, &denial);
+            let reason = reason_in_direction(direction, compiler, &denial.connection(compiler));
             if before.is_none() {
                 new_connections += 1;
                 if new_connections <= MAX_LOGGED {
@@ -89,10 +93,10 @@ impl DenialCounter {
         self.seen = seen;
     }
 
-    /// Adds packets to a counter. If there are too many counters, a new key is counted under "others".
+    /// Adds packets to a counter. If there are too many counters, a new key is counted under [`OTHERS`].
     fn count(&mut self, key: CounterKey, packets: u64) {
         let has_room = self.counts.len() < MAX_COUNTERS || self.counts.contains_key(&key);
-        let key = if has_room { key } else { CounterKey { policy: "others".to_owned(), port: 0, ..key } };
+        let key = if has_room { key } else { CounterKey { policy: OTHERS.to_owned(), port: 0, ..key } };
         *self.counts.entry(key).or_default() += packets;
     }
 
@@ -114,25 +118,20 @@ impl DenialCounter {
 
 fn log_denial(compiler: &Compiler, denial: &Denial, reason: &str) {
     let &Denial { protocol, port, .. } = denial;
-    let source = name(compiler, denial.source);
-    let destination = name(compiler, denial.destination);
+    let source = describe_address(compiler, denial.source);
+    let destination = describe_address(compiler, denial.destination);
     tracing::info!(%source, %destination, %protocol, port, %reason, "network policies denied a connection");
 }
 
 /// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth
 /// of the entries that has the most. The kernel has one list per direction and family.
 pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
-    // The warning is about the first full list. Those of IPv6 come first.
-    let mut lists: BTreeMap<(Direction, Reverse<IpFamily>), BTreeMap<IpAddr, usize>> = BTreeMap::new();
-    for Denial { direction, source, .. } in denials {
-        let list = lists.entry((*direction, Reverse(IpFamily::of(*source)))).or_default();
-        *list.entry(*source).or_default() += 1;
-    }
-
-    let by_source = lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)?;
+    let by_source = nearly_full_list(denials)?;
     let busiest = by_source.into_iter().max_by_key(|&(_, entries)| entries);
     let cause = match busiest.filter(|&(_, entries)| entries > NEARLY_FULL / 10) {
-        Some((source, _)) => format!("the source with the most entries is {}", name(compiler, source)),
+        Some((source, _)) => {
+            format!("the source with the most entries is {}", describe_address(compiler, source))
+        }
         None => "no single source is the cause".to_owned(),
     };
     Some(format!(
@@ -141,9 +140,19 @@ pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Opti
     ))
 }
 
+/// Returns the number of entries by source in the first list that is nearly full. Those of IPv6 come first.
+fn nearly_full_list(denials: &[Denial]) -> Option<BTreeMap<IpAddr, usize>> {
+    let mut lists: BTreeMap<(Direction, Reverse<IpFamily>), BTreeMap<IpAddr, usize>> = BTreeMap::new();
+    for Denial { direction, source, .. } in denials {
+        let list = lists.entry((*direction, Reverse(IpFamily::of(*source)))).or_default();
+        *list.entry(*source).or_default() += 1;
+    }
+    lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)
+}
+
 /// Returns the policies or the rule that denied a connection, in whichever direction.
 pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
-    reason_in(denying_direction(compiler, connection), compiler, connection)
+    reason_in_direction(denying_direction(compiler, connection), compiler, connection)
 }
 
 /// Returns whose policies have denied a connection: the sender's (egress) or the receiver's (ingress).
@@ -161,18 +170,8 @@ fn denying_direction(compiler: &Compiler, connection: &Connection<'_>) -> Direct
     if verdict.egress.is_allowed() && blames_receiver { Direction::Ingress } else { Direction::Egress }
 }
 
-/// Returns the policies or the rule that denied the connection.
-fn reason(compiler: &Compiler, denial: &Denial) -> String {
-    let connection = Connection {
-        source: compiler.endpoint(denial.source),
-        destination: compiler.endpoint(denial.destination),
-        protocol: denial.protocol,
-        port: denial.port,
-    };
-    reason_in(denial.direction, compiler, &connection)
-}
-
-fn reason_in(direction: Direction, compiler: &Compiler, connection: &Connection<'_>) -> String {
+/// Returns the policies or the rule of one direction that denied a connection.
+fn reason_in_direction(direction: Direction, compiler: &Compiler, connection: &Connection<'_>) -> String {
     let verdict = evaluate(compiler.cluster(), connection);
     let (own, decision) = match direction {
         Direction::Egress => (connection.source, verdict.egress),
@@ -183,15 +182,14 @@ fn reason_in(direction: Direction, compiler: &Compiler, connection: &Connection<
         Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
         Decision::Isolated(policies) => abridged(policies, MAX_NAMED),
         _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
-        // The current policies allow the connection, so they have changed since the packet was denied.
         Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {
-            "earlier policies".to_owned()
+            EARLIER_POLICIES.to_owned()
         }
     }
 }
 
 /// Returns the pod or node with this address, or the address.
-fn name(compiler: &Compiler, address: IpAddr) -> String {
+fn describe_address(compiler: &Compiler, address: IpAddr) -> String {
     match (compiler.pod_name(address), compiler.endpoint(address).node) {
         (Some(pod), _) => format!("{pod} ({address})"),
         (None, Some(node)) => format!("node {} ({address})", node.name),

@@ -26,8 +26,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weave_os::sync::lock;
 use weave_policy::{
-    Compiler, Connection, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains,
-    ipv4,
+    Compiler, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains, ipv4,
 };
 use weave_proto::local::cni::PodPort;
 use weave_proto::ports::DNS_ADDRESS;
@@ -35,7 +34,7 @@ use weave_reporting::notes::{HOW_TO_SET, Notes};
 use weave_state_files::data_dir::{DataFile, RESOLUTIONS};
 
 use self::clock::uptime;
-use self::reader::Reader;
+use self::reader::{Reader, StartError};
 use self::shared::{ReaderError, Shared};
 use super::table::{Denial, PolicyTable};
 
@@ -66,12 +65,19 @@ enum ReaderState {
     /// Dropping the reader ends the thread.
     Running { _reader: Reader },
     /// It is needed, but could not start.
-    Failed(io::Error),
+    Failed(StartError),
 }
 
 impl ReaderState {
     const fn is_running(&self) -> bool {
         matches!(self, Self::Running { .. })
+    }
+
+    /// Forgets a failed start, so that [`Domains::update_reader`] tries again.
+    fn allow_retry(&mut self) {
+        if let Self::Failed(_) = self {
+            *self = Self::Stopped;
+        }
     }
 }
 
@@ -122,22 +128,21 @@ impl Domains {
 
     /// Lets resolutions expire if that is due, or if a pod has too many. Returns true if any have.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        if now < self.next_expiry && !lock(&self.shared.resolutions).needs_early_expiry(uptime()) {
+        let is_due = self.next_expiry <= now || lock(&self.shared.resolutions).needs_early_expiry(uptime());
+        if !is_due {
             return false;
         }
         self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
         // A reader that could not start gets another attempt at the same pace.
-        if let ReaderState::Failed(_) = self.reader {
-            self.reader = ReaderState::Stopped;
-        }
+        self.reader.allow_retry();
         lock(&self.shared.resolutions).expire(uptime())
     }
 
-    /// Reads the answers that these rules need, or stops reading.
+    /// Starts the reader if these rules need DNS answers, and stops it otherwise.
     ///
     /// After a start, the engine calls this with the saved policies. So the rules that the last run has left
     /// in the kernel get new openings before the API server has answered.
-    pub(super) fn follow(&mut self, ruleset: &Ruleset) {
+    pub(super) fn update_reader(&mut self, ruleset: &Ruleset) {
         self.shared.assume(ruleset);
         if ruleset.domain_sets.is_empty() {
             self.reader = ReaderState::Stopped;
@@ -161,12 +166,13 @@ impl Domains {
         // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all
         // policies.
         if self.reader.is_running() {
-            ruleset.resolvers = self.resolvers(compiler);
+            ruleset.resolvers = self.trusted_resolvers(compiler);
         }
         self.shared.apply(ruleset)
     }
 
-    fn resolvers(&self, compiler: &Compiler) -> BTreeSet<IpAddr> {
+    /// Returns the operator's resolvers, or else the usual ones of the cluster.
+    fn trusted_resolvers(&self, compiler: &Compiler) -> BTreeSet<IpAddr> {
         let usual = &compiler.cluster().resolvers;
         let mut trusted = self.options.resolvers.clone();
         if trusted.is_empty() {
@@ -197,40 +203,57 @@ impl Domains {
 
     /// Returns the reasons for which pods may not reach the names that their policies allow.
     pub(super) fn warning(&self, compiler: &Compiler) -> Option<String> {
-        let mut found = Vec::new();
+        let since = uptime().saturating_sub(WARNING_SECONDS);
+        let warnings = [
+            self.reader_warning(compiler),
+            self.refused_name_warning(since),
+            self.last_error_warning(since),
+            self.full_pods_warning(compiler, since),
+        ];
+        let found: Vec<_> = warnings.into_iter().flatten().collect();
+        if found.is_empty() { None } else { Some(found.join("; ")) }
+    }
+
+    fn reader_warning(&self, compiler: &Compiler) -> Option<String> {
         match &self.reader {
-            ReaderState::Stopped => {}
-            ReaderState::Running { .. } => found.extend(self.resolver_warning(compiler)),
+            ReaderState::Stopped => None,
+            ReaderState::Running { .. } => self.resolver_warning(compiler),
             ReaderState::Failed(error) => {
-                found.push(format!("domain names in network policies match nothing: {error}"));
+                Some(format!("domain names in network policies match nothing: {error}"))
             }
         }
-        let since = uptime().saturating_sub(WARNING_SECONDS);
-        if let Some(name) = lock(&self.shared.resolutions).refused_name(since) {
-            found.push(format!(
-                "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
-            ));
-        }
-        if let Some(ReaderError { uptime: time, text: error }) = &*lock(&self.shared.last_error)
-            && *time >= since
-        {
-            found.push(format!("network policies may deny connections to allowed domain names: {error}"));
-        }
+    }
 
+    /// `since` is an uptime in seconds, as in the next two functions. Earlier events cause no warning.
+    fn refused_name_warning(&self, since: u64) -> Option<String> {
+        let resolutions = lock(&self.shared.resolutions);
+        let name = resolutions.refused_name(since)?;
+        Some(format!(
+            "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
+        ))
+    }
+
+    fn last_error_warning(&self, since: u64) -> Option<String> {
+        let last_error = lock(&self.shared.last_error);
+        let ReaderError { text, .. } = last_error.as_ref().filter(|error| error.uptime >= since)?;
+        Some(format!("network policies may deny connections to allowed domain names: {text}"))
+    }
+
+    fn full_pods_warning(&self, compiler: &Compiler, since: u64) -> Option<String> {
         let name = |pod| compiler.pod_name(pod).map_or_else(|| format!("{pod}"), ToString::to_string);
         let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
-        if !full.is_empty() {
-            found.push(format!(
-                "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies close their oldest ones early: {}",
-                full.join(", ")
-            ));
+        if full.is_empty() {
+            return None;
         }
-        if found.is_empty() { None } else { Some(found.join("; ")) }
+        Some(format!(
+            "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies close their oldest ones early: {}",
+            full.join(", ")
+        ))
     }
 
     /// Returns a warning if no resolver is trusted, or if a pod uses none of the trusted ones.
     fn resolver_warning(&self, compiler: &Compiler) -> Option<String> {
-        let resolvers = self.resolvers(compiler);
+        let resolvers = self.trusted_resolvers(compiler);
         if resolvers.is_empty() {
             return Some(format!(
                 "domain names in network policies match nothing, because no DNS server is known as trusted: \
@@ -248,8 +271,6 @@ impl Domains {
 
 /// Returns whether a domain name in a policy would allow a denied connection, if the pod had resolved it.
 fn could_name_allow(denial: &Denial, compiler: &Compiler) -> bool {
-    let source = compiler.endpoint(denial.source);
-    let destination = compiler.endpoint(denial.destination);
-    let connection = Connection { source, destination, protocol: denial.protocol, port: denial.port };
-    destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty()
+    let connection = denial.connection(compiler);
+    connection.destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty()
 }

@@ -12,43 +12,44 @@
 //! After a start, the kernel keeps the rules of the last run until the API server has listed the policies.
 //! The policies that the last run saved on the disk are used in two cases: the kernel has lost its rules, or
 //! an ADD has waited `LISTS_TIMEOUT`.
+//!
+//! This file passes the inputs to the compiler, and schedules the work. [`enforce`] changes the kernel, and
+//! [`report`] the status.
 
+mod enforce;
 mod handle;
 mod paced_job;
+mod report;
 mod startup;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 use weave_kernel::Netlink;
 use weave_os::sync::lock;
-use weave_policy::{Change, ClusterState, Compiler, ObjectName, Packet, Update, ipv4, nftables};
+use weave_policy::{Change, ClusterState, Compiler, ObjectName, Update, ipv4};
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use self::handle::{ATTACH_TIMEOUT, Request};
+use self::handle::Request;
 pub use self::handle::{EnforceError, PolicyHandle};
 use self::paced_job::{PacedJob, Pause};
 use self::startup::{LastRun, Startup};
 use super::containers::ContainerNames;
-use super::cut::{CutResult, cut_forbidden};
-use super::denials::{DenialCounter, full_list_warning};
+use super::denials::DenialCounter;
 use super::domains::{DomainOptions, Domains};
-use super::ipv6_gaps;
 use super::saved::{Changed, SavedState};
 use super::table::PolicyTable;
-use super::warnings::{Enforcement, IPVS_DEVICE, UnknownPods};
-use crate::net::{FirewallWatch, Pods, own};
+use super::warnings::{Enforcement, UnknownPods};
+use crate::net::{FirewallWatch, Pods};
 
 /// The pause between two searches for existing connections that the policies forbid. With many connections, a
 /// search takes long. It may use a tenth of a processor.
@@ -100,6 +101,7 @@ pub struct PolicyEngine {
     cut_job: PacedJob,
     /// The comparison of the kernel's rules with the policies.
     verify_job: PacedJob,
+    /// How often the kernel has refused the rules.
     errors: u64,
     denials: DenialCounter,
     denials_due: Instant,
@@ -231,13 +233,7 @@ impl PolicyEngine {
     fn handle(&mut self, request: Request) {
         match request {
             Request::Attach { pod, uid, reply } => {
-                self.pods.attach(&pod);
-                self.update_attached();
-                if let Some(address) = ipv4(pod.address) {
-                    self.compiler.set_sandbox_uid(address, uid);
-                    self.schedule_save(Changed::Pods);
-                }
-                self.announce(std::slice::from_ref(&pod));
+                self.attach(&pod, uid);
                 self.waiting.push(reply);
                 self.startup.on_attach(Instant::now());
             }
@@ -259,18 +255,29 @@ impl PolicyEngine {
                 self.update_attached();
                 self.compiler.remove_unused_uids();
             }
-            Request::Ipv6(range, reply) => {
+            Request::Ipv6 { range, reply } => {
                 self.compiler.set_ipv6(range);
-                drop(reply.send(lock(&self.table).prepare_ipv6(range)));
+                let _not_awaited = reply.send(lock(&self.table).prepare_ipv6(range));
             }
             Request::Read(read) => read(&self.compiler),
         }
     }
 
+    /// Makes a new pod of this node known to the compiler and to the other nodes.
+    fn attach(&mut self, pod: &PodPort, uid: Option<String>) {
+        self.pods.attach(pod);
+        self.update_attached();
+        if let Some(address) = ipv4(pod.address) {
+            self.compiler.set_sandbox_uid(address, uid);
+            self.schedule_save(Changed::Pods);
+        }
+        self.announce(std::slice::from_ref(pod));
+    }
+
     /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster
     /// without policies.
     fn schedule_save(&mut self, changed: Changed) {
-        if self.startup.has_policies() {
+        if self.startup.knows_policies() {
             self.saved.mark_changed(changed);
         }
     }
@@ -301,13 +308,13 @@ impl PolicyEngine {
 
     fn update(&mut self, change: Change) {
         let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
-        let had_policies = self.startup.has_policies();
+        let knew_policies = self.startup.knows_policies();
         self.startup.on_change(&change);
-        let is_first = is_policy && self.compiler.cluster().policies.is_empty();
+        let is_first_policy = is_policy && !self.has_any_policy();
         let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
 
         let has_changed = self.compiler.update(change);
-        if has_changed && had_policies {
+        if has_changed && knew_policies {
             self.schedule_save(if is_policy { Changed::Policies } else { Changed::Pods });
         }
         if is_list_of_pods {
@@ -315,14 +322,14 @@ impl PolicyEngine {
             // in the heap.
             weave_kernel::sys::release_free_memory();
         }
-        if is_first {
+        if is_first_policy {
             // No pod was announced while the cluster had no policy.
             self.announce(&self.pods.current());
         }
 
         if self.startup.has_all_lists() {
             // Empty lists change nothing, but the next run must know that there are no policies.
-            if !had_policies {
+            if !knew_policies {
                 self.saved.mark_changed(Changed::Policies);
             }
             self.inputs.notes.set(ProblemKind::MissingPolicies, None);
@@ -332,31 +339,34 @@ impl PolicyEngine {
     /// Announces these pods' addresses to the other nodes, because the API server may take seconds to report
     /// them. Skips those that it already reports.
     fn announce(&self, pods: &[PodPort]) {
-        let mut addresses = Vec::new();
-        for pod in pods {
-            let Some(name) = name_of(pod) else { continue };
-            let Some(address) = ipv4(pod.address) else { continue };
-            // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so
-            // the other nodes would confuse the two.
-            if self.compiler.is_reported(address, &name) || self.compiler.has_other_uid(address) {
-                continue;
-            }
-            addresses.push(PodAddress {
-                namespace: name.namespace.to_string(),
-                name: name.name.to_string(),
-                address,
-            });
-        }
-
-        if !self.compiler.cluster().policies.is_empty() && !addresses.is_empty() {
+        let addresses: Vec<_> = pods.iter().filter_map(|pod| self.announcement(pod)).collect();
+        if self.has_any_policy() && !addresses.is_empty() {
             // If the queue is full, the peers learn the addresses from the API server.
             let _ = self.inputs.new_pods.try_send(addresses);
         }
     }
 
+    /// Returns `None` if the pod needs no announcement, or must not have one.
+    fn announcement(&self, pod: &PodPort) -> Option<PodAddress> {
+        let name = name_of(pod)?;
+        let address = ipv4(pod.address)?;
+        // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so the other
+        // nodes would confuse the two.
+        if self.compiler.is_reported(address, &name) || self.compiler.has_other_uid(address) {
+            return None;
+        }
+        Some(PodAddress { namespace: name.namespace.to_string(), name: name.name.to_string(), address })
+    }
+
+    /// Returns whether the cluster has at least one network policy.
+    fn has_any_policy(&self) -> bool {
+        !self.compiler.cluster().policies.is_empty()
+    }
+
     /// Does everything that is due.
     fn work(&mut self, now: Instant) {
-        if self.startup.fall_back_to_saved(now) {
+        let has_fallen_back = self.startup.fall_back_to_saved(now);
+        if has_fallen_back {
             tracing::warn!(
                 "the API server has not listed all objects yet, so the last known network policies are in force"
             );
@@ -365,12 +375,13 @@ impl PolicyEngine {
         if self.verify_job.is_due(now) {
             self.verify(now);
         }
-        if self.domains.expire(now) {
+        let has_expired = self.domains.expire(now);
+        if has_expired {
             // The search also finds the expired resolutions that no connection needs.
             self.cut_job.request(now);
         }
         if self.startup.has_pods() {
-            self.domains.follow(self.compiler.ruleset());
+            self.domains.update_reader(self.compiler.ruleset());
         }
 
         if self.startup.may_enforce() {
@@ -390,137 +401,6 @@ impl PolicyEngine {
             self.saved.write(|| self.compiler.small_snapshot());
         }
     }
-
-    fn read_denials(&mut self) {
-        let denials = lock(&self.table).denials();
-        match denials {
-            Ok(denials) => {
-                self.inputs
-                    .notes
-                    .set(ProblemKind::DeniedConnections, full_list_warning(&denials, &self.compiler));
-                self.domains.handle_denials(&denials, &self.compiler);
-                self.denials.update(denials, &self.compiler);
-            }
-            Err(error) => tracing::debug!(%error, "cannot read the denied connections"),
-        }
-    }
-
-    fn update_warnings(&mut self, now: Instant) {
-        let notes = &self.inputs.notes;
-        let is_overdue = self.startup.lacks_policies_after(ATTACH_TIMEOUT, now);
-        let missing = "no pod can start, because the API server has not listed the network policies yet";
-        notes.set(ProblemKind::MissingPolicies, if is_overdue { Some(missing.to_owned()) } else { None });
-
-        if self.container_names.is_none() {
-            notes.set(ProblemKind::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
-        }
-
-        self.enforcement.has_ipvs =
-            !self.compiler.cluster().policies.is_empty() && own::has_device(IPVS_DEVICE);
-        notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
-        notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
-
-        let ipv6 = self.compiler.ruleset().ipv6;
-        notes.set(
-            ProblemKind::Ipv6Gaps,
-            ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range)),
-        );
-    }
-
-    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again
-    /// and reports it.
-    fn verify(&mut self, now: Instant) {
-        let start = processor_time();
-        let was_restored = lock(&self.table).verify();
-        match was_restored {
-            Ok(false) => {}
-            Ok(true) => {
-                tracing::warn!("restored the rules for network policies, which had been changed");
-                if !self.compiler.cluster().policies.is_empty() {
-                    self.enforcement.restored = Some(now);
-                }
-                // Connections that began without the rules would otherwise continue.
-                self.cut_job.request(now);
-            }
-            Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
-        }
-        self.verify_job.finish(processor_time() - start, Some(now + VERIFY_INTERVAL), Instant::now());
-    }
-
-    /// Brings the rules into the kernel, and answers the ADDs that wait for them.
-    fn apply(&mut self, now: Instant) {
-        let result = self.domains.apply(&mut self.compiler);
-        let outcome = match &result {
-            Ok(_) => Ok(()),
-            Err(error) => Err(EnforceError::Refused(error.to_string())),
-        };
-        if outcome.is_err() {
-            self.errors += 1;
-        }
-        if !matches!(result, Ok(false)) {
-            self.cut_job.request(now);
-            self.publish();
-        }
-
-        if self.startup.may_start_pods() {
-            for reply in self.waiting.drain(..) {
-                // The ADD may have given up.
-                let _ = reply.send(outcome.clone());
-            }
-        }
-        self.inputs.notes.set(ProblemKind::RefusedRules, outcome.as_ref().err().map(ToString::to_string));
-    }
-
-    fn publish(&mut self) {
-        let ruleset = self.compiler.ruleset();
-        let pods = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect::<BTreeSet<_>>().len();
-        let policies = self.compiler.cluster().policies.len();
-        let status = PolicyStatus { policies, pods, errors: self.errors, denied: self.denials.counts() };
-        self.status.send_if_modified(|old| std::mem::replace(old, status.clone()) != status);
-    }
-
-    /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
-    fn cut(&mut self) {
-        let start = processor_time();
-        let result = self.search_connections();
-        self.cut_job.finish(processor_time() - start, None, Instant::now());
-        self.enforcement.cut_error = result.as_ref().err().map(ToString::to_string);
-        match result {
-            Ok(cut) if cut.stopped > 0 => {
-                tracing::info!(connections = cut.stopped, "network policies stopped existing connections");
-            }
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "cannot stop existing connections that network policies forbid");
-                self.cut_job.request(Instant::now());
-            }
-        }
-    }
-
-    /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
-    fn search_connections(&mut self) -> io::Result<CutResult> {
-        let ruleset = self.compiler.ruleset();
-        let resolutions = self.domains.resolutions();
-        let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
-        let mut resolved_ends = BTreeSet::new();
-        let result = cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet| {
-            // Pods resolve names during the search, so each connection needs the current ones.
-            let names = lock(resolutions).names(packet.source, packet.destination);
-            if !names.is_empty() {
-                resolved_ends.insert((packet.source, packet.destination));
-            }
-            // A node can always reach its pods.
-            own_addresses.contains(&packet.source) || ruleset.allows_by_names(packet, &names)
-        })?;
-        lock(resolutions).remove_unused(&resolved_ends);
-        Ok(result)
-    }
-}
-
-/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is
-/// paused or throttled. So a pause does not postpone the next comparison or search.
-fn processor_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.

@@ -56,8 +56,22 @@ struct HoldTable {
 struct HeldSource {
     /// The IDs of its packets, the oldest first.
     packets: Vec<u32>,
-    /// `None` while the labels are pending.
-    release_at: Option<Instant>,
+    release: Release,
+}
+
+/// When the packets of an address are released.
+#[derive(Debug, Default)]
+enum Release {
+    /// The container's labels are not known yet.
+    #[default]
+    Pending,
+    At(Instant),
+}
+
+impl HeldSource {
+    fn is_due(&self, now: Instant) -> bool {
+        matches!(self.release, Release::At(due) if due <= now)
+    }
 }
 
 impl PacketHold {
@@ -69,20 +83,26 @@ impl PacketHold {
     pub fn set(&self, addresses: &BTreeSet<IpAddr>, delay: Duration, notes: &Notes) -> io::Result<()> {
         let mut table = lock(&self.0);
         if table.is_none() && !addresses.is_empty() {
-            let queue = PacketQueue::bind(QUEUE, POLL_INTERVAL)?;
-            let created = HoldTable::create()?;
-            let shared = Arc::clone(&self.0);
-            let notes = notes.clone();
-            std::thread::Builder::new()
-                .name("packet-hold".to_owned())
-                .spawn(move || read_queue(queue, &shared, &notes))?;
-            *table = Some(created);
+            *table = Some(self.start(notes)?);
         }
 
         match table.as_mut() {
-            Some(table) => table.set(addresses, Instant::now() + delay),
+            Some(table) => table.set_sources(addresses, Instant::now() + delay),
             None => Ok(()),
         }
+    }
+
+    /// Creates the table, and starts the thread that reads its queue. The caller must hold the lock until it has
+    /// stored the table, because the thread ends if there is none.
+    fn start(&self, notes: &Notes) -> io::Result<HoldTable> {
+        let queue = PacketQueue::bind(QUEUE, POLL_INTERVAL)?;
+        let table = HoldTable::create()?;
+        let shared = Arc::clone(&self.0);
+        let notes = notes.clone();
+        std::thread::Builder::new()
+            .name("packet-hold".to_owned())
+            .spawn(move || read_queue(queue, &shared, &notes))?;
+        Ok(table)
     }
 }
 
@@ -146,41 +166,53 @@ impl HoldTable {
         self.netfilter.transaction(&batch.finish())
     }
 
-    fn set(&mut self, addresses: &BTreeSet<IpAddr>, release_at: Instant) -> io::Result<()> {
+    /// Holds the packets from these addresses, and schedules the release of all others.
+    fn set_sources(&mut self, addresses: &BTreeSet<IpAddr>, release_at: Instant) -> io::Result<()> {
         for source in self.sources.values_mut() {
-            source.release_at.get_or_insert(release_at);
+            if let Release::Pending = source.release {
+                source.release = Release::At(release_at);
+            }
         }
 
         let count_before = self.sources.len();
         for &address in addresses {
-            self.sources.entry(address).or_default().release_at = None;
+            self.sources.entry(address).or_default().release = Release::Pending;
         }
-        if self.sources.len() > count_before && self.write_sets().is_err() {
-            // Another program may have deleted the table.
+        if self.sources.len() == count_before {
+            return Ok(());
+        }
+        self.write_sets().or_else(|_| {
+            // Another program may have deleted the table. Any other error occurs again.
             self.write_table()?;
-            self.write_sets()?;
+            self.write_sets()
+        })
+    }
+
+    /// Handles a new packet, if there is one, and releases those that are due.
+    fn handle(&mut self, queue: &PacketQueue, packet: Option<HeldPacket>) -> io::Result<()> {
+        let now = Instant::now();
+        if !self.sources.is_empty() {
+            self.last_used = now;
+        }
+        if let Some(packet) = packet {
+            self.hold_or_release(queue, &packet)?;
+        }
+        self.release_due(queue, now)
+    }
+
+    /// Holds a packet if its source is held and has room for it.
+    fn hold_or_release(&mut self, queue: &PacketQueue, packet: &HeldPacket) -> io::Result<()> {
+        match source_address(&packet.bytes).and_then(|address| self.sources.get_mut(&address)) {
+            Some(source) if source.packets.len() < MAX_PACKETS => source.packets.push(packet.id),
+            Some(_) | None => queue.release_only(packet.id)?,
         }
         Ok(())
     }
 
-    /// Holds or releases a new packet, and releases those that are due.
-    fn handle(&mut self, queue: &PacketQueue, packet: Option<HeldPacket>) -> io::Result<()> {
-        let now = Instant::now();
+    /// Releases the packets of the sources that are due, and removes these from the kernel's sets.
+    fn release_due(&mut self, queue: &PacketQueue, now: Instant) -> io::Result<()> {
         let count_before = self.sources.len();
-        if count_before > 0 {
-            self.last_used = now;
-        }
-
-        if let Some(HeldPacket { id, bytes, .. }) = packet {
-            match source_address(&bytes).and_then(|address| self.sources.get_mut(&address)) {
-                Some(source) if source.packets.len() < MAX_PACKETS => source.packets.push(id),
-                Some(_) | None => queue.release_only(id)?,
-            }
-        }
-
-        for (_, source) in
-            self.sources.extract_if(.., |_, source| source.release_at.is_some_and(|due| due <= now))
-        {
+        for (_, source) in self.sources.extract_if(.., |_, source| source.is_due(now)) {
             for id in source.packets {
                 queue.release_only(id)?;
             }

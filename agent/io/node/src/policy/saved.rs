@@ -99,8 +99,7 @@ impl SavedState {
     /// and a slow disk takes longer. While a write is in progress, the next one is postponed, because each
     /// write holds a copy of the state.
     pub(super) fn write(&mut self, snapshot: impl FnOnce() -> Snapshot) {
-        let is_writing = Arc::strong_count(&self.file) > 1;
-        if is_writing {
+        if self.is_writing() {
             self.due = Some(Instant::now() + BUSY_INTERVAL);
             return;
         }
@@ -108,7 +107,13 @@ impl SavedState {
         self.last_write = Instant::now();
         *lock(&self.file.newest) = Some(snapshot());
         let file = Arc::clone(&self.file);
+        // `finish` waits for this thread by the lock `writing`.
         drop(tokio::task::spawn_blocking(move || file.write_newest()));
+    }
+
+    /// Returns whether a thread writes, or is about to. Each has a reference to the file until it ends.
+    fn is_writing(&self) -> bool {
+        Arc::strong_count(&self.file) > 1
     }
 
     /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without
@@ -127,10 +132,13 @@ impl SavedFile {
     fn write_newest(&self) {
         let _writing = lock(&self.writing);
         let Some(cluster) = lock(&self.newest).take() else { return };
-        let written = self.file.write_json(&cluster);
-        self.has_failed.store(written.is_err(), Ordering::Relaxed);
-        if let Ok(len) = written {
-            self.len.store(len, Ordering::Relaxed);
+        match self.file.write_json(&cluster) {
+            Ok(len) => {
+                self.has_failed.store(false, Ordering::Relaxed);
+                self.len.store(len, Ordering::Relaxed);
+            }
+            // `DataFile` has already reported the error in the status.
+            Err(_) => self.has_failed.store(true, Ordering::Relaxed),
         }
     }
 }

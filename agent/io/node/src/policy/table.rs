@@ -14,7 +14,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{elements, list};
 use weave_nftables::{Batch, Element, IpFamily, Object, TableFamily, address_from, kind};
-use weave_policy::{Direction, Opening, Protocol, Ruleset, nftables};
+use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Ipv6Range, Names};
 
 use crate::firewall::elements::POLICY_TABLE;
@@ -48,6 +48,18 @@ pub struct Denial {
     pub packets: u64,
 }
 
+impl Denial {
+    /// Returns the denied connection, with what the compiler knows about its ends.
+    pub(super) fn connection<'a>(&self, compiler: &'a Compiler) -> Connection<'a> {
+        Connection {
+            source: compiler.endpoint(self.source),
+            destination: compiler.endpoint(self.destination),
+            protocol: self.protocol,
+            port: self.port,
+        }
+    }
+}
+
 impl PolicyTable {
     /// Prepares changes in the network namespace of the calling thread. Changes nothing.
     ///
@@ -63,18 +75,24 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the kernel refuses. Then the old rules stay in force.
     pub fn apply(&mut self, desired: &Ruleset) -> io::Result<bool> {
-        match &self.applied {
-            Some(applied) if applied == desired => return Ok(false),
-            Some(applied) => match nftables::difference(applied, desired) {
-                Some(transaction) => self.change(&transaction, desired)?,
-                None => self.replace(desired)?,
-            },
-            None if self.is_in_kernel(desired)? => {
-                self.applied = Some(desired.clone());
-                return Ok(false);
-            }
+        let Some(applied) = &self.applied else { return self.adopt_or_replace(desired) };
+        if applied == desired {
+            return Ok(false);
+        }
+        match nftables::difference(applied, desired) {
+            Some(transaction) => self.change(&transaction, desired)?,
             None => self.replace(desired)?,
         }
+        Ok(true)
+    }
+
+    /// Compares the kernel's tables with `desired`, and replaces them if they differ. Returns whether it did.
+    fn adopt_or_replace(&mut self, desired: &Ruleset) -> io::Result<bool> {
+        if self.is_in_kernel(desired)? {
+            self.applied = Some(desired.clone());
+            return Ok(false);
+        }
+        self.replace(desired)?;
         Ok(true)
     }
 
@@ -106,10 +124,11 @@ impl PolicyTable {
     /// Restores the table if another program has changed it. Returns true if it was restored.
     ///
     /// # Errors
-    /// Returns an error if the table cannot be read or replaced.
+    /// Returns an error if the table cannot be read or replaced. Its content is unknown then, so the next
+    /// [`Self::apply`] compares it again.
     pub fn verify(&mut self) -> io::Result<bool> {
         let Some(applied) = self.applied.take() else { return Ok(false) };
-        self.apply(&applied)
+        self.adopt_or_replace(&applied)
     }
 
     /// Returns whether the kernel has the table, with any content.
@@ -148,7 +167,8 @@ impl PolicyTable {
     /// Returns an error if the table cannot be read or changed.
     pub fn prepare_ipv6(&mut self, range: Option<Ipv6Range>) -> io::Result<bool> {
         let found = self.elements(TableFamily::Inet, nftables::IPV6_RANGE)?;
-        if found == range.map(nftables::range_element).into_iter().collect() {
+        let desired: BTreeSet<_> = range.map(nftables::range_element).into_iter().collect();
+        if found == desired {
             return Ok(false);
         }
         self.applied = None;
@@ -192,7 +212,7 @@ impl PolicyTable {
                 for family in [IpFamily::V4, IpFamily::V6] {
                     let set = nftables::set_name(nftables::denials_set(direction), family);
                     let elements = self.elements(table, &set)?;
-                    denials.extend(elements.iter().filter_map(|element| denial(direction, element)));
+                    denials.extend(elements.iter().filter_map(|element| parse_denial(direction, element)));
                 }
             }
         }
@@ -201,9 +221,10 @@ impl PolicyTable {
 
     /// Sends the transaction that leads to `desired`. Replaces the tables if the kernel refuses it.
     fn change(&mut self, transaction: &[Vec<u8>], desired: &Ruleset) -> io::Result<()> {
-        // A transaction that has only its first and its last message would get no reply.
-        let has_changes = transaction.len() > 2;
-        if has_changes && let Err(error) = self.netfilter.transaction(transaction) {
+        // The kernel would not reply to an empty transaction.
+        let sent =
+            if Batch::has_changes(transaction) { self.netfilter.transaction(transaction) } else { Ok(()) };
+        if let Err(error) = sent {
             tracing::warn!(%error, "replacing the policy table after a failed change");
             return self.replace(desired);
         }
@@ -252,7 +273,7 @@ impl PolicyTable {
 }
 
 /// Reads an element of a set of denials: source, destination, protocol and port, each padded to four bytes.
-fn denial(direction: Direction, element: &Element) -> Option<Denial> {
+fn parse_denial(direction: Direction, element: &Element) -> Option<Denial> {
     let (addresses, &[protocol, _, _, _, high, low, _, _]) = element.key.split_last_chunk()?;
     let (source, destination) = addresses.split_at(addresses.len() / 2);
     Some(Denial {

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use weave_kernel::Netlink;
 use weave_kernel::queue::{HeldPacket, PacketQueue};
+use weave_kernel::{KernelError, Netlink};
 use weave_nftables::Hook;
 use weave_os::sync::lock;
 use weave_policy::DnsAnswer;
@@ -29,8 +29,26 @@ use super::shared::Shared;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
 
-const MISSING_MODULES: &str = "the kernel needs the modules nft_compat and xt_NFQUEUE (on RHEL 10 and its relatives, \
-     install the package kernel-modules-extra of the running kernel)";
+/// Why the thread could not start.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StartError {
+    #[error(transparent)]
+    Netfilter(#[from] KernelError),
+    #[error(
+        "the kernel needs the modules nft_compat and xt_NFQUEUE (on RHEL 10 and its relatives, install the package \
+         kernel-modules-extra of the running kernel): {0}"
+    )]
+    QueueRule(io::Error),
+    #[error(
+        "the kernel lacks the module nfnetlink_queue, or another program reads the queue {queue}: {0}",
+        queue = DNS_QUEUE
+    )]
+    BindQueue(io::Error),
+    #[error("cannot use 127.0.0.1: {0}")]
+    Loopback(io::Error),
+    #[error(transparent)]
+    Thread(io::Error),
+}
 
 /// The running thread. Dropping it releases the held packets, and ends the thread.
 pub(super) struct Reader {
@@ -45,14 +63,16 @@ struct Sockets {
 }
 
 impl Reader {
-    /// # Errors
-    /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
-    pub(super) fn start(shared: Shared, journal_file: &DataFile, min_ttl: u32) -> io::Result<Self> {
+    /// Becomes the reader of the kernel's queue, and starts the thread.
+    pub(super) fn start(shared: Shared, journal_file: &DataFile, min_ttl: u32) -> Result<Self, StartError> {
         let sockets = Arc::new(Sockets::open()?);
         let journal = Journal::new(journal_file);
         let worker =
             Worker { sockets: Arc::clone(&sockets), shared, journal, lookups: Lookups::default(), min_ttl };
-        let thread = std::thread::Builder::new().name("dns-reader".to_owned()).spawn(|| worker.run())?;
+        let thread = std::thread::Builder::new()
+            .name("dns-reader".to_owned())
+            .spawn(|| worker.run())
+            .map_err(StartError::Thread)?;
         Ok(Self { sockets, thread: Some(thread) })
     }
 }
@@ -69,21 +89,11 @@ impl Drop for Reader {
 }
 
 impl Sockets {
-    fn open() -> io::Result<Self> {
-        let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
-        netfilter
-            .transaction(&queue_probe())
-            .map_err(|error| io::Error::other(format!("{MISSING_MODULES}: {error}")))?;
-        drop(netfilter);
-
-        let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(|error| {
-    io::Error::other(format!(
-        "the kernel lacks the module nfnetlink_queue, or another program reads the queue {DNS_QUEUE}: \
-                 {error}"
-    ))
-})?;
-        let heartbeats = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
-            .map_err(|error| io::Error::other(format!("cannot use 127.0.0.1: {error}")))?;
+    fn open() -> Result<Self, StartError> {
+        // The kernel must accept a rule with a queue. Otherwise it would refuse all policies.
+        Netlink::open_netfilter()?.transaction(&queue_probe()).map_err(StartError::QueueRule)?;
+        let queue = PacketQueue::bind(DNS_QUEUE, HEARTBEAT_INTERVAL).map_err(StartError::BindQueue)?;
+        let heartbeats = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).map_err(StartError::Loopback)?;
         Ok(Self { queue, heartbeats, is_closed: AtomicBool::new(false) })
     }
 

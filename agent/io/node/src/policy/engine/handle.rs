@@ -41,15 +41,16 @@ pub enum EnforceError {
     Stopping,
 }
 
-/// Access to the task that enforces network policies. Without a task, all functions do nothing.
+/// Access to the task that enforces network policies. The default handle has no task, and is for agents that enforce none.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyHandle {
-    connection: Option<Connection>,
+    /// `None` if there is no task. Pods are then attached at once, and nothing is known about policies.
+    engine: Option<EngineChannels>,
     gate: AttachGate,
 }
 
 #[derive(Debug, Clone)]
-struct Connection {
+struct EngineChannels {
     requests: mpsc::Sender<Request>,
     status: watch::Receiver<PolicyStatus>,
     resolutions: Arc<Mutex<Resolutions>>,
@@ -57,11 +58,8 @@ struct Connection {
 
 pub(super) enum Request {
     /// A new pod.
-    Attach {
-        pod: PodPort,
-        uid: Option<String>,
-        reply: oneshot::Sender<Result<(), EnforceError>>,
-    },
+    Attach { pod: PodPort, uid: Option<String>, reply: oneshot::Sender<Result<(), EnforceError>> },
+    /// The pod with this host interface is gone.
     Detach(String),
     /// All objects of an agent without Kubernetes.
     Containers {
@@ -72,7 +70,7 @@ pub(super) enum Request {
     /// All pods of this node, as of some moments ago.
     List(Vec<PodPort>),
     /// The IPv6 addresses of pods.
-    Ipv6(Option<Ipv6Range>, oneshot::Sender<io::Result<bool>>),
+    Ipv6 { range: Option<Ipv6Range>, reply: oneshot::Sender<io::Result<bool>> },
     /// Calls the function with the known objects.
     Read(Box<dyn FnOnce(&Compiler) + Send>),
 }
@@ -83,7 +81,7 @@ impl PolicyHandle {
         status: watch::Receiver<PolicyStatus>,
         resolutions: Arc<Mutex<Resolutions>>,
     ) -> Self {
-        Self { connection: Some(Connection { requests, status, resolutions }), gate: AttachGate::default() }
+        Self { engine: Some(EngineChannels { requests, status, resolutions }), gate: AttachGate::default() }
     }
 
     /// Returns when the kernel has the rules for a new pod.
@@ -101,7 +99,7 @@ impl PolicyHandle {
 
     /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
     pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
-        let Some(Connection { requests, .. }) = &self.connection else { return Ok(()) };
+        let Some(EngineChannels { requests, .. }) = &self.engine else { return Ok(()) };
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         timeout_at(deadline, self.gate.pass()).await.map_err(|_| EnforceError::PodsNotListed)?;
         let (reply, committed) = oneshot::channel();
@@ -116,7 +114,8 @@ impl PolicyHandle {
     /// rules. From then on, the rules isolate each container that `names` lacks.
     ///
     /// # Errors
-    /// Returns an error if the kernel refuses the rules. The task tries again by itself.
+    /// Returns an error if the kernel refuses the rules. The task tries again by itself. Without a task, the
+    /// error is [`EnforceError::Stopping`].
     pub async fn set_containers(
         &self,
         cluster: ClusterState,
@@ -151,12 +150,12 @@ impl PolicyHandle {
     /// # Errors
     /// Returns an error if the kernel refuses. The node must not forward IPv6 then.
     pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<bool> {
-        if self.connection.is_none() {
+        if self.engine.is_none() {
             return Ok(false);
         }
         let (reply, result) = oneshot::channel();
-        self.send(Request::Ipv6(range, reply)).await;
-        result.await.map_err(|_| io::Error::other("the agent is stopping"))?
+        self.send(Request::Ipv6 { range, reply }).await;
+        result.await.map_err(|_| io::Error::other(EnforceError::Stopping))?
     }
 
     /// Returns what the function returns for the known objects. `None` if policies are not enforced.
@@ -173,30 +172,32 @@ impl PolicyHandle {
     /// Returns the domain names for which a pod of this node has got an address. Those that its policies
     /// allow come first.
     pub fn domain_names(&self, pod: IpAddr, address: IpAddr) -> Vec<DomainName> {
-        let Some(connection) = &self.connection else { return Vec::new() };
-        lock(&connection.resolutions).names(pod, address)
+        let Some(engine) = &self.engine else { return Vec::new() };
+        lock(&engine.resolutions).names(pod, address)
     }
 
     /// Returns the valid resolutions of each pod of this node whose policies have domain names. Times are
     /// seconds since 1970.
     pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<Resolution>> {
-        let Some(connection) = &self.connection else { return BTreeMap::new() };
-        let mut by_address = lock(&connection.resolutions).valid_by_pod();
+        let Some(engine) = &self.engine else { return BTreeMap::new() };
+        let mut by_address = lock(&engine.resolutions).valid_by_pod();
         let boot_time = clock::boot_time();
         for resolution in by_address.values_mut().flatten() {
             resolution.expires += boot_time;
         }
 
+        // The task ends only with the agent, whose pods' names then no longer matter.
         self.read(|compiler| by_pod_name(by_address, compiler)).await.unwrap_or_default()
     }
 
     /// Returns the status. `None` if policies are not enforced.
     pub fn status(&self) -> Option<PolicyStatus> {
-        Some(self.connection.as_ref()?.status.borrow().clone())
+        Some(self.engine.as_ref()?.status.borrow().clone())
     }
 
+    /// Sends a request. Without a task it is dropped, which closes the channel for its reply.
     async fn send(&self, request: Request) {
-        if let Some(Connection { requests, .. }) = &self.connection {
+        if let Some(EngineChannels { requests, .. }) = &self.engine {
             // The task ends only with the agent.
             let _ = requests.send(request).await;
         }

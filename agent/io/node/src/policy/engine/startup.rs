@@ -115,13 +115,13 @@ impl Startup {
     }
 
     /// Returns whether policies are known, from the API server or from the last run.
-    pub(super) const fn has_policies(&self) -> bool {
+    pub(super) const fn knows_policies(&self) -> bool {
         !matches!(self.policies, Policies::Unknown)
     }
 
     /// Returns whether no policies are known although `timeout` has passed since the start.
     pub(super) fn lacks_policies_after(&self, timeout: Duration, now: Instant) -> bool {
-        !self.has_policies() && self.started + timeout <= now
+        !self.knows_policies() && self.started + timeout <= now
     }
 
     /// Returns whether the compiled rules may replace those in the kernel.
@@ -146,9 +146,9 @@ mod tests {
         let mut startup = Startup::new(LastRun { has_saved_policies: false, has_rules: false }, now);
         startup.on_attach(now);
         startup.on_change(&Change::NetworkPolicies(Update::All([].into())));
-        assert!(!startup.fall_back_to_saved(now + LISTS_TIMEOUT) && !startup.has_policies());
+        assert!(!startup.fall_back_to_saved(now + LISTS_TIMEOUT) && !startup.knows_policies());
         startup.on_change(&Change::UnreadableClusterNetworkPolicies);
-        assert!(startup.has_policies() && !startup.may_enforce());
+        assert!(startup.knows_policies() && !startup.may_enforce());
         startup.on_pods_listed();
         assert!(startup.may_enforce() && startup.may_start_pods());
     }

@@ -1,0 +1,120 @@
+//! The engine's work on the kernel: writes the rules, restores them, and *cuts* (stops) the connections that they forbid.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+use weave_os::sync::lock;
+use weave_policy::{Packet, nftables};
+use weave_reporting::notes::ProblemKind;
+
+use super::handle::EnforceError;
+use super::{PolicyEngine, VERIFY_INTERVAL};
+use crate::net::own;
+use crate::policy::cut::{CutResult, cut_forbidden};
+
+impl PolicyEngine {
+    /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again
+    /// and reports it.
+    pub(super) fn verify(&mut self, now: Instant) {
+        let start = processor_time();
+        let was_restored = lock(&self.table).verify();
+        match was_restored {
+            Ok(false) => {}
+            Ok(true) => {
+                tracing::warn!("restored the rules for network policies, which had been changed");
+                if self.has_any_policy() {
+                    self.enforcement.restored = Some(now);
+                }
+                // Connections that began without the rules would otherwise continue.
+                self.cut_job.request(now);
+            }
+            Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
+        }
+        self.verify_job.finish(processor_time() - start, Some(now + VERIFY_INTERVAL), Instant::now());
+    }
+
+    /// Brings the rules into the kernel, and answers the ADDs that wait for them.
+    pub(super) fn apply(&mut self, now: Instant) {
+        let result = self.write_rules(now);
+        if self.startup.may_start_pods() {
+            for reply in self.waiting.drain(..) {
+                // The ADD may have given up.
+                let _ = reply.send(result.clone());
+            }
+        }
+        self.inputs.notes.set(ProblemKind::RefusedRules, result.err().map(|error| error.to_string()));
+    }
+
+    fn write_rules(&mut self, now: Instant) -> Result<(), EnforceError> {
+        match self.domains.apply(&mut self.compiler) {
+            Ok(has_changed) => {
+                if has_changed {
+                    self.on_new_rules(now);
+                }
+                Ok(())
+            }
+            Err(error) => {
+                self.errors += 1;
+                // The search for forbidden connections uses the compiler's rules, so it is needed anyway.
+                self.on_new_rules(now);
+                Err(EnforceError::Refused(error.to_string()))
+            }
+        }
+    }
+
+    fn on_new_rules(&mut self, now: Instant) {
+        self.cut_job.request(now);
+        self.publish();
+    }
+
+    /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
+    pub(super) fn cut(&mut self) {
+        let start = processor_time();
+        let result = self.search_connections();
+        self.cut_job.finish(processor_time() - start, None, Instant::now());
+        match result {
+            Ok(cut) => {
+                self.enforcement.cut_error = None;
+                if cut.stopped > 0 {
+                    tracing::info!(
+                        connections = cut.stopped,
+                        "network policies stopped existing connections"
+                    );
+                }
+            }
+            Err(error) => {
+                self.enforcement.cut_error = Some(error.to_string());
+                tracing::warn!(%error, "cannot stop existing connections that network policies forbid");
+                self.cut_job.request(Instant::now());
+            }
+        }
+    }
+
+    /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
+    fn search_connections(&mut self) -> io::Result<CutResult> {
+        let ruleset = self.compiler.ruleset();
+        let resolutions = self.domains.resolutions();
+        let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
+        let mut resolved_ends = BTreeSet::new();
+        let result = cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet| {
+            // Pods resolve names during the search, so each connection needs the current ones.
+            let names = lock(resolutions).names(packet.source, packet.destination);
+            if !names.is_empty() {
+                resolved_ends.insert((packet.source, packet.destination));
+            }
+            // A node can always reach its pods.
+            own_addresses.contains(&packet.source) || ruleset.allows_by_names(packet, &names)
+        })?;
+        lock(resolutions).remove_unused(&resolved_ends);
+        Ok(result)
+    }
+}
+
+/// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is
+/// paused or throttled. So a pause does not postpone the next comparison or search.
+fn processor_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
