@@ -18,7 +18,7 @@ use weave_proto::Names;
 use super::entries::ForwardingEntries;
 use crate::firewall::elements::{IPV4, IPV6};
 use crate::net::messages::{by_name, device_info, no_ipv6_addresses, tunnel, up, vxlan_settings};
-use crate::net::observe;
+use crate::net::observe::{self, ObservedDevice};
 
 /// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when
 /// the node's shrinks. With this value, their frames still fit.
@@ -33,6 +33,25 @@ pub(super) fn groups_by_port(
     names: &Names,
     bridge: u32,
 ) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, KernelError> {
+    let mut groups = groups_by_index(netlink, bridge)?;
+    // Listing all devices is not worth it while only the bridge itself has groups.
+    if groups.keys().all(|&port| port == bridge) {
+        return Ok(BTreeMap::new());
+    }
+
+    let mut by_name = BTreeMap::new();
+    for (name, device) in observe::devices(netlink)? {
+        if names.is_port(&name)
+            && let Some(joined) = groups.remove(&device.index)
+        {
+            by_name.insert(name, joined);
+        }
+    }
+    Ok(by_name)
+}
+
+/// Reads the bridge's multicast database. Returns the groups by the index of the port, or of the bridge itself.
+fn groups_by_index(netlink: &Netlink, bridge: u32) -> Result<BTreeMap<u32, BTreeSet<IpAddr>>, KernelError> {
     let mut request = Message::new(RTM_GETMDB, NLM_F_REQUEST | NLM_F_DUMP, AddressFamily::Bridge.into());
     // `struct br_port_msg` has the family, and then the index of a bridge. A request cannot select one.
     request.raw(&[0; 4]);
@@ -54,21 +73,7 @@ pub(super) fn groups_by_port(
             groups.entry(port).or_default().insert(group);
         }
     }
-
-    // Listing all devices is not worth it while only the bridge itself has groups.
-    if groups.keys().all(|&port| port == bridge) {
-        return Ok(BTreeMap::new());
-    }
-
-    let mut by_name = BTreeMap::new();
-    for (name, device) in observe::devices(netlink)? {
-        if names.is_port(&name)
-            && let Some(joined) = groups.remove(&device.index)
-        {
-            by_name.insert(name, joined);
-        }
-    }
-    Ok(by_name)
+    Ok(groups)
 }
 
 /// Returns the values of the attributes of one type in a list.
@@ -110,37 +115,49 @@ pub(super) fn ensure_device(
 ) -> Result<EnsuredDevice, KernelError> {
     let found = observe::device_by_name(netlink, MULTICAST_VXLAN)?;
     if let Some(device) = &found
-        && device.up
-        && device.master == Some(bridge)
-        && device.mtu == DEVICE_MTU
+        && is_set_up(device, bridge)
     {
         return Ok(EnsuredDevice { index: device.index, has_changed: false });
     }
 
     let step = format!("set up the device {MULTICAST_VXLAN}");
-    let change = |message| ChangeRequest::modify(&step, RouteNetlinkMessage::NewLink(message));
     let mut changes = Vec::new();
     if found.is_none() {
-        let mut settings = vxlan_settings(names, MULTICAST_VXLAN_ID);
-        settings.push(InfoVxlan::Ttl(MULTICAST_VXLAN_TTL));
-        let message = by_name(MULTICAST_VXLAN, [device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))]);
-        changes.push(ChangeRequest::create(&step, RouteNetlinkMessage::NewLink(message)));
+        changes.push(ChangeRequest::create(&step, RouteNetlinkMessage::NewLink(new_device(names))));
     }
-
-    let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
-    changes.push(change(by_name(MULTICAST_VXLAN, into_bridge)));
-    // With an address, the device would send to the other nodes by itself. The file exists if the kernel
-    // supports IPv6.
-    if std::path::Path::new("/proc/net/if_inet6").exists() {
-        changes.push(change(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()])));
+    for message in device_settings(bridge) {
+        changes.push(ChangeRequest::modify(&step, RouteNetlinkMessage::NewLink(message)));
     }
-    changes.push(change(port_settings()));
     netlink.apply(changes)?;
 
     match observe::device_by_name(netlink, MULTICAST_VXLAN)? {
         Some(device) => Ok(EnsuredDevice { index: device.index, has_changed: true }),
         None => Err(KernelError::Step { step, error: std::io::ErrorKind::NotFound.into() }),
     }
+}
+
+fn is_set_up(device: &ObservedDevice, bridge: u32) -> bool {
+    device.up && device.master == Some(bridge) && device.mtu == DEVICE_MTU
+}
+
+/// Returns the request that creates the VXLAN device.
+fn new_device(names: &Names) -> LinkMessage {
+    let mut settings = vxlan_settings(names, MULTICAST_VXLAN_ID);
+    settings.push(InfoVxlan::Ttl(MULTICAST_VXLAN_TTL));
+    by_name(MULTICAST_VXLAN, [device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))])
+}
+
+/// Returns the requests that make the existing device a port of the bridge, in order.
+fn device_settings(bridge: u32) -> Vec<LinkMessage> {
+    let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
+    let mut messages = vec![by_name(MULTICAST_VXLAN, into_bridge)];
+    // With an address, the device would send to the other nodes by itself.
+    let kernel_has_ipv6 = std::path::Path::new("/proc/net/if_inet6").exists();
+    if kernel_has_ipv6 {
+        messages.push(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()]));
+    }
+    messages.push(port_settings());
+    messages
 }
 
 /// Returns the request that sets the VXLAN device up as a port of the bridge. It is marked as a multicast

@@ -71,6 +71,49 @@ impl Remote {
     }
 }
 
+/// The result of an update without an error.
+enum Update {
+    /// The device has these forwarding entries now.
+    Applied(ForwardingEntries),
+    /// The bridge does not exist yet, or the router has not published its paths.
+    NotReady,
+}
+
+/// Remembers the device's forwarding entries, so that most updates need not read them from the kernel.
+struct EntryCache {
+    /// `None` while they are unknown.
+    entries: Option<ForwardingEntries>,
+    /// When an update is due that reads them from the kernel.
+    verify_at: Instant,
+}
+
+impl EntryCache {
+    /// Takes the entries for an update. `None` if it must read them from the kernel.
+    fn take(&mut self, now: Instant) -> Option<ForwardingEntries> {
+        if self.verify_at <= now {
+            self.entries = None;
+            self.verify_at = now + VERIFY_INTERVAL;
+        }
+        self.entries.take()
+    }
+
+    /// Stores the entries that an update has applied, or else schedules the next attempt.
+    fn on_update(&mut self, result: Result<Update, KernelError>, now: Instant) {
+        match result {
+            Ok(Update::Applied(entries)) => self.entries = Some(entries),
+            Ok(Update::NotReady) | Err(_) => self.verify_at = now + RETRY_INTERVAL,
+        }
+    }
+}
+
+/// What an update does with the entries of a peer whose listing has not arrived.
+#[derive(Clone, Copy)]
+enum Unlisted {
+    /// They may be from the agent's last run, and still right.
+    Keep,
+    Remove,
+}
+
 /// The task that keeps the groups and the forwarding entries up to date.
 #[derive(Debug)]
 pub struct Multicast {
@@ -94,36 +137,29 @@ impl Multicast {
         let netlink = Netlink::open_route()?;
         let mut groups = GroupWatch::open()?;
         let keeps_earlier_until = Instant::now() + EARLIER_ENTRIES_LIFETIME;
-        // The entries after the last update. With `None`, the next update reads them from the kernel.
-        let mut applied = None;
-        let mut verify_at = Instant::now();
+        let mut cache = EntryCache { entries: None, verify_at: Instant::now() };
         let mut excess = Excess::default();
         loop {
-            if verify_at <= Instant::now() {
-                applied = None;
-                verify_at = Instant::now() + VERIFY_INTERVAL;
-            }
-
-            let keeps_earlier = Instant::now() < keeps_earlier_until;
-            let result = block_in_place(|| self.update(&netlink, applied.take(), keeps_earlier, &mut excess));
+            let now = Instant::now();
+            let applied = cache.take(now);
+            let unlisted = if now < keeps_earlier_until { Unlisted::Keep } else { Unlisted::Remove };
+            let result = block_in_place(|| self.update(&netlink, applied, unlisted, &mut excess));
             self.report(&excess, result.as_ref().err()).await;
-            applied = result.ok().flatten();
-            if applied.is_none() {
-                verify_at = Instant::now() + RETRY_INTERVAL;
-            }
+            cache.on_update(result, Instant::now());
 
             sleep(UPDATE_INTERVAL).await;
             tokio::select! {
                 () = groups.changed() => {}
                 changed = self.directory.changed() => if changed.is_err() { return Ok(()) },
                 changed = self.remotes.changed() => if changed.is_err() { return Ok(()) },
-                () = sleep_until(verify_at) => {}
+                () = sleep_until(cache.verify_at) => {}
             }
         }
     }
 
     /// Sets the warnings about the limits that pods have reached, and about the error of the last update.
     async fn report(&self, excess: &Excess, error: Option<&KernelError>) {
+        // Without the list of pods, the warning names their ports.
         let pods = if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
         self.notes.set(ProblemKind::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
 
@@ -151,31 +187,34 @@ impl Multicast {
         Ok(())
     }
 
-    /// Publishes the members, notes the `excess`, and updates the device. Returns its entries, or `None` if
-    /// the bridge or the paths are not known yet. With `keeps_earlier`, a peer whose listing has not arrived
-    /// keeps its entries.
+    /// Publishes the members, notes the `excess`, and updates the device. `applied` are its entries, if known.
     fn update(
         &mut self,
         netlink: &Netlink,
         applied: Option<ForwardingEntries>,
-        keeps_earlier: bool,
+        unlisted: Unlisted,
         excess: &mut Excess,
-    ) -> Result<Option<ForwardingEntries>, KernelError> {
-        let Some(bridge) = observe::device_by_name(netlink, self.names.bridge)? else { return Ok(None) };
+    ) -> Result<Update, KernelError> {
+        let Some(bridge) = observe::device_by_name(netlink, self.names.bridge)? else {
+            return Ok(Update::NotReady);
+        };
         self.publish_members(netlink, &bridge, excess)?;
 
-        let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(None) };
+        let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(Update::NotReady) };
         let device = kernel::ensure_device(netlink, self.names, bridge.index)?;
         let found = match applied {
             Some(entries) if !device.has_changed => entries,
             _ => observe::tunnels(netlink, device.index)?.into_iter().collect(),
         };
 
-        let earlier = if keeps_earlier { Some(&found) } else { None };
+        let earlier = match unlisted {
+            Unlisted::Keep => Some(&found),
+            Unlisted::Remove => None,
+        };
         let remotes = remotes.into_iter().map(|(peer, remote)| (peer, remote.address(bridge.mtu))).collect();
         let desired = entries::desired(&self.directory.borrow_and_update(), &remotes, earlier);
         kernel::change_entries(netlink, device.index, &found, &desired)?;
-        Ok(Some(desired))
+        Ok(Update::Applied(desired))
     }
 }
 
