@@ -11,12 +11,11 @@ use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
 use weave_proto::Names;
 use weave_proto::names::USUAL;
 
-use super::iptables_legacy;
-
 use super::foreign::{Backend, ForeignChain};
 use super::iptables::{
     COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, has_our_comment, legacy_program, nft_program, run,
 };
+use super::iptables_legacy;
 
 /// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns
 /// the added rules.
@@ -29,10 +28,10 @@ pub(crate) fn insert_accept_rules(
     let mut changed = Vec::new();
     let forward_chains = || chains.iter().filter(|chain| is_iptables_forward(chain, family));
     if forward_chains().any(|chain| chain.backend == Backend::Nftables(family.into())) {
-        changed.extend(accept_nft(netfilter, names, family)?);
+        changed.extend(insert_nft(netfilter, names, family)?);
     }
     if forward_chains().any(ForeignChain::is_legacy) {
-        changed.extend(accept_legacy(names, family)?);
+        changed.extend(insert_legacy(names, family)?);
     }
     Ok(changed)
 }
@@ -44,7 +43,7 @@ fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
 /// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
 /// agent adds them by netlink, because iptables refuses to change a chain with rules that it does not
 /// understand.
-fn accept_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
+fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     let existing = our_rules(netfilter, family)?;
     let mut batch = Batch::new();
     let mut changed = Vec::new();
@@ -148,7 +147,8 @@ fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
     Ok(rules)
 }
 
-fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
+/// Adds the missing accept rules with `iptables-legacy`, and returns their texts.
+fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     let program = legacy_program(family);
     let mut changed = Vec::new();
     for devices in accepted_devices(names) {
@@ -166,48 +166,60 @@ fn accept_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
 
 /// Removes the accept rules. Returns the removed rules, as text for the operator.
 pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
-    let mut removed = remove_accepts_of(netfilter, IpFamily::V4)?;
-    removed.extend(remove_accepts_of(netfilter, IpFamily::V6)?);
+    let mut removed = Vec::new();
+    for family in [IpFamily::V4, IpFamily::V6] {
+        removed.extend(remove_nft(netfilter, family)?);
+        removed.extend(remove_legacy(family));
+    }
     Ok(removed)
 }
 
-fn remove_accepts_of(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<String>> {
-    let program = legacy_program(family);
-    let table_family = TableFamily::from(family).name();
-    let mut changed = Vec::new();
-
+/// Removes the accept rules from the table of `iptables-nft`, and describes them. `None` if it has none.
+fn remove_nft(netfilter: &Netlink, family: IpFamily) -> io::Result<Option<String>> {
     let rules = our_rules(netfilter, family)?;
-    if !rules.is_empty() {
-        let mut batch = Batch::new();
-        for rule in &rules {
-            batch.delete_rule(rule);
-        }
-        netfilter.transaction(&batch.finish())?;
-        let count = rules.len();
-        changed.push(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD"));
+    if rules.is_empty() {
+        return Ok(None);
     }
+    let mut batch = Batch::new();
+    for rule in &rules {
+        batch.delete_rule(rule);
+    }
+    netfilter.transaction(&batch.finish())?;
 
-    if iptables_legacy::has_filter_table(family) {
-        // Without this program the agent has added no rules.
-        let listed = run(program, "-S", IPTABLES_FORWARD).unwrap_or_default();
-        for line in listed.lines().filter(|line| has_our_comment(line)) {
-            let rule = line.trim_start_matches("-A ").trim_end();
-            // A rule that cannot be deleted must not keep the others. It is left out of the result.
-            let is_deleted = run(program, "-D", rule).is_ok();
-            if is_deleted {
-                changed.push(format!("the rule {rule} of {program}"));
-            }
+    let count = rules.len();
+    let table_family = TableFamily::from(family).name();
+    Ok(Some(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD")))
+}
+
+/// Removes the accept rules with `iptables-legacy`, and describes each.
+fn remove_legacy(family: IpFamily) -> Vec<String> {
+    if !iptables_legacy::has_filter_table(family) {
+        return Vec::new();
+    }
+    let program = legacy_program(family);
+    // If this program does not work, the agent has added no rules with it.
+    let Ok(listed) = run(program, "-S", IPTABLES_FORWARD) else { return Vec::new() };
+
+    let mut removed = Vec::new();
+    for line in listed.lines().filter(|line| has_our_comment(line)) {
+        let rule = line.trim_start_matches("-A ").trim_end();
+        // A rule that cannot be deleted must not keep the others. It is left out of the result.
+        let is_deleted = run(program, "-D", rule).is_ok();
+        if is_deleted {
+            removed.push(format!("the rule {rule} of {program}"));
         }
     }
-    Ok(changed)
+    removed
 }
 
 /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.
-pub(crate) fn list_if_opened(netfilter: &Netlink, chain: &ForeignChain) -> io::Result<Option<String>> {
+pub(crate) fn list_if_has_accepts(netfilter: &Netlink, chain: &ForeignChain) -> io::Result<Option<String>> {
     if !chain.is_iptables() {
         return Ok(None);
     }
-    if !chain.is_legacy() && our_rules(netfilter, chain.family)?.is_empty() {
+    // Netlink shows the rules of `iptables-nft`, which saves starting that program for nothing.
+    let lacks_accepts = !chain.is_legacy() && our_rules(netfilter, chain.family)?.is_empty();
+    if lacks_accepts {
         return Ok(None);
     }
     run(chain.program(), "-S", "").map(Some)

@@ -21,18 +21,8 @@ use weave_nftables::{IpFamily, Object, TableFamily, kind};
 use super::elements::TABLE;
 use super::iptables::{IPTABLES_FORWARD, IPTABLES_INPUT, IPTABLES_TABLE};
 pub use super::iptables::{legacy_accepts_all, legacy_program, nft_program};
-use super::iptables_legacy;
-
-/// The table of firewalld, which replaces rules that others add there.
-const FIREWALLD: &str = "firewalld";
-
-/// Returns a chain that exists only while ufw is enabled.
-const fn ufw_chain(family: IpFamily) -> &'static str {
-    match family {
-        IpFamily::V4 => "ufw-user-input",
-        IpFamily::V6 => "ufw6-user-input",
-    }
-}
+use super::iptables_legacy::{self, LegacyRule};
+use super::programs::{FIREWALLD_TABLE, is_generated, ufw_chain};
 
 /// A chain of another program that packets pass.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,15 +86,15 @@ pub enum Manager {
 
 impl ForeignChain {
     /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
-    pub(crate) fn find_legacy(family: IpFamily) -> Option<Self> {
+    pub(crate) fn find_legacy_forward(family: IpFamily) -> Option<Self> {
         if !iptables_legacy::has_filter_table(family) {
             return None;
         }
         let found = Self::read_legacy(family, FilterHook::Forward);
-        Some(found.unwrap_or_else(|| Self::new_legacy(family, false, None)))
+        Some(found.unwrap_or_else(|| Self::unread_legacy(family)))
     }
 
-    /// Returns the chain of `iptables-legacy` for packets to this node, if the kernel has its filter table.
+    /// Returns the chain of `iptables-legacy` for packets to this node, if its filter table exists and can be read.
     fn find_legacy_input() -> Option<Self> {
         if !iptables_legacy::has_filter_table(IpFamily::V4) {
             return None;
@@ -115,22 +105,21 @@ impl ForeignChain {
     /// Returns `None` if the table cannot be read, which is normal for a long one.
     fn read_legacy(family: IpFamily, hook: FilterHook) -> Option<Self> {
         let found = iptables_legacy::chain(family, hook.number() as usize).ok()?;
-        let has_ufw = found.table.iter().any(|rule| rule.chain == ufw_chain(family));
-
-        let mut hasher = DefaultHasher::new();
-        for rule in found.table.iter().filter(|rule| !is_generated(&rule.chain)) {
-            rule.hash(&mut hasher);
-        }
+        let has_ufw = found.table.iter().any(|rule| rule.chain.as_deref() == Some(ufw_chain(family)));
         Some(Self {
-            manager: if has_ufw { Some(Manager::Ufw) } else { None },
-            backend: Backend::Legacy { rules_hash: Some(hasher.finish()) },
+            family,
+            backend: Backend::Legacy { rules_hash: Some(hash_of_operators_rules(&found.table)) },
+            table: IPTABLES_TABLE.to_owned(),
             chain: hook.iptables_chain().to_owned(),
             hook,
-            ..Self::new_legacy(family, found.drops_by_policy, Some(found.size))
+            manager: if has_ufw { Some(Manager::Ufw) } else { None },
+            drops_by_policy: found.drops_by_policy,
+            size: Some(found.size),
         })
     }
 
-    pub(crate) fn new_legacy(family: IpFamily, drops_by_policy: bool, size: Option<u32>) -> Self {
+    /// Returns the chain FORWARD of a table of `iptables-legacy` that cannot be read. It may drop any packet.
+    pub(crate) fn unread_legacy(family: IpFamily) -> Self {
         Self {
             family,
             backend: Backend::Legacy { rules_hash: None },
@@ -138,9 +127,14 @@ impl ForeignChain {
             chain: IPTABLES_FORWARD.to_owned(),
             hook: FilterHook::Forward,
             manager: None,
-            drops_by_policy,
-            size,
+            drops_by_policy: false,
+            size: None,
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn with_size(self, size: u32) -> Self {
+        Self { size: Some(size), ..self }
     }
 
     /// Returns whether the chain belongs to `iptables-legacy`.
@@ -171,7 +165,7 @@ impl ForeignChain {
 
     /// Returns whether the chain drops the packets that no rule accepts. firewalld does so by its last rule.
     pub fn drops_by_default(&self) -> bool {
-        self.drops_by_policy || self.table == FIREWALLD
+        self.drops_by_policy || self.table == FIREWALLD_TABLE
     }
 
     /// Returns whether the chain can drop a packet: it has rules, or drops by its policy.
@@ -203,10 +197,19 @@ impl fmt::Display for ForeignChain {
     }
 }
 
+/// Hashes the rules of a table, except those of generated chains.
+fn hash_of_operators_rules(table: &[LegacyRule]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for rule in table.iter().filter(|rule| !rule.chain.as_deref().is_some_and(is_generated)) {
+        rule.hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
 /// Returns the chains of other programs that forwarded packets of one family pass, in stable order.
 pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = nftables_chains(netfilter, family, FilterHook::Forward)?;
-    chains.extend(ForeignChain::find_legacy(family));
+    chains.extend(ForeignChain::find_legacy_forward(family));
     chains.sort();
     Ok(chains)
 }
@@ -246,31 +249,35 @@ fn chain_of_hook(
 ) -> Option<ForeignChain> {
     let table = read_text(list, NFTA_CHAIN_TABLE)?;
     let hook = read_number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
-    // The agent's other tables have names such as `weave_policy`.
-    let is_own_table = table.split('_').next() == Some(TABLE);
-    if hook != wanted.number() || is_own_table {
+    if hook != wanted.number() || is_own_table(&table) {
         return None;
     }
-
-    let mut of_table = all_chains.iter().filter(|chain| chain.text(NFTA_CHAIN_TABLE) == table);
-    let manager = if table == FIREWALLD {
-        Some(Manager::Firewalld)
-    } else if of_table.any(|chain| chain.name() == ufw_chain(family)) {
-        Some(Manager::Ufw)
-    } else {
-        None
-    };
 
     Some(ForeignChain {
         family,
         backend: Backend::Nftables(table_family),
         hook: wanted,
-        manager,
+        manager: manager_of(&table, family, all_chains),
         table,
         chain: read_text(list, NFTA_CHAIN_NAME)?,
         drops_by_policy: read_number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
         size: read_number(list, NFTA_CHAIN_USE),
     })
+}
+
+/// Returns whether a table is the agent's. Its further tables have names such as `weave_policy`.
+fn is_own_table(table: &str) -> bool {
+    table.split('_').next() == Some(TABLE)
+}
+
+/// Returns the firewall that writes a table of nftables, if it is a known one.
+fn manager_of(table: &str, family: IpFamily, all_chains: &[Object]) -> Option<Manager> {
+    if table == FIREWALLD_TABLE {
+        return Some(Manager::Firewalld);
+    }
+    let mut of_table = all_chains.iter().filter(|chain| chain.text(NFTA_CHAIN_TABLE) == table);
+    let has_ufw = of_table.any(|chain| chain.name() == ufw_chain(family));
+    if has_ufw { Some(Manager::Ufw) } else { None }
 }
 
 fn read_number(list: &[u8], kind: u16) -> Option<u32> {
@@ -279,14 +286,4 @@ fn read_number(list: &[u8], kind: u16) -> Option<u32> {
 
 fn read_text(list: &[u8], kind: u16) -> Option<String> {
     Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned())
-}
-
-/// Returns whether a container runtime or a network program writes this chain or table for itself. These
-/// change with each container or Service, which must not cause a probe.
-pub(crate) fn is_generated(name: &str) -> bool {
-    const PREFIXES: [&str; 11] = [
-        "DOCKER", "KUBE-", "kube-", "CNI-", "NETAVARK", "WEAVE", "FLANNEL", "cali-", "CILIUM", "LIBVIRT",
-        "ts-",
-    ];
-    name != "DOCKER-USER" && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -141,17 +141,24 @@ impl<const TESTS: usize> HookCounters<TESTS> {
     /// Returns the verdict of each test on the packets that have arrived.
     pub(crate) fn verdicts(&self) -> io::Result<[Verdict; TESTS]> {
         let mut verdicts = [Verdict::Lost; TESTS];
-        for (verdict, CounterPair { early, late }) in verdicts.iter_mut().zip(COUNTERS) {
-            let arrived = self.count(early)?;
-            if self.count(late)? < arrived {
-                // A packet may be between the two counters.
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            if arrived > 0 {
-                *verdict = if self.count(late)? < arrived { Verdict::Dropped } else { Verdict::Passed };
-            }
+        for (verdict, counters) in verdicts.iter_mut().zip(COUNTERS) {
+            *verdict = self.verdict(&counters)?;
         }
         Ok(verdicts)
+    }
+
+    fn verdict(&self, counters: &CounterPair) -> io::Result<Verdict> {
+        let arrived = self.count(counters.early)?;
+        let passed_at_first = self.count(counters.late)?;
+        if arrived == 0 {
+            return Ok(Verdict::Lost);
+        }
+        if passed_at_first < arrived {
+            // A packet may be between the two counters.
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let passed = self.count(counters.late)?;
+        Ok(if passed < arrived { Verdict::Dropped } else { Verdict::Passed })
     }
 }
 

@@ -62,8 +62,8 @@ pub(super) struct LegacyChain {
 /// of a jump.
 #[derive(Hash)]
 pub(super) struct LegacyRule {
-    /// Empty for the built-in chains.
-    pub(super) chain: String,
+    /// `None` for the built-in chains, whose names the table does not have.
+    pub(super) chain: Option<String>,
     /// Its selector and its matches.
     conditions: Vec<u8>,
     target: Target,
@@ -71,8 +71,9 @@ pub(super) struct LegacyRule {
 
 #[derive(Hash)]
 enum Target {
-    /// A jump to the chain with this name. A rule without `-j` jumps to the next rule of its own chain.
-    Jump(String),
+    /// A jump to a chain, which is named as in [`LegacyRule`]. A rule without `-j` jumps to the next rule of its own
+    /// chain.
+    Jump(Option<String>),
     Other(Vec<u8>),
 }
 
@@ -135,9 +136,9 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
 
     let mut info = [0; INFO_LEN];
     read_filter_option(socket.as_fd(), level, IPT_SO_GET_INFO, &mut info)?;
-    let first = word(&info, HOOK_ENTRIES + hook * size_of::<u32>())?;
-    let policy = word(&info, UNDERFLOWS + hook * size_of::<u32>())?;
-    let len = word(&info, SIZE)?;
+    let first = read_word(&info, HOOK_ENTRIES + hook * size_of::<u32>())?;
+    let policy = read_word(&info, UNDERFLOWS + hook * size_of::<u32>())?;
+    let len = read_word(&info, SIZE)?;
     if len as usize > MAX_TABLE_LEN {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
@@ -195,9 +196,9 @@ fn rules(entries: &BTreeMap<usize, Entry<'_>>) -> Vec<LegacyRule> {
     rules
 }
 
-/// Returns the name of the chain that contains an offset.
-fn chain_at(chain_starts: &BTreeMap<usize, String>, offset: usize) -> String {
-    chain_starts.range(..=offset).next_back().map(|(_, name)| name.clone()).unwrap_or_default()
+/// Returns the name of the chain that contains an offset. `None` for a built-in chain.
+fn chain_at(chain_starts: &BTreeMap<usize, String>, offset: usize) -> Option<String> {
+    chain_starts.range(..=offset).next_back().map(|(_, name)| name.clone())
 }
 
 fn until_nul(bytes: &[u8]) -> &[u8] {
@@ -210,6 +211,6 @@ fn read_offset(bytes: &[u8], at: usize) -> Option<usize> {
 }
 
 /// Reads a number in host byte order.
-fn word(bytes: &[u8], at: usize) -> io::Result<u32> {
+fn read_word(bytes: &[u8], at: usize) -> io::Result<u32> {
     read_u32(bytes, at).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }

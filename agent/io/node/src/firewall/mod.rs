@@ -32,6 +32,7 @@ pub(crate) mod hook_counters;
 pub(crate) mod narrow_paths;
 pub(crate) mod observe;
 pub(crate) mod overridden;
+pub(crate) mod programs;
 pub(crate) mod render;
 
 mod desired;

@@ -11,8 +11,8 @@ use weave_kernel::names::routed_devices;
 use weave_proto::names::USUAL;
 use weave_proto::{Cidr, Names};
 
-use super::foreign::is_generated;
-use super::iptables::has_our_comment;
+use super::iptables::{IPTABLES_FORWARD, has_our_comment};
+use super::programs::operators_chain;
 
 /// The options that select certain packets.
 const SELECTORS: [&str; 6] = ["-s", "-d", "-i", "-o", "-p", "--match-set"];
@@ -24,10 +24,10 @@ enum Reach {
     SelectedPackets,
 }
 
-/// Returns such a rule. `range` has the addresses of pods.
+/// Returns a rule that would deny packets of pods without the agent's accept rules. `range` has the addresses of pods.
 pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) -> Option<&'a str> {
     let mut pending = Vec::new();
-    for rule in rules_of(listing, "FORWARD").skip_while(|rule| !has_our_comment(rule)) {
+    for rule in rules_of(listing, IPTABLES_FORWARD).skip_while(|rule| !has_our_comment(rule)) {
         pending.push((rule, Reach::AllPackets));
     }
 
@@ -40,16 +40,16 @@ pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) 
             reach = Reach::SelectedPackets;
         }
 
-        let target = value(rule, "-j").or_else(|| value(rule, "-g"));
-        let chain = match target {
-            Some("DROP" | "REJECT") if reach == Reach::SelectedPackets => return Some(rule),
-            // Of ufw's chains, only this one has the rules of `ufw route`.
-            Some("ufw-before-forward") => "ufw-user-forward",
-            Some("ufw6-before-forward") => "ufw6-user-forward",
-            Some(chain) if !chain.starts_with("ufw") && !is_generated(chain) => chain,
-            _ => continue,
-        };
-        if visited.insert((chain, reach)) {
+        let Some(target) = value(rule, "-j").or_else(|| value(rule, "-g")) else { continue };
+        let is_denial = matches!(target, "DROP" | "REJECT");
+        if is_denial && reach == Reach::SelectedPackets {
+            return Some(rule);
+        }
+
+        // A target that is no chain, such as ACCEPT, has no rules.
+        let Some(chain) = operators_chain(target) else { continue };
+        let is_new = visited.insert((chain, reach));
+        if is_new {
             pending.extend(rules_of(listing, chain).map(|rule| (rule, reach)));
         }
     }

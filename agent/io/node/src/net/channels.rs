@@ -103,6 +103,11 @@ pub struct NodeHealth {
     pub is_bridge_full: bool,
 }
 
+/// Sends a reply. The requester may no longer wait for it.
+pub(super) fn send_reply<T>(reply: oneshot::Sender<T>, result: T) {
+    let _not_awaited = reply.send(result);
+}
+
 /// Publishes a value if it has changed.
 pub(super) fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
     channel.send_if_modified(|published| {

@@ -29,29 +29,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_kernel::names::{Mac, TUN, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac};
-use weave_proto::Cidr;
-use weave_proto::local::cni::PodPort;
 use weave_proto::ports::DNS_ADDRESS;
 
 use super::error::{NetError, Problem};
 use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey};
+use super::validate::{MIN_MTU, check_node, check_peer, check_pod, is_valid_underlay};
 use super::{ipv6, sysctl};
 use crate::firewall;
 use crate::spec::{NodeSpec, PeerSpec};
-
-/// The packet size that every IPv4 host must accept (RFC 791).
-pub(crate) const MIN_MTU: u32 = 576;
-/// Largest packet that an IP header can describe.
-pub(crate) const MAX_MTU: u32 = 65_535;
-/// Longest name of an interface (`IFNAMSIZ` without the final zero).
-const MAX_NAME_LEN: usize = 15;
 
 /// Returns the complete desired state.
 ///
 /// # Errors
 /// Returns an error if the node's own part of the spec is invalid. Invalid peers and pods are skipped.
 pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
-    validate(spec)?;
+    check_node(spec)?;
     let (spec, skipped) = without_invalid(spec);
     let spec = &spec;
     let names = spec.options.names;
@@ -110,25 +102,17 @@ fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
     }
 
     usable.peers.retain(|peer| {
-        let Some(text) = peer_problem(spec, peer) else { return true };
-        skipped.push(Problem { port: None, text });
+        let Err(error) = check_peer(spec, peer) else { return true };
+        skipped.push(Problem::of_node(&error));
         false
     });
     usable.pods.retain(|pod| {
-        let Some(text) = pod_problem(spec, pod) else { return true };
-        skipped.push(Problem { port: Some(pod.host_interface.clone()), text });
+        let Err(error) = check_pod(spec, pod) else { return true };
+        skipped.push(Problem { port: Some(pod.host_interface.clone()), text: error.to_string() });
         false
     });
     usable.vxlan_from.retain(|&address| is_valid_underlay(spec, address) && !address.is_loopback());
     (usable, skipped)
-}
-
-/// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose
-/// as a peer.
-pub(super) fn is_valid_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
-    let is_overlay = spec.mesh_range.contains(address)
-        || spec.options.ipv6.is_some_and(|range| range.cidr().contains(address));
-    !address.is_unspecified() && !address.is_multicast() && !is_overlay
 }
 
 const fn vxlan_device(underlay: IpAddr) -> &'static str {
@@ -192,93 +176,6 @@ fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
             Route::Via { device, gateway: peer.overlay, source, mtu }
         }
         _ => Route::Direct { device: TUN.to_owned(), source: Some(source), mtu },
-    }
-}
-
-/// Checks the node's own part of the spec.
-fn validate(spec: &NodeSpec) -> Result<(), NetError> {
-    let invalid = |text: String| Err(NetError::NotApplied(text));
-    let mesh_range = spec.mesh_range;
-    if mesh_range.first().is_ipv6() {
-        return invalid(format!("the range {mesh_range} is IPv6, but the peers share only IPv4 ranges"));
-    }
-    if !(MIN_MTU..=MAX_MTU).contains(&spec.mtu) {
-        return invalid(format!("the MTU {} is not between {MIN_MTU} and {MAX_MTU}", spec.mtu));
-    }
-    if let Some(address) = spec.address.filter(|&address| !mesh_range.contains(address)) {
-        return invalid(format!("this node's address {address} is not in the range {mesh_range}"));
-    }
-    match spec.own_ranges.iter().find(|&&range| !is_subrange(mesh_range, range)) {
-        Some(range) => invalid(format!("this node's range {range} is not part of the range {mesh_range}")),
-        None => Ok(()),
-    }
-}
-
-/// Returns why a peer cannot be reached. Most of these values come from the peer itself, so a wrong value
-/// must affect only that peer.
-pub(super) fn peer_problem(spec: &NodeSpec, peer: &PeerSpec) -> Option<String> {
-    let PeerSpec { peer, underlay, overlay, ranges, uses_tun, .. } = peer;
-    let mesh_range = spec.mesh_range;
-    if *peer == spec.name {
-        return Some(format!("another peer has this node's own name {peer}"));
-    }
-    if !mesh_range.contains(*overlay) || Some(*overlay) == spec.address {
-        return Some(format!("peer {peer} announces the invalid overlay address {overlay}"));
-    }
-    if let Some(range) = ranges.iter().find(|&&range| !is_subrange(mesh_range, range)) {
-        return Some(format!("peer {peer} announces the range {range}, which is not part of {mesh_range}"));
-    }
-    if let Some(underlay) = underlay.filter(|&address| !is_valid_underlay(spec, address)) {
-        return Some(format!("peer {peer} has the invalid underlay address {underlay}"));
-    }
-    if underlay.is_none() && !uses_tun {
-        return Some(format!("peer {peer} has no underlay address"));
-    }
-    if *uses_tun && !spec.has_tun {
-        return Some(format!("peer {peer} needs the device {TUN}, which this node does not have"));
-    }
-    None
-}
-
-/// Returns why a pod cannot be attached.
-pub(super) fn pod_problem(spec: &NodeSpec, pod: &PodPort) -> Option<String> {
-    if is_external_pod(spec.mesh_range, pod) && !is_host_address(pod.address) {
-        return Some(format!(
-            "the pod at {} has the address {}, which is not an IPv4 unicast address: correct the range of the IPAM plugin \
-             that assigned it",
-            pod.host_interface, pod.address
-        ));
-    }
-    let error = check_port_name(spec.options.names.port_prefix, &pod.host_interface).err()?;
-    Some(error.to_string())
-}
-
-/// Returns whether another IPAM plugin assigned the pod's address, from outside the mesh's range.
-pub(super) fn is_external_pod(mesh_range: Cidr, pod: &PodPort) -> bool {
-    !mesh_range.contains(pod.address)
-}
-
-/// Returns whether an address is an IPv4 unicast address that a host can have.
-fn is_host_address(address: IpAddr) -> bool {
-    let IpAddr::V4(v4) = address else { return false };
-    !(v4.is_unspecified() || v4.is_multicast() || v4.is_loopback() || v4.is_broadcast())
-}
-
-fn is_subrange(mesh_range: Cidr, range: Cidr) -> bool {
-    mesh_range.contains(range.first()) && mesh_range.contains(range.last())
-}
-
-/// Checks the name of a pod's host interface. The guard recognises pods' ports by their names' prefix.
-fn check_port_name(prefix: &str, name: &str) -> Result<(), NetError> {
-    let printable =
-        name.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'"' | b'\\'));
-    if name.starts_with(prefix) && name.len() > prefix.len() && name.len() <= MAX_NAME_LEN && printable {
-        Ok(())
-    } else {
-        Err(NetError::NotApplied(format!(
-            "{name:?} is not a valid name for a pod's host interface: it must start with {prefix} and have at most \
-             {MAX_NAME_LEN} characters"
-        )))
     }
 }
 

@@ -46,4 +46,12 @@ impl Problem {
     pub(super) fn of_node(error: &impl std::error::Error) -> Self {
         Self { port: None, text: error.to_string() }
     }
+
+    pub(super) fn concerns(&self, port: &str) -> bool {
+        self.port.as_deref() == Some(port)
+    }
+
+    pub(super) fn to_error(&self) -> NetError {
+        NetError::NotApplied(self.text.clone())
+    }
 }

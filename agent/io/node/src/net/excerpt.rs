@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
 
-use super::desired::{is_valid_underlay, peer_problem};
+use super::validate::{check_peer, is_valid_underlay};
 use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
 /// The keys of the kernel objects that may change. Several peers can claim the same key, such as a range
@@ -82,13 +82,13 @@ fn select_peers(spec: &NodeSpec, is_wanted: impl Fn(&PeerSpec) -> bool) -> Vec<P
 
 fn needs_ipv6_device(spec: &NodeSpec, peer: &PeerSpec) -> bool {
     peer.underlay.is_some_and(|address| address.is_ipv6() && is_valid_underlay(spec, address))
-        && peer_problem(spec, peer).is_none()
+        && check_peer(spec, peer).is_ok()
 }
 
 /// Returns the excerpt for the objects that do not belong to peers, with these pods. It keeps the invalid
 /// peers, so that the reconciler still reports them.
 pub(super) fn local(spec: &NodeSpec, pods: Vec<PodPort>) -> NodeSpec {
-    let peers = select_peers(spec, |peer| peer_problem(spec, peer).is_some());
+    let peers = select_peers(spec, |peer| check_peer(spec, peer).is_err());
     NodeSpec { peers, ..without_peers(spec, pods) }
 }
 

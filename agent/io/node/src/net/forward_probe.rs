@@ -76,6 +76,11 @@ impl Addresses {
         };
         Some(Self { source, node, pods, outside })
     }
+
+    /// Returns the destinations in the order of sending. The counters wait for the last one.
+    fn destinations(&self) -> impl Iterator<Item = IpAddr> {
+        [self.node].into_iter().chain(self.pods.iter().copied()).chain([self.outside])
+    }
 }
 
 /// Returns an IPv4 address of the overlay, or its IPv6 twin.
@@ -87,6 +92,9 @@ fn in_family(spec: &NodeSpec, address: IpAddr, family: IpFamily) -> Option<IpAdd
 }
 
 /// Sends the test packets of one family. One is addressed to each peer of the spec.
+///
+/// # Errors
+/// Returns [`NetError::NotReady`] while the node has no address, no unused one, or no bridge.
 pub(super) fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> Result<Verdicts, NetError> {
     let address = unused_address(spec).ok_or(NetError::NotReady)?;
     let pod = stand_in_pod(kernel.options.names, address.into());
@@ -148,41 +156,45 @@ fn connect_and_send(
 }
 
 fn send_and_count(addresses: &Addresses, gateway: Mac) -> io::Result<Verdicts> {
-    let &Addresses { source, node, outside, .. } = addresses;
-    let family = IpFamily::of(source);
-    let forwarded =
-        Rule::new().ip(family).equals(Field::PROTOCOL, [PROTOCOL]).equals(family.source(), octets(source));
-    let tests = [
-        HookTest::Input(packets_to(node, IpNumber::UDP.0).equals(family.source(), octets(source))),
-        HookTest::Forward(forwarded.differs(family.destination(), octets(outside))),
-        HookTest::Forward(packets_to(outside, PROTOCOL).equals(family.source(), octets(source))),
-    ];
-    let counters = HookCounters::new(PROBE_TABLE, tests)?;
-
+    let counters = HookCounters::new(PROBE_TABLE, hook_tests(addresses))?;
     let socket = sys::sending_packet_socket(sys::device_index(SENDING_END)?)?;
-    let mut destinations = vec![node];
-    destinations.extend(&addresses.pods);
-    destinations.push(outside);
-    for destination in destinations {
-        let (kind, header) = match (source, destination) {
-            (IpAddr::V4(from), IpAddr::V4(to)) => {
-                (IPV4, PacketBuilder::ipv4(from.octets(), to.octets(), TTL))
-            }
-            (IpAddr::V6(from), IpAddr::V6(to)) => {
-                (IPV6, PacketBuilder::ipv6(from.octets(), to.octets(), TTL))
-            }
-            _ => continue,
-        };
-        let mut frame = [&gateway.0[..], &MAC.0, &kind].concat();
-        let written = if destination == node {
-            header.udp(CLIENT_PORT, DNS_PORT).write(&mut frame, PAYLOAD)
-        } else {
-            header.write(&mut frame, IpNumber(PROTOCOL), PAYLOAD)
-        };
-        written.map_err(io::Error::other)?;
-        rustix::net::send(&socket, &frame, SendFlags::empty())?;
+    for destination in addresses.destinations() {
+        if let Some(frame) = test_frame(addresses, destination, gateway)? {
+            rustix::net::send(&socket, &frame, SendFlags::empty())?;
+        }
     }
 
     let [dns, between_pods, to_outside] = counters.wait_for_verdicts()?;
     Ok(Verdicts { dns, between_pods, to_outside })
+}
+
+/// Returns the tests in the order of the fields of [`Verdicts`].
+fn hook_tests(addresses: &Addresses) -> [HookTest; 3] {
+    let &Addresses { source, node, outside, .. } = addresses;
+    let family = IpFamily::of(source);
+    let forwarded =
+        Rule::new().ip(family).equals(Field::PROTOCOL, [PROTOCOL]).equals(family.source(), octets(source));
+    [
+        HookTest::Input(packets_to(node, IpNumber::UDP.0).equals(family.source(), octets(source))),
+        HookTest::Forward(forwarded.differs(family.destination(), octets(outside))),
+        HookTest::Forward(packets_to(outside, PROTOCOL).equals(family.source(), octets(source))),
+    ]
+}
+
+/// Returns the frame for one destination. The packet to the node goes to its DNS port. `None` if the destination
+/// has another family than the source.
+fn test_frame(addresses: &Addresses, destination: IpAddr, gateway: Mac) -> io::Result<Option<Vec<u8>>> {
+    let (kind, header) = match (addresses.source, destination) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => (IPV4, PacketBuilder::ipv4(from.octets(), to.octets(), TTL)),
+        (IpAddr::V6(from), IpAddr::V6(to)) => (IPV6, PacketBuilder::ipv6(from.octets(), to.octets(), TTL)),
+        _ => return Ok(None),
+    };
+    let mut frame = [&gateway.0[..], &MAC.0, &kind].concat();
+    let written = if destination == addresses.node {
+        header.udp(CLIENT_PORT, DNS_PORT).write(&mut frame, PAYLOAD)
+    } else {
+        header.write(&mut frame, IpNumber(PROTOCOL), PAYLOAD)
+    };
+    written.map_err(io::Error::other)?;
+    Ok(Some(frame))
 }

@@ -1,30 +1,28 @@
 //! Reads the kernel's state and executes steps, for the reconciler.
 //!
 //! A *step* is one change of the kernel's state, such as adding a route. `plan` decides which steps are
-//! needed.
+//! needed. [`pods`] changes the ports of single pods without a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 
 use rustix::io::Errno;
-use weave_kernel::names::Mac;
 use weave_kernel::{KernelError, Netlink, conntrack, errno};
-use weave_proto::PeerName;
-use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 use weave_proto::names::USUAL;
+use weave_proto::{Names, PeerName};
 
 use super::error::Problem;
 use super::messages::{self, Indices};
 use super::observe::{self, ObservedState, Scope};
-use super::plan;
 use super::state::DesiredState;
 use super::step::Step;
 use super::sysctl::Sysctls;
 use crate::firewall::render::SkeletonInputs;
-use crate::firewall::{self, Change, Counters, VxlanTraffic, elements};
+use crate::firewall::{self, Change, Counters, Ruleset, VxlanTraffic, elements};
 use crate::spec::HostOptions;
+
+mod pods;
 
 /// Access to the network namespace in which it was opened.
 pub(super) struct Kernel {
@@ -38,6 +36,29 @@ pub(super) struct Kernel {
     received: VxlanTraffic,
     /// The settings of the newest spec. Nothing is changed before the first spec.
     pub(super) options: HostOptions,
+}
+
+/// The failed steps of a plan on which later steps depend.
+#[derive(Default)]
+struct Failures {
+    lacks_guard: bool,
+    missing_devices: BTreeSet<&'static str>,
+}
+
+impl Failures {
+    fn note(&mut self, failed: &Step) {
+        if let Step::Firewall(_) = failed {
+            self.lacks_guard = true;
+        } else if let Step::CreateDevice { name, .. } = failed {
+            self.missing_devices.insert(*name);
+        }
+    }
+
+    /// Returns whether a step must be skipped.
+    fn prevent(&self, names: &Names, step: &Step) -> bool {
+        let lacks_device = step.device(names).is_some_and(|device| self.missing_devices.contains(device));
+        lacks_device || (self.lacks_guard && step.enables_port())
+    }
 }
 
 impl Kernel {
@@ -112,12 +133,12 @@ impl Kernel {
 
     /// Deletes a device if it exists.
     pub(super) fn delete_device(&mut self, name: &str) -> Result<(), KernelError> {
-        // A failed lookup counts as a missing device. If it does exist, the next `create_veth` replaces or
-        // reports it.
-        let exists = self.update_index(name).is_ok();
-        if !exists {
+        let Ok(index) = self.look_up_index(name) else {
+            // A failed lookup counts as a missing device. If it does exist, the next `create_veth` replaces or
+            // reports it.
             return Ok(());
-        }
+        };
+        self.indices.insert(name.to_owned(), index);
         let result =
             self.send(&Step::DeleteDevice { name: name.to_owned(), reason: "no longer needed".to_owned() });
         self.indices.remove(name);
@@ -129,21 +150,13 @@ impl Kernel {
     /// skipped.
     pub(super) fn execute(&mut self, steps: &[Step]) -> Vec<Problem> {
         let mut errors = Vec::new();
-        let mut is_guarded = true;
-        let mut missing_devices = BTreeSet::new();
+        let mut failures = Failures::default();
         for step in steps {
-            let lacks_device =
-                step.device(self.options.names).is_some_and(|device| missing_devices.contains(device));
-            if (step.enables_port() && !is_guarded) || lacks_device {
+            if failures.prevent(self.options.names, step) {
                 continue;
             }
-
             if let Err(error) = self.execute_step(step) {
-                if let Step::Firewall(_) = step {
-                    is_guarded = false;
-                } else if let Step::CreateDevice { name, .. } = step {
-                    missing_devices.insert(*name);
-                }
+                failures.note(step);
                 errors.push(step.problem(self.options.names, error.to_string()));
             }
         }
@@ -156,7 +169,11 @@ impl Kernel {
             Step::Sysctl { key, value } => {
                 self.sysctls.write(self.options.names, key, value).map_err(|error| step_error(step, error))
             }
-            Step::Firewall(change) => self.change_firewall(step, change),
+            Step::Firewall(Change::Elements { add, remove }) => self
+                .netfilter
+                .transaction(&elements::transaction(add, remove))
+                .map_err(|error| step_error(step, error)),
+            Step::Firewall(Change::Replace { desired, .. }) => self.replace_tables(step, desired),
             Step::CreateDevice { name, .. } => {
                 self.send(step).map_err(|error| self.explain_taken_port(name, error))?;
                 self.update_index(name)
@@ -192,26 +209,27 @@ impl Kernel {
         })
     }
 
-    /// Asks the kernel for the index of a device, and notes it for later messages.
+    /// Asks the kernel for the index of a device. A missing device is an error.
+    fn look_up_index(&self, name: &str) -> Result<u32, KernelError> {
+        match self.route.device(name)? {
+            Some(device) => Ok(device.header.index),
+            None => {
+                Err(KernelError::Step { step: format!("find the device {name}"), error: Errno::NODEV.into() })
+            }
+        }
+    }
+
+    /// Looks up the index of a device, and notes it for later messages.
     fn update_index(&mut self, name: &str) -> Result<(), KernelError> {
-        let missing =
-            || KernelError::Step { step: format!("find the device {name}"), error: Errno::NODEV.into() };
-        let index = self.route.device(name)?.ok_or_else(missing)?.header.index;
+        let index = self.look_up_index(name)?;
         self.indices.insert(name.to_owned(), index);
         Ok(())
     }
 
-    fn change_firewall(&mut self, step: &Step, change: &Change) -> Result<(), KernelError> {
-        let failed = |error| step_error(step, error);
-        let desired = match change {
-            Change::Elements { add, remove } => {
-                return self.netfilter.transaction(&elements::transaction(add, remove)).map_err(failed);
-            }
-            Change::Replace { desired, .. } => desired,
-        };
-
+    /// Replaces the nftables tables, and carries their counters over.
+    fn replace_tables(&mut self, step: &Step, desired: &Ruleset) -> Result<(), KernelError> {
         let counters = self.counters()?;
-        self.netfilter.transaction(&desired.transaction()).map_err(failed)?;
+        self.netfilter.transaction(&desired.transaction()).map_err(|error| step_error(step, error))?;
         self.earlier_counters = counters;
 
         // Skip this without pods, because the kernel searches all connections.
@@ -232,109 +250,14 @@ impl Kernel {
             inputs.is_in_mesh(client) != inputs.is_in_mesh(server)
         })
     }
-
-    /// Adds pods to the guard in one transaction. `gateway` is the bridge's MAC address.
-    pub(super) fn add_pod_elements(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
-        let add = firewall::guard_elements(pods, gateway, self.options.ipv6);
-        self.execute_step(&Step::Firewall(Change::Elements { add, remove: BTreeSet::new() }))
-    }
-
-    /// Removes pods from the guard in one transaction, and then their routes, neighbours and forwarding
-    /// entries.
-    pub(super) fn remove_pods(&mut self, pods: &[PodPort], gateway: Mac) -> Result<(), KernelError> {
-        let remove = firewall::guard_elements(pods, gateway, self.options.ipv6);
-        self.execute_step(&Step::Firewall(Change::Elements { add: BTreeSet::new(), remove }))?;
-
-        for pod in pods {
-            // Most pods are detached after their interface was deleted. Another device may have its index
-            // now.
-            if self.update_index(&pod.host_interface).is_err() {
-                self.indices.remove(&pod.host_interface);
-            }
-            for step in plan::detach_port(&self.options, pod) {
-                // A step for a missing device has no messages, and is not needed.
-                if let Ok(messages) = self.messages(&step) {
-                    send_messages(&self.route, &step, &messages)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the connection tracking entries of addresses, in both families.
-    pub(super) fn delete_connections(&self, addresses: &BTreeSet<IpAddr>) {
-        let mut addresses = addresses.clone();
-        if let Some(range) = self.options.ipv6 {
-            let twins: Vec<_> = addresses.iter().filter_map(|&address| range.address(address)).collect();
-            addresses.extend(twins.into_iter().map(IpAddr::V6));
-        }
-        if addresses.is_empty() {
-            return;
-        }
-
-        match conntrack::delete_entries(&self.netfilter, &addresses) {
-            Ok(0) => {}
-            Ok(entries) => tracing::debug!(?addresses, entries, "deleted the connections of removed pods"),
-            Err(error) => {
-                tracing::warn!(?addresses, %error, "cannot delete the connections of removed pods")
-            }
-        }
-    }
-
-    /// Configures the ports of pods with as few system calls as possible. Returns one result per pod.
-    /// `source` is the node's address.
-    pub(super) fn configure_ports(
-        &mut self,
-        pods: &[PodPort],
-        source: Option<IpAddr>,
-    ) -> Vec<Result<(), KernelError>> {
-        // For each message, `origins` has the position of its pod, and its step.
-        let mut messages = Vec::new();
-        let mut origins = Vec::new();
-        let mut results: Vec<_> = pods.iter().map(|_| Ok(())).collect();
-        for (position, pod) in pods.iter().enumerate() {
-            match self.port_messages(pod, source) {
-                Ok(prepared) => {
-                    for (step, message) in prepared {
-                        messages.push(message);
-                        origins.push((position, step));
-                    }
-                }
-                Err(error) => results[position] = Err(error),
-            }
-        }
-
-        let replies = self.route.requests(&messages).unwrap_or_else(|error| {
-            let copy = || Err(io::Error::new(error.kind(), error.to_string()));
-            messages.iter().map(|_| copy()).collect()
-        });
-        for (reply, (position, step)) in replies.into_iter().zip(origins) {
-            if results[position].is_ok() {
-                results[position] = interpret(&step, reply);
-            }
-        }
-        results
-    }
-
-    /// Returns the steps that configure a pod's port, each with its message.
-    fn port_messages(
-        &mut self,
-        pod: &PodPort,
-        source: Option<IpAddr>,
-    ) -> Result<Vec<(Step, Vec<u8>)>, KernelError> {
-        self.update_index(&pod.host_interface)?;
-        let mut prepared = Vec::new();
-        for step in plan::attach_port(&self.options, pod, source) {
-            prepared.extend(self.messages(&step)?.into_iter().map(|message| (step.clone(), message)));
-        }
-        Ok(prepared)
-    }
 }
 
 /// Executes a step that deletes an object, without a [`Kernel`]. Its messages do not depend on `Names`, so
 /// `USUAL` will do.
 pub(super) fn delete_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
-    send_messages(route, step, &messages::messages(&USUAL, step, indices, false).unwrap_or_default())
+    // Without its device, the object is already gone.
+    let messages = messages::messages(&USUAL, step, indices, false).unwrap_or_default();
+    send_messages(route, step, &messages)
 }
 
 fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {

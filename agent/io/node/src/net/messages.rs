@@ -44,19 +44,19 @@ pub(super) type Indices = BTreeMap<String, u32>;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NoSuchDevice(pub(super) String);
 
-/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `has_ipv6` says
-/// whether the device has IPv6.
+/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `port_has_ipv6`
+/// matters only for [`Step::EnslavePort`], because the kernel refuses settings of IPv6 for a port without it.
 pub(super) fn messages(
     names: &Names,
     step: &Step,
     indices: &Indices,
-    has_ipv6: bool,
+    port_has_ipv6: bool,
 ) -> Result<Vec<Vec<u8>>, NoSuchDevice> {
     let index = |device: &str| indices.get(device).copied().ok_or_else(|| NoSuchDevice(device.to_owned()));
     let message = match step {
         Step::Sysctl { .. } | Step::Firewall(_) => return Ok(Vec::new()),
         Step::CreateDevice { name, device } => return Ok(create_device(names, name, device)),
-        Step::AdjustDevice { name, change } => return Ok(change_device(index(name)?, change)),
+        Step::AdjustDevice { name, change } => return Ok(adjustments(index(name)?, change)),
         Step::DeleteDevice { name, .. } => delete(DelLink(by_index(index(name)?, []))),
         Step::AddAddress { device, address } => create(NewAddress(address_message(index(device)?, *address))),
         Step::DeleteAddress { device, address, prefix } => {
@@ -86,7 +86,7 @@ pub(super) fn messages(
             put(NewNeighbour(tunnel(index(device)?, *mac, Some(*underlay))))
         }
         Step::DeleteTunnel { device, mac } => delete(DelNeighbour(tunnel(index(device)?, *mac, None))),
-        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, has_ipv6),
+        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, port_has_ipv6),
         Step::SetPortFlags { port, has_multicast } => port_flags(index(port)?, *has_multicast),
         Step::PutPortMac { port, mac } => put(NewNeighbour(port_mac(index(port)?, *mac))),
         Step::DeletePortMac { port, mac } => delete(DelNeighbour(port_mac(index(port)?, *mac))),
@@ -101,9 +101,9 @@ pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>
     if has_ipv6 {
         // The kernel would announce a link-local address, and the firewall would count these packets as
         // dropped.
-        requests.push(modify_device(by_name(peer, [no_ipv6_addresses()])));
+        requests.push(set_link(by_name(peer, [no_ipv6_addresses()])));
     }
-    requests.push(modify_device(up(by_name(peer, []))));
+    requests.push(set_link(up(by_name(peer, []))));
     requests
 }
 
@@ -122,10 +122,11 @@ fn delete(message: RouteNetlinkMessage) -> Vec<u8> {
 }
 
 pub(super) fn set_alias(index: u32, alias: String) -> Vec<u8> {
-    modify_device(by_index(index, [LinkAttribute::IfAlias(alias)]))
+    set_link(by_index(index, [LinkAttribute::IfAlias(alias)]))
 }
 
-fn modify_device(message: LinkMessage) -> Vec<u8> {
+/// Encodes a request that changes an existing device, as `ip link set` does.
+fn set_link(message: LinkMessage) -> Vec<u8> {
     route::encode(NewLink(message), NLM_F_ACK)
 }
 
@@ -154,12 +155,13 @@ pub(crate) fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
 }
 
 /// Returns the request that creates a device with the settings of its kind, and sets it up.
-fn create_with(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Vec<u8> {
+fn new_link(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Vec<u8> {
     let mac = LinkAttribute::Address(device.mac.0.to_vec());
     let group = LinkAttribute::Group(device.kind.group());
     create(NewLink(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info]))))
 }
 
+/// Returns all requests that create one of the agent's devices.
 fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
     match device.kind {
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation,
@@ -167,13 +169,13 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
         DeviceKind::Bridge => {
             let info =
                 device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(BridgeMode::of(device))));
-            let set_mtu = modify_device(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
-            vec![create_with(name, device, info, device.mtu - 1), set_mtu]
+            let set_mtu = set_link(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
+            vec![new_link(name, device, info, device.mtu - 1), set_mtu]
         }
-        DeviceKind::Vxlan => vec![create_with(name, device, vxlan_info(names, None), device.mtu)],
+        DeviceKind::Vxlan => vec![new_link(name, device, vxlan_info(names, None), device.mtu)],
         // The local address `::` makes the device use an IPv6 socket.
         DeviceKind::Vxlan6 => {
-            vec![create_with(name, device, vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)]
+            vec![new_link(name, device, vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)]
         }
         // The data plane creates it. A plan has no step for it.
         DeviceKind::Tun => Vec::new(),
@@ -218,8 +220,9 @@ fn vxlan_info(names: &Names, local: Option<Ipv6Addr>) -> LinkAttribute {
     device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
 }
 
-fn change_device(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
-    let mut messages = vec![adjust_device(index, change)];
+/// Returns the requests for a change of an existing device.
+fn adjustments(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
+    let mut messages = vec![set_attributes(index, change)];
     if change.inherit_tos {
         messages.push(inherit_tos(index));
     }
@@ -229,11 +232,11 @@ fn change_device(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
 fn inherit_tos(index: u32) -> Vec<u8> {
     let info = device_info(InfoKind::Vxlan, InfoData::Vxlan(vec![InfoVxlan::Tos(TOS_INHERIT)]));
-    modify_device(by_index(index, [info]))
+    set_link(by_index(index, [info]))
 }
 
 /// Changes attributes of an existing device, and sets it up.
-fn adjust_device(index: u32, change: &DeviceChange) -> Vec<u8> {
+fn set_attributes(index: u32, change: &DeviceChange) -> Vec<u8> {
     let mut bridge = change.bridge_mode.map(bridge_settings).unwrap_or_default();
     if change.stops_vlan_filter {
         bridge.push(InfoBridge::VlanFiltering(false));
@@ -252,7 +255,7 @@ fn adjust_device(index: u32, change: &DeviceChange) -> Vec<u8> {
     if let Some(group) = change.group {
         message.attributes.push(LinkAttribute::Group(group));
     }
-    modify_device(message)
+    set_link(message)
 }
 
 /// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because
@@ -263,7 +266,7 @@ fn enslave(port: u32, bridge: u32, has_ipv6: bool) -> Vec<u8> {
     if has_ipv6 {
         message.attributes.push(no_ipv6_addresses());
     }
-    modify_device(message)
+    set_link(message)
 }
 
 /// Returns the attribute that keeps the kernel from giving a device IPv6 addresses.
@@ -293,7 +296,7 @@ fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     }
     let info =
         vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(InfoPortData::BridgePort(flags))];
-    modify_device(by_index(port, [LinkAttribute::LinkInfo(info)]))
+    set_link(by_index(port, [LinkAttribute::LinkInfo(info)]))
 }
 
 /// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds
@@ -333,6 +336,7 @@ fn route_message(
     index: &impl Fn(&str) -> Result<u32, NoSuchDevice>,
 ) -> Result<RouteMessage, NoSuchDevice> {
     let mut message = match route {
+        // `Other` is only observed, and no step adds it.
         Route::Unreachable | Route::Other(_) => {
             route_by_key(key, RouteType::Unreachable, RouteScope::Universe)
         }
@@ -354,15 +358,19 @@ fn route_message(
         Route::Unreachable | Route::Other(_) => (None, None),
     };
     if let Some(mtu) = mtu {
-        let mut metrics = Vec::new();
-        if key.destination.first().is_ipv6() {
-            metrics.push(RouteMetric::Lock(LOCK_MTU));
-        }
-        metrics.push(RouteMetric::Mtu(mtu));
-        message.attributes.push(RouteAttribute::Metrics(metrics));
+        message.attributes.push(mtu_metrics(key.destination, mtu));
     }
     message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
     Ok(message)
+}
+
+fn mtu_metrics(destination: Cidr, mtu: u32) -> RouteAttribute {
+    let mut metrics = Vec::new();
+    if destination.first().is_ipv6() {
+        metrics.push(RouteMetric::Lock(LOCK_MTU));
+    }
+    metrics.push(RouteMetric::Mtu(mtu));
+    RouteAttribute::Metrics(metrics)
 }
 
 /// Describes the agent's routing rule.

@@ -64,6 +64,7 @@ mod rules;
 mod state;
 mod step;
 mod sysctl;
+mod validate;
 mod vxlan_usage;
 mod watch;
 

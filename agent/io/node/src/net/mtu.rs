@@ -17,7 +17,7 @@ use weave_kernel::{KernelError, Netlink, sys};
 use weave_nftables::IpFamily;
 use weave_proto::Names;
 
-use super::desired::MIN_MTU;
+use super::validate::MIN_MTU;
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
@@ -116,7 +116,8 @@ impl UnderlayLookup {
         Some(Underlay::new(Some(device), mtu, address))
     }
 
-    /// Returns the smallest MTU of the devices that may lead to a peer.
+    /// Returns the smallest MTU of the devices that may lead to a peer. Skips a device that is removed meanwhile.
+    /// `None` if the devices cannot be listed, which only costs the caller a lookup for each peer.
     fn smallest_device_mtu(&self, names: &Names) -> Option<u32> {
         let socket = self.route.as_fd();
         let table = std::fs::read("/proc/thread-self/net/dev").ok()?;

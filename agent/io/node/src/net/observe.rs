@@ -155,6 +155,50 @@ impl ObservedState {
         }
     }
 
+    /// Reads the neighbours on the agent's devices and on the ports of pods, except on the `skipped` devices.
+    fn read_neighbours(
+        &mut self,
+        netlink: &Netlink,
+        names: &Names,
+        families: &[IpFamily],
+        skipped: &[u32],
+    ) -> Result<(), KernelError> {
+        let by_index = names_by_index(&self.devices);
+        for &family in families {
+            for neighbour in neighbours(netlink, skipped, family)? {
+                if let Some(device) = by_index.get(&neighbour.index) {
+                    self.add_neighbour(names, device, &neighbour);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the agent's routes, except on the `skipped` devices.
+    fn read_routes(&mut self, netlink: &Netlink, skipped: &[u32]) -> Result<(), KernelError> {
+        let by_index = names_by_index(&self.devices);
+        for &family in IpFamily::enabled(self.kernel_has_ipv6) {
+            self.routes.extend(own_routes(netlink, &by_index, skipped, family)?);
+        }
+        Ok(())
+    }
+
+    fn read_rules(&mut self, netlink: &Netlink) -> Result<(), KernelError> {
+        self.rules = RoutingRules::observe(netlink, IpFamily::V4)?;
+        if self.kernel_has_ipv6 {
+            self.ipv6_rules = RoutingRules::observe(netlink, IpFamily::V6)?;
+        }
+        Ok(())
+    }
+
+    /// Leaves out the devices that were deleted while the other lists were read. Those lists lack the routes and
+    /// neighbours of such a pod, which would look like changes by another program.
+    fn remove_deleted_devices(&mut self, netlink: &Netlink) -> Result<(), KernelError> {
+        let remaining = devices(netlink)?;
+        self.devices.retain(|name, old| remaining.get(name).is_some_and(|new| new.index == old.index));
+        Ok(())
+    }
+
     /// Adds a neighbour if its device is one of the agent's.
     fn add_neighbour(&mut self, names: &Names, device: &str, neighbour: &Neighbour) {
         let &Neighbour { address, mac, .. } = neighbour;
@@ -183,7 +227,6 @@ pub(super) fn observe(
     let kernel_has_ipv6 = sysctls.has_ipv6();
     let mut observed =
         ObservedState { devices: devices(netlink)?, kernel_has_ipv6, ..ObservedState::default() };
-    let by_index = names_by_index(&observed.devices);
 
     // If pods have no IPv6, it is disabled on the agent's devices, so these have no IPv6 addresses or
     // neighbours. IPv6 routes and rules can be left from an earlier run, and are read below.
@@ -191,31 +234,15 @@ pub(super) fn observe(
     observed.read_own_devices(netlink, desired.names, families, scope)?;
 
     let skipped = observed.skipped_devices(scope);
-    for &family in families {
-        for neighbour in neighbours(netlink, &skipped, family)? {
-            if let Some(device) = by_index.get(&neighbour.index) {
-                observed.add_neighbour(desired.names, device, &neighbour);
-            }
-        }
-    }
-    for &family in IpFamily::enabled(observed.kernel_has_ipv6) {
-        observed.routes.extend(own_routes(netlink, &by_index, &skipped, family)?);
-    }
+    observed.read_neighbours(netlink, desired.names, families, &skipped)?;
+    observed.read_routes(netlink, &skipped)?;
     if scope == Scope::Local {
         observed.assume_peers(desired);
     }
 
-    observed.rules = RoutingRules::observe(netlink, IpFamily::V4)?;
-    if observed.kernel_has_ipv6 {
-        observed.ipv6_rules = RoutingRules::observe(netlink, IpFamily::V6)?;
-    }
-
+    observed.read_rules(netlink)?;
     observed.sysctls = settings(sysctls, desired)?;
-
-    // A pod may have been deleted while these lists were read. Later lists then lack its routes and
-    // neighbours. Leave out its device, too, or these would look like changes by another program.
-    let remaining = devices(netlink)?;
-    observed.devices.retain(|name, old| remaining.get(name).is_some_and(|new| new.index == old.index));
+    observed.remove_deleted_devices(netlink)?;
     Ok(observed)
 }
 

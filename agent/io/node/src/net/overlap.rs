@@ -33,7 +33,7 @@ const MAX_DEFAULT_PREFIX6: u8 = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the range {mesh_range} overlaps the existing route {destination}{}{}: choose another range with \
-     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), option(*.mesh_range)
+     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), range_option(*.mesh_range)
 )]
 pub struct Overlap {
     /// The range that the peers share.
@@ -72,7 +72,7 @@ impl fmt::Display for OverlappingRoute {
 }
 
 /// Returns the option that sets a range.
-const fn option(range: Cidr) -> &'static str {
+const fn range_option(range: Cidr) -> &'static str {
     if range.first().is_ipv4() { "--ipalloc-range" } else { "--ipv6-prefix" }
 }
 
@@ -91,7 +91,7 @@ pub fn find(names: &Names, mesh_range: Cidr) -> Result<Option<Overlap>, KernelEr
 
 /// Returns all routes of other programs that overlap a range.
 pub fn find_all(names: &Names, range: Cidr) -> Result<Vec<Overlap>, KernelError> {
-    overlaps(&Netlink::open_route()?, names, range)
+    list_overlaps(&Netlink::open_route()?, names, range)
 }
 
 /// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it
@@ -105,7 +105,7 @@ pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, Ker
 /// Returns all routes of other programs that overlap the mesh's range, with their effects.
 pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
     let route = Netlink::open_route()?;
-    let overlaps = overlaps(&route, names, mesh_range)?;
+    let overlaps = list_overlaps(&route, names, mesh_range)?;
     let devices = observe::devices(&route)?;
 
     let mut routes = Vec::new();
@@ -131,12 +131,12 @@ fn diverts_pods(
         return !is_own_device(names, name);
     }
 
-    // An `unreachable` route or a similar one applies. It is the other program's if that one is more specific
+    // The lookup fails if an `unreachable` route or a similar one applies. It is the other program's if that one is more specific
     // than the mesh's range and has no device. Otherwise it is the agent's.
     is_inside && overlap.device.is_none()
 }
 
-fn overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
+fn list_overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let by_index = observe::names_by_index(&observe::devices(route)?);
     let request = listings::list_routes(None, IpFamily::of(mesh_range.first()));
     route.list_with("routes", request, |kind, payload| {
@@ -144,11 +144,12 @@ fn overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Over
             return None;
         }
         let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
-        overlap(names, mesh_range, &message, &by_index)
+        parse_overlap(names, mesh_range, &message, &by_index)
     })
 }
 
-fn overlap(
+/// Returns `None` unless the route is a conflict.
+fn parse_overlap(
     names: &Names,
     mesh_range: Cidr,
     message: &RouteMessage,

@@ -18,23 +18,12 @@
 //! | the guard has seen a new MAC address of a pod ([`super::macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
-//! [`Schedule`] has the delays.
-//!
-//! # What a pass does
-//!
-//! [`Reconciler::reconcile`] reads the kernel's state, plans the steps to the desired state, and executes
-//! them. It repeats this until no step is left. Then it checks whether firewalls ([`forwarding`]) or routes
-//! ([`overlap`]) of other programs affect pods.
-//!
-//! In a large mesh, nearly all objects belong to peers, and reading them takes long. So while the peers'
-//! objects are known to be right, a pass is *local* ([`Scope::Local`]) and skips them. A *complete* pass
-//! reads everything. It runs after a notification about the peers' objects, after lost notifications, after a
-//! change of the spec's settings, and from time to time. A local pass becomes complete if it has more to do
-//! than the ports of pods.
+//! [`Schedule`] has the delays, and [`pass`] the steps of a pass. A *complete* pass reads all objects. A *local* one
+//! skips those of peers.
 //!
 //! # What is published
 //!
-//! [`BridgeState`] for the code that configures pods, and [`NodeHealth`] for the operator.
+//! The bridge's state for the code that configures pods, and the node's [`Health`] for the operator.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -42,41 +31,37 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use weave_kernel::KernelError;
 use weave_kernel::nftables::generation;
-use weave_proto::Names;
 use weave_proto::local::cni::PodPort;
 
+use self::health::Health;
+use self::known::KnownPeerObjects;
 use self::schedule::Schedule;
-use super::channels::{BridgeState, NodeHealth, ReconcilerChannels, Request, publish};
-use super::error::{NetError, Problem};
+use super::channels::{ReconcilerChannels, Request, publish};
+use super::error::NetError;
+use super::forwarding::ForeignFirewalls;
 use super::kernel::Kernel;
 use super::macs::ChosenMacs;
-use super::observe::{self, ObservedState, Scope};
-use super::overlap::{self, OverlappingRoute};
-use super::plan::{Plan, plan, steps_on_existing_devices};
+use super::observe::{self, Scope};
 use super::pods::Pods;
-use super::state::{DesiredState, TUNNEL_DEVICES};
+use super::state::DesiredState;
 use super::step::Step;
 use super::sysctl::Sysctls;
 use super::watch::{FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
-use super::{desired, excerpt, forwarding};
+use super::{desired, excerpt};
 use crate::firewall::{self, dynamic_sets};
 use crate::spec::NodeSpec;
 
+mod attach;
+mod health;
+mod known;
+mod pass;
 mod requests;
 mod schedule;
 mod specs;
 
-/// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
-/// flushes neighbours. The last one only finds that nothing is left. Steps that are left then wait for the
-/// next pass, so that two programs that undo each other's changes do not keep a processor busy.
-const MAX_ATTEMPTS: usize = 3;
 /// Most requests that are handled together. The pods among them are added to the guard in one transaction.
 const MAX_REQUESTS: usize = 128;
-/// Most warnings about the steps of one repair, and most problems of the node in the status. A large mesh has
-/// thousands of objects on one device.
-const MAX_LISTED: usize = 32;
 
 /// Starts the thread, and waits until its sockets are open.
 pub(super) fn start(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<(), NetError> {
@@ -129,50 +114,14 @@ struct Reconciler {
     has_new_pods: bool,
     macs: ChosenMacs,
     known: KnownPeerObjects,
-    complete_passes: u64,
     /// The number of the last nftables transaction at the last check. `None` forces the next check.
     generation: Option<u32>,
-    /// Whether the last pass left nothing to do. If so, the next difference is another program's change.
-    is_applied: bool,
-    is_bridge_full: bool,
-    repairs: u64,
-    tables_lost_at: Option<std::time::Instant>,
-    problems: Vec<Problem>,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
     /// deleted.
     released_addresses: BTreeSet<IpAddr>,
-    overlapping_routes: Vec<OverlappingRoute>,
-    foreign_firewall: forwarding::ProbeResult,
+    foreign_firewalls: ForeignFirewalls,
+    health: Health,
 }
-
-/// Which objects of peers are known to match the spec.
-#[derive(Clone, Copy)]
-struct KnownPeerObjects {
-    /// Their routes, neighbours and forwarding entries.
-    routes: bool,
-    /// Their elements of nftables sets.
-    elements: bool,
-}
-
-impl KnownPeerObjects {
-    const NONE: Self = Self { routes: false, elements: false };
-    const ALL: Self = Self { routes: true, elements: true };
-
-    /// Returns what is known after a pass whose last plan is `remaining`. The peers' objects are right if no
-    /// device is unusable, and only steps for pods' ports are left.
-    fn after_pass(remaining: &Plan, names: &Names) -> Self {
-        let only_ports_differ = remaining.steps.iter().all(|step| step.port(names).is_some());
-        if remaining.conflicts.is_empty() && only_ports_differ { Self::ALL } else { Self::NONE }
-    }
-
-    /// Returns which objects may differ from the spec.
-    const fn needed_scope(self) -> Scope {
-        if self.routes && self.elements { Scope::Local } else { Scope::Complete }
-    }
-}
-
-/// A local pass has ended early, because only a complete one can make the kernel match.
-struct NeedsCompletePass;
 
 /// Why the reconciler stopped waiting.
 enum Event {
@@ -202,16 +151,10 @@ impl Reconciler {
             has_new_pods: false,
             macs: ChosenMacs::default(),
             known: KnownPeerObjects::NONE,
-            complete_passes: 0,
             generation: None,
-            is_applied: false,
-            is_bridge_full: false,
-            repairs: 0,
-            tables_lost_at: None,
-            problems: Vec::new(),
             released_addresses: BTreeSet::new(),
-            overlapping_routes: Vec::new(),
-            foreign_firewall: forwarding::ProbeResult::default(),
+            foreign_firewalls: ForeignFirewalls::default(),
+            health: Health::default(),
         })
     }
 
@@ -268,11 +211,13 @@ impl Reconciler {
         if let Some(scope) = self.route_watch.drain(&self.watch_filter, executed) {
             self.on_route_change(scope);
         }
-        if self.firewall_watch.drain() {
+        let are_tables_changed = self.firewall_watch.drain();
+        if are_tables_changed {
             self.on_firewall_change();
         }
-        if self.foreign_rule_watch.drain(&self.foreign_firewall.chains) {
-            self.foreign_firewall.is_outdated = true;
+        let are_foreign_rules_changed = self.foreign_rule_watch.drain(self.foreign_firewalls.chains());
+        if are_foreign_rules_changed {
+            self.foreign_firewalls.on_rule_change();
         }
     }
 
@@ -284,7 +229,7 @@ impl Reconciler {
         let now = Instant::now();
         self.schedule.on_check(now);
 
-        let latest = generation(&self.kernel.netfilter).ok();
+        let latest = self.read_generation();
         let has_new_transaction = self.generation != latest;
         self.generation = latest;
         // After a report about the agent's tables, compare only these first. That is much cheaper than a
@@ -296,18 +241,24 @@ impl Reconciler {
         let firewall_differs = has_new_transaction && !self.known.elements;
         if self.schedule.is_pass_due(now) || firewall_differs {
             self.reconcile();
-        } else if self.is_applied {
+        } else if self.health.is_applied() {
             self.check_foreign_firewalls(has_new_transaction, now);
         }
+    }
+
+    /// Returns the number of the last nftables transaction. `None` if it cannot be read, so that the next number
+    /// counts as new.
+    fn read_generation(&self) -> Option<u32> {
+        generation(&self.kernel.netfilter).ok()
     }
 
     /// Finds out whether another program's firewall has begun or ceased to drop the packets of pods.
     fn check_foreign_firewalls(&mut self, has_new_transaction: bool, now: Instant) {
         let may_have_changed = has_new_transaction
-            || self.foreign_firewall.is_probe_due(now)
-            || self.foreign_firewall.has_legacy_firewall_changed(&self.kernel);
+            || self.foreign_firewalls.is_probe_due(now)
+            || self.foreign_firewalls.has_legacy_firewall_changed(&self.kernel);
         if may_have_changed && let Some(spec) = self.spec_for_probes() {
-            self.foreign_firewall.update(&mut self.kernel, &spec);
+            self.foreign_firewalls.update(&mut self.kernel, &spec);
             self.publish_health();
         }
     }
@@ -324,9 +275,11 @@ impl Reconciler {
             return;
         }
 
+        // The announcement stays for some seconds, so the next MAC check tries again.
         let Ok(devices) = observe::devices(&self.kernel.route) else { return };
         let of_node = devices.into_values().filter_map(|device| device.mac).collect();
-        if self.macs.accept_free(&announced, &self.pods.current(), &of_node) {
+        let has_new_mac = self.macs.accept_free(&announced, &self.pods.current(), &of_node);
+        if has_new_mac {
             self.apply_own_change();
         }
     }
@@ -339,6 +292,8 @@ impl Reconciler {
 
     /// Returns whether the agent's nftables tables are the desired ones. They often are after lost
     /// notifications, because most of these are about the tables of other programs, such as kube-proxy.
+    ///
+    /// An error counts as a difference. The pass that follows reports it.
     fn firewall_matches(&self) -> bool {
         let Some(spec) = self.current_spec(Scope::Complete) else { return false };
         let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return false };
@@ -380,248 +335,9 @@ impl Reconciler {
         Some(NodeSpec { peers, ..self.spec_without_peers()? })
     }
 
-    /// Runs a pass after the desired state has changed. Its steps do not count as a repair.
-    fn apply_own_change(&mut self) {
-        self.is_applied = false;
-        self.reconcile();
-    }
-
-    /// A pass: makes the kernel match the desired state, and publishes the result.
-    fn reconcile(&mut self) {
-        self.macs.remove_obsolete(&self.pods.current());
-        if std::mem::take(&mut self.has_new_pods) {
-            // The steps for these pods are no repair.
-            self.is_applied = false;
-        }
-
-        let may_be_local =
-            self.known.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
-        if may_be_local && let Ok(()) = self.run_pass(Scope::Local) {
-            return;
-        }
-
-        self.complete_passes += 1;
-        self.known = KnownPeerObjects::NONE;
-        let _never_ends_early = self.run_pass(Scope::Complete);
-        // The desired and the observed objects have taken 4 kB per peer.
-        weave_kernel::sys::release_free_memory();
-    }
-
-    fn run_pass(&mut self, scope: Scope) -> Result<(), NeedsCompletePass> {
-        let Some(spec) = self.current_spec(scope) else { return Ok(()) };
-        let problems = match desired::desired(&spec) {
-            Ok(desired) => self.apply(&desired, scope)?,
-            Err(error) => vec![Problem::of_node(&error)],
-        };
-
-        if problems.is_empty()
-            && let Some(spec) = self.spec_for_probes()
-        {
-            self.foreign_firewall.update(&mut self.kernel, &spec);
-        }
-        if scope == Scope::Complete {
-            // Each change of an overlapping route triggers a complete pass.
-            self.find_overlapping_routes(&spec);
-            self.schedule.on_complete_pass(Instant::now(), spec.peers.len());
-        }
-
-        // The kernel does not report routes that it removes together with their device, so watch these
-        // devices.
-        let devices = self.overlapping_routes.iter().filter_map(|route| route.overlap.device.as_ref());
-        self.watch_filter.devices.extend(devices.filter_map(|device| self.kernel.index(device)));
-        self.publish_result(problems);
-        Ok(())
-    }
-
-    /// Warns of other programs' routes that overlap the range, for as long as they exist.
-    fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
-        let mut found = Vec::new();
-        for range in forwarding::ranges(spec) {
-            match overlap::overlapping_routes(spec.options.names, range) {
-                Ok(routes) => found.extend(routes),
-                Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),
-            }
-        }
-        for route in found.iter().filter(|route| !self.overlapping_routes.contains(route)) {
-            tracing::warn!(reason = %route, "found a conflicting route");
-        }
-        self.overlapping_routes = found;
-    }
-
-    /// Observes, plans and executes until no step is left. Returns what could not be done.
-    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Result<Vec<Problem>, NeedsCompletePass> {
-        if desired.ipv6.is_some()
-            && let Err(error) = self.route_watch.include_ipv6()
-        {
-            return Ok(vec![Problem::of_node(&error)]);
-        }
-
-        let mut errors = Vec::new();
-        for attempt in 1..=MAX_ATTEMPTS {
-            // The following observation includes all changes in its scope that were reported before it.
-            self.read_notifications(&[]);
-            if scope < self.known.needed_scope() {
-                return Err(NeedsCompletePass);
-            }
-
-            self.generation = generation(&self.kernel.netfilter).ok();
-            let observed = match self.kernel.observe(desired, scope) {
-                Ok(observed) => observed,
-                Err(error) => return Ok(vec![Problem::of_node(&error)]),
-            };
-            self.update_watch_filter(desired);
-            self.is_bridge_full = observed.is_bridge_full(desired.names);
-
-            let plan = plan(desired, &observed);
-            if plan.steps.is_empty() {
-                // Earlier errors no longer matter. For example, a pod was deleted after the observation.
-                errors.clear();
-            }
-
-            // A local pass may only complete the ports of pods, and only while it has attempts left.
-            let is_possible = |step: &Step| attempt < MAX_ATTEMPTS && step.is_for_pod(desired.names);
-            if scope == Scope::Local && !plan.steps.iter().all(is_possible) {
-                return Err(NeedsCompletePass);
-            }
-            if plan.steps.is_empty() || attempt == MAX_ATTEMPTS {
-                self.known = KnownPeerObjects::after_pass(&plan, desired.names);
-                self.publish_bridge(desired, &observed);
-                return Ok(remaining_problems(errors, plan, desired));
-            }
-
-            self.note_steps(&plan.steps, &observed);
-            errors = self.kernel.execute(&plan.steps);
-        }
-        Ok(errors)
-    }
-
-    /// Logs steps before they are executed. Counts them as a repair if the last pass had left nothing to do.
-    fn note_steps(&mut self, steps: &[Step], observed: &ObservedState) {
-        if !self.is_applied {
-            return log_steps(steps);
-        }
-        self.repairs += 1;
-        if observed.firewall.objects.is_empty() {
-            self.tables_lost_at = Some(std::time::Instant::now());
-        }
-        log_repair(steps);
-    }
-
-    fn update_watch_filter(&mut self, desired: &DesiredState) {
-        let names = desired.devices.keys().copied().chain(desired.ports.keys().map(String::as_str));
-        self.watch_filter = WatchFilter {
-            names: desired.names,
-            devices: names.filter_map(|name| self.kernel.index(name)).collect(),
-            tunnels: TUNNEL_DEVICES.iter().filter_map(|name| self.kernel.index(name)).collect(),
-            neighbours: desired.ports.values().map(|pod| pod.address).collect(),
-            mesh_range: Some(desired.mesh_range),
-            ipv6: desired.ipv6,
-        };
-    }
-
-    fn publish_result(&mut self, problems: Vec<Problem>) {
-        let problems = abridge(problems);
-
-        for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
-            tracing::warn!(problem = %problem.text, "cannot apply the node's network state");
-        }
-        self.is_applied = problems.is_empty();
-        self.problems = problems;
-        self.schedule.on_pass(Instant::now(), self.is_applied);
-        self.publish_health();
-    }
-
-    fn publish_bridge(&self, desired: &DesiredState, observed: &ObservedState) {
-        publish(&self.channels.bridge, bridge_state(desired, observed));
-    }
-
     fn publish_health(&self) {
-        let health = NodeHealth {
-            is_applied: self.is_applied,
-            problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
-            repairs: self.repairs,
-            tables_lost_at: self.tables_lost_at,
-            complete_passes: self.complete_passes,
-            is_bridge_full: self.is_bridge_full,
-            foreign_firewall: self.foreign_firewall.warnings.clone(),
-            foreign_routes: self.overlapping_routes.iter().map(ToString::to_string).collect(),
-        };
-        publish(&self.channels.health, health);
+        publish(&self.channels.health, self.health.snapshot(self.foreign_firewalls.warnings()));
     }
-}
-
-/// Limits the problems that concern no pod, because each peer can have several. Those of pods all stay,
-/// because DEL reports them.
-fn abridge(mut problems: Vec<Problem>) -> Vec<Problem> {
-    let mut of_node = 0;
-    problems.retain(|problem| {
-        of_node += usize::from(problem.port.is_none());
-        problem.port.is_some() || of_node <= MAX_LISTED
-    });
-    if of_node > MAX_LISTED {
-        problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
-    }
-    problems
-}
-
-/// Returns the state of the bridge. `None` if it does not exist.
-fn bridge_state(desired: &DesiredState, observed: &ObservedState) -> Option<BridgeState> {
-    let name = desired.names.bridge;
-    let wanted = desired.devices.get(name)?;
-    let found = observed.devices.get(name)?;
-    let own = desired.firewall.inputs.address;
-
-    let mut extra = BTreeSet::new();
-    for found in observed.addresses.iter().filter(|found| found.device == name) {
-        if desired.mesh_range.contains(found.address) && Some(found.address) != own {
-            extra.insert(found.address);
-        }
-    }
-    Some(BridgeState {
-        bridge_index: found.index,
-        bridge_mac: wanted.mac,
-        address: own,
-        extra_addresses: extra.into_iter().collect(),
-        mtu: wanted.mtu,
-        mesh_range: desired.mesh_range,
-        ipv6: desired.ipv6,
-    })
-}
-
-fn log_steps(steps: &[Step]) {
-    for step in steps {
-        tracing::debug!(%step, "changing kernel state");
-    }
-}
-
-fn log_repair(steps: &[Step]) {
-    let (listed, others) = steps.split_at(steps.len().min(MAX_LISTED));
-    for step in listed {
-        tracing::warn!(%step, steps = steps.len(), "restoring kernel state that another program changed");
-    }
-    log_steps(others);
-}
-
-/// Returns what keeps the kernel from matching the desired state after the last attempt.
-fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) -> Vec<Problem> {
-    // The errors already name the devices that could not be created. The steps that need them would only
-    // repeat that.
-    let names = desired.names;
-    let steps = if errors.is_empty() {
-        plan.steps.iter().collect()
-    } else {
-        steps_on_existing_devices(names, &plan.steps)
-    };
-    let open: Vec<_> =
-        steps.into_iter().map(|step| step.problem(names, format!("still to do: {step}"))).collect();
-
-    let mut problems = errors;
-    for conflict in plan.conflicts {
-        problems.push(Problem::of_node(&KernelError::from(conflict)));
-    }
-    problems.extend(open);
-    problems.extend(desired.skipped.iter().cloned());
-    problems
 }
 
 /// Waits for a request, and returns all that are queued then. `None` if all handles are dropped.

@@ -89,18 +89,22 @@ impl ReassemblyTimeouts {
 /// the others.
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
-    // A limit or a use that cannot be read counts as 0, which is no shortage. The kernel lacks these settings
-    // until it tracks connections.
+    // The kernel lacks this setting until it tracks connections.
     let connections = read_number(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
-    let max = read_number(&sysctls, "net/netfilter/nf_conntrack_max").unwrap_or(0);
     let checks = [
-        Ok(is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max })),
+        Ok(connection_shortage(&sysctls, connections, percent)),
         port_shortage(connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V4, connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V6, connections, percent),
         Ok(fragment_shortage(&sysctls, percent)),
     ];
     checks.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// Checks the table of tracked connections. `None` also if the kernel does not show its size.
+fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> Option<Shortage> {
+    let max = read_number(sysctls, "net/netfilter/nf_conntrack_max")?;
+    is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max })
 }
 
 /// Checks the source ports for masquerading. Each has a tracked connection, so the slow listing is skipped if
@@ -137,10 +141,11 @@ fn neighbour_shortage(
 
 /// Checks the memory for IPv4 fragments. `None` also if the kernel does not show it.
 fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> Option<Shortage> {
-    let max = read_number(sysctls, "net/ipv4/ipfrag_high_thresh").unwrap_or(0);
+    let max = read_number(sysctls, "net/ipv4/ipfrag_high_thresh")?;
     is_nearly_full(fragment_memory().unwrap_or(0), max, percent).then_some(Shortage::Fragments)
 }
 
+/// Returns `None` if the setting is missing or unreadable. It only serves a warning, so each caller has a fallback.
 fn read_number(sysctls: &Sysctls, key: &str) -> Option<u64> {
     let Ok(Some(value)) = sysctls.read(key) else { return None };
     value.parse().ok()
@@ -158,31 +163,35 @@ impl Shortage {
     /// Returns an error if the kernel does not list its connections, or the guard's set.
     pub fn users(&self, pods: &[PodPort], ipv6: Option<Ipv6Range>) -> io::Result<Vec<PodPort>> {
         let netfilter = Netlink::open(NETLINK_NETFILTER)?;
-        match self {
-            Self::Connections { .. } => busiest_pod(&netfilter, pods, ipv6, &|_| true),
+        let busiest = match self {
+            Self::Connections { .. } => busiest_pod(&netfilter, pods, ipv6, &|_| true)?,
             Self::MasqueradePorts(destination) => {
-                busiest_pod(&netfilter, pods, ipv6, &|replies| source(replies) == *destination)
+                busiest_pod(&netfilter, pods, ipv6, &|replies| source(replies) == *destination)?
             }
             Self::Neighbours(unresolved) => {
-                busiest_pod(&netfilter, pods, ipv6, &|replies| unresolved.contains(&replies.source))
+                busiest_pod(&netfilter, pods, ipv6, &|replies| unresolved.contains(&replies.source))?
             }
-            Self::Fragments | Self::Ipv6Fragments => {
-                let ports = dynamic_sets::fragmenting_ports(&netfilter).map_err(io::Error::other)?;
-                Ok(pods.iter().filter(|pod| ports.contains(&pod.host_interface)).cloned().collect())
-            }
-        }
+            Self::Fragments | Self::Ipv6Fragments => return fragmenting_pods(&netfilter, pods),
+        };
+        Ok(busiest.into_iter().cloned().collect())
     }
+}
+
+/// Returns the pods that have sent fragments recently.
+fn fragmenting_pods(netfilter: &Netlink, pods: &[PodPort]) -> io::Result<Vec<PodPort>> {
+    let ports = dynamic_sets::fragmenting_ports(netfilter).map_err(io::Error::other)?;
+    Ok(pods.iter().filter(|pod| ports.contains(&pod.host_interface)).cloned().collect())
 }
 
 /// Returns the pod with the most connections, if it has more than a tenth of them. Only connections whose
 /// reply tuple `is_relevant` accepts are considered. A connection between two of the pods counts for the
 /// client.
-fn busiest_pod(
+fn busiest_pod<'a>(
     netfilter: &Netlink,
-    pods: &[PodPort],
+    pods: &'a [PodPort],
     ipv6: Option<Ipv6Range>,
     is_relevant: &dyn Fn(Tuple) -> bool,
-) -> io::Result<Vec<PodPort>> {
+) -> io::Result<Option<&'a PodPort>> {
     let mut by_pod: BTreeMap<IpAddr, u64> = pods.iter().map(|pod| (pod.address, 0)).collect();
     let mut total = 0;
     conntrack::for_each_connection(netfilter, |original, replies| {
@@ -196,10 +205,8 @@ fn busiest_pod(
         by_pod.entry(user).and_modify(|count| *count += 1);
     })?;
 
-    match pods.iter().max_by_key(|pod| by_pod[&pod.address]) {
-        Some(busiest) if by_pod[&busiest.address] * 10 > total => Ok(vec![busiest.clone()]),
-        _ => Ok(Vec::new()),
-    }
+    let busiest = pods.iter().max_by_key(|pod| by_pod[&pod.address]);
+    Ok(busiest.filter(|pod| by_pod[&pod.address] * 10 > total))
 }
 
 /// Returns the destination with the most connections whose source the node has translated to an ephemeral

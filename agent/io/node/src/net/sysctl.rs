@@ -100,6 +100,16 @@ pub(super) fn is_about_ipv6(key: &str) -> bool {
     key.starts_with("net/ipv6/")
 }
 
+/// Returns whether a setting switches IPv6 forwarding. Switching it on, even for one device, deletes the default routes that
+/// came from router advertisements.
+fn is_ipv6_forwarding(key: &str) -> bool {
+    is_about_ipv6(key) && key.ends_with("/forwarding")
+}
+
+fn ipv6_key(device: &str, setting: &str) -> String {
+    format!("net/ipv6/conf/{device}/{setting}")
+}
+
 /// Returns the device to which a setting belongs. `None` for a setting outside `conf`.
 pub(super) fn device_of(key: &str) -> Option<&str> {
     let device_setting = key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
@@ -135,8 +145,7 @@ impl Sysctls {
     /// # Errors
     /// Returns an error if the setting cannot be written. If `/proc/sys` is read-only, the text has the remedy.
     pub(crate) fn write(&self, names: &Names, key: &str, value: &str) -> io::Result<()> {
-        // Switching on IPv6 forwarding, even for one device, deletes the default routes that came from router advertisements.
-        if is_about_ipv6(key) && key.ends_with("/forwarding") {
+        if is_ipv6_forwarding(key) {
             self.keep_router_advertisements(names)?;
         }
         let path = self.root.join(key);
@@ -155,16 +164,18 @@ impl Sysctls {
     fn keep_router_advertisements(&self, names: &Names) -> io::Result<()> {
         for entry in std::fs::read_dir(self.root.join("net/ipv6/conf"))? {
             let device = entry?.file_name().to_string_lossy().into_owned();
-            let key = |name| format!("net/ipv6/conf/{device}/{name}");
             let is_foreign = !["all", "lo"].contains(&device.as_str()) && !is_own_device(names, &device);
-            if is_foreign
-                && self.read(&key("accept_ra"))?.as_deref() == Some("1")
-                && self.read(&key("forwarding"))?.as_deref() == Some("0")
-            {
-                self.write(names, &key("accept_ra"), "2")?;
+            if is_foreign && self.would_lose_advertisements(&device)? {
+                self.write(names, &ipv6_key(&device, "accept_ra"), "2")?;
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a device accepts router advertisements only because it does not forward.
+    fn would_lose_advertisements(&self, device: &str) -> io::Result<bool> {
+        let accepts_unless_forwarding = self.read(&ipv6_key(device, "accept_ra"))?.as_deref() == Some("1");
+        Ok(accepts_unless_forwarding && self.read(&ipv6_key(device, "forwarding"))?.as_deref() == Some("0"))
     }
 
     pub(crate) fn has_ipv6(&self) -> bool {

@@ -1,5 +1,7 @@
 use super::*;
 use crate::net::tests::lab::{self, cidr, ip, name};
+use crate::net::validate::check_port_name;
+use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 fn spec() -> NodeSpec {
@@ -82,7 +84,7 @@ fn an_external_pod_is_routed_guarded_and_masqueraded() {
 fn a_pod_without_an_ipv4_unicast_address_is_refused() {
     for wrong in ["0.0.0.0", "127.0.0.1", "224.0.0.5", "255.255.255.255", "fd00::5"] {
         let pod = PodPort { address: ip(wrong), ..spec().pods[0].clone() };
-        assert!(pod_problem(&spec(), &pod).unwrap().contains(wrong));
+        assert!(check_pod(&spec(), &pod).unwrap_err().to_string().contains(wrong));
     }
 }
 

@@ -11,9 +11,7 @@ use weave_kernel::names::{Mac, TOS_INHERIT, VXLAN_ID};
 use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 
-use crate::net::listings;
-
-use crate::net::messages;
+use crate::net::{listings, messages};
 
 /// An existing device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -99,7 +97,7 @@ pub enum Shape {
     Other,
 }
 
-/// Lists all devices by name.
+/// Lists all devices by name. Leaves out those that cannot be decoded, which are unusual devices of other programs.
 pub fn devices(netlink: &Netlink) -> Result<BTreeMap<String, ObservedDevice>, KernelError> {
     let devices = netlink.list_with("devices", listings::list_devices(), |kind, payload| {
         let RouteNetlinkMessage::NewLink(message) = decode(kind, payload)? else { return None };
@@ -146,7 +144,7 @@ fn add_device_info(device: &mut ObservedDevice, info: &LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => {
             device.kind = kind_name(kind);
-            if device.kind == "tun" {
+            if *kind == InfoKind::Tun {
                 device.shape = Shape::Tun;
             }
         }
@@ -201,10 +199,11 @@ fn vxlan_shape(list: &[InfoVxlan]) -> Shape {
             _ => {}
         }
     }
-    let mut difference = list.iter().find_map(unwanted_vxlan_setting).map(str::to_owned);
-    if id != VXLAN_ID {
-        difference = Some(format!("its network identifier is {id}"));
-    }
+    let difference = if id == VXLAN_ID {
+        list.iter().find_map(unwanted_vxlan_setting).map(str::to_owned)
+    } else {
+        Some(format!("its network identifier is {id}"))
+    };
     Shape::Vxlan { port, difference, inherits_tos: list.contains(&InfoVxlan::Tos(TOS_INHERIT)) }
 }
 

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use weave_proto::local::cni::PodPort;
 
-use super::{Reconciler, log_steps};
+use super::Reconciler;
+use super::health::log_steps;
 use crate::net::channels::SharedSpec;
 use crate::net::desired::desired;
 use crate::net::excerpt;

@@ -211,13 +211,13 @@ fn packets_and_generated_chains_are_no_change_of_iptables_legacy() {
         for change in ["-N DOCKER", "-N office", "-A INPUT -j office", "-A office -m limit --limit 9/s"] {
             host.run(&format!("{iptables} {change}"));
         }
-        let before = host.inside(|| ForeignChain::find_legacy(family));
+        let before = host.inside(|| ForeignChain::find_legacy_forward(family));
         assert!(host.ping(loopback));
         // This rule moves the chain `office`, and so changes the offset of the jump.
         host.run(&format!("{iptables} -A DOCKER -j ACCEPT"));
-        assert_eq!(host.inside(|| ForeignChain::find_legacy(family)), before);
+        assert_eq!(host.inside(|| ForeignChain::find_legacy_forward(family)), before);
         host.run(&format!("{iptables} -R INPUT 1 -j DOCKER"));
-        assert_ne!(host.inside(|| ForeignChain::find_legacy(family)), before);
+        assert_ne!(host.inside(|| ForeignChain::find_legacy_forward(family)), before);
     }
 }
 

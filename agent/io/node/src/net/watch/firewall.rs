@@ -9,7 +9,8 @@ use weave_nftables::uapi::{
     NFTA_RULE_CHAIN, NFTA_TABLE_NAME,
 };
 
-use crate::firewall::foreign::{ForeignChain, is_generated};
+use crate::firewall::foreign::ForeignChain;
+use crate::firewall::programs::is_generated;
 
 use super::subscription::{Subscription, notified_attribute};
 

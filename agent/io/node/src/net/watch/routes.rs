@@ -58,41 +58,58 @@ impl WatchFilter {
     /// device or of an address needs `Complete`, because the kernel silently removes routes together with
     /// their device or their source address.
     pub(super) fn scope(&self, header: Header, payload: &[u8]) -> Option<Scope> {
-        let index = raw::device_index(payload);
-        let is_our_device = index.is_some_and(|index| self.devices.contains(&index));
-        let is_tunnel = index.is_some_and(|index| self.tunnels.contains(&index));
-        let is_forwarding_entry = raw::is_about_bridging(payload);
         match header.kind {
-            RTM_NEWLINK | RTM_DELLINK => {
-                let name = raw::device_name(payload).unwrap_or_default();
-                if name == self.names.bridge || self.names.is_port(name) {
-                    return Some(Scope::Local);
-                }
-                if is_our_device || is_own_device(self.names, name) { Some(Scope::Complete) } else { None }
-            }
-            RTM_NEWADDR | RTM_DELADDR if is_our_device => Some(Scope::Complete),
-            RTM_NEWROUTE | RTM_DELROUTE
-                if raw::is_our_route(payload) || self.has_overlapping_route(payload) =>
-            {
-                Some(Scope::Complete)
-            }
-            // If another program replaces a route of the agent, the kernel reports only the new one. Outside
-            // the mesh's range, the agent has only routes to external pods.
-            RTM_NEWROUTE if header.flags & NLM_F_REPLACE != 0 => Some(Scope::Local),
+            RTM_NEWLINK | RTM_DELLINK => self.device_scope(payload),
+            RTM_NEWADDR | RTM_DELADDR if self.is_on_our_device(payload) => Some(Scope::Complete),
+            RTM_NEWROUTE | RTM_DELROUTE => self.route_scope(header, payload),
             RTM_NEWRULE | RTM_DELRULE => Some(Scope::Complete),
-            RTM_NEWNEIGH | RTM_DELNEIGH if is_tunnel => {
-                let is_peer = raw::destination(payload).is_some_and(|address| self.can_be_next_hop(address));
-                if is_forwarding_entry || is_peer { Some(Scope::Complete) } else { None }
-            }
-            // Only the neighbours of pods count, because others change whenever a program scans the range.
-            RTM_NEWNEIGH | RTM_DELNEIGH if is_our_device => {
-                let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
-                let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
-                if is_forwarding_entry || is_pod { Some(Scope::Local) } else { None }
-            }
+            RTM_NEWNEIGH | RTM_DELNEIGH => self.neighbour_scope(payload),
             RTM_NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
             _ => None,
         }
+    }
+
+    fn device_scope(&self, payload: &[u8]) -> Option<Scope> {
+        // A device without a readable name is still recognised by its index.
+        let name = raw::device_name(payload).unwrap_or_default();
+        if name == self.names.bridge || self.names.is_port(name) {
+            Some(Scope::Local)
+        } else if self.is_on_our_device(payload) || is_own_device(self.names, name) {
+            Some(Scope::Complete)
+        } else {
+            None
+        }
+    }
+
+    fn route_scope(&self, header: Header, payload: &[u8]) -> Option<Scope> {
+        if raw::is_our_route(payload) || self.has_overlapping_route(payload) {
+            return Some(Scope::Complete);
+        }
+        // If another program replaces a route of the agent, the kernel reports only the new one. Outside the mesh's
+        // range, the agent has only routes to external pods.
+        let is_replacement = header.kind == RTM_NEWROUTE && header.flags & NLM_F_REPLACE != 0;
+        if is_replacement { Some(Scope::Local) } else { None }
+    }
+
+    /// Handles neighbours, and forwarding entries, which have the same type of message.
+    fn neighbour_scope(&self, payload: &[u8]) -> Option<Scope> {
+        let index = raw::device_index(payload)?;
+        let is_forwarding_entry = raw::is_about_bridging(payload);
+        if self.tunnels.contains(&index) {
+            let is_peer = raw::destination(payload).is_some_and(|address| self.can_be_next_hop(address));
+            if is_forwarding_entry || is_peer { Some(Scope::Complete) } else { None }
+        } else if self.devices.contains(&index) {
+            // Only the neighbours of pods count, because others change whenever a program scans the range.
+            let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
+            let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
+            if is_forwarding_entry || is_pod { Some(Scope::Local) } else { None }
+        } else {
+            None
+        }
+    }
+
+    fn is_on_our_device(&self, payload: &[u8]) -> bool {
+        raw::device_index(payload).is_some_and(|index| self.devices.contains(&index))
     }
 
     /// Returns whether routes to a peer can have this gateway.

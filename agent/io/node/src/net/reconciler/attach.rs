@@ -1,0 +1,193 @@
+//! Attaches pods to the bridge, checks their ports, and detaches them.
+//!
+//! A container runtime waits for each pod. So a request changes only what its pod needs, without reading the
+//! kernel's state first. If that fails, the reconciler runs a *pass*: it reads the kernel's state and repairs
+//! whatever differs from the *spec*, the desired network. Then the change is tried again.
+
+use tokio::time::Instant;
+use weave_kernel::KernelError;
+use weave_proto::local::cni::PodPort;
+
+use super::Reconciler;
+use crate::net::channels::{AttachRequest, DetachRequest, send_reply};
+use crate::net::error::NetError;
+use crate::net::observe::Scope;
+use crate::net::plan::{plan, steps_for_pod};
+use crate::net::{desired, validate};
+use crate::spec::NodeSpec;
+
+impl Reconciler {
+    pub(super) fn attach(&mut self, requests: Vec<AttachRequest>) {
+        let mut pods = Vec::new();
+        let mut replies = Vec::new();
+        for AttachRequest { pod, reply } in requests {
+            match self.validate(&pod) {
+                Ok(()) => {
+                    self.pods.attach(&pod);
+                    self.macs.remove(&pod.host_interface);
+                    pods.push(pod);
+                    replies.push(reply);
+                }
+                Err(error) => send_reply(reply, Err(error)),
+            }
+        }
+        if pods.is_empty() {
+            return;
+        }
+
+        // A new pod must not inherit the connections of a former pod with its address.
+        if pods.iter().any(|pod| self.released_addresses.contains(&pod.address)) {
+            self.delete_connections();
+        }
+
+        let mut results = self.connect(&pods);
+        self.watch_or_undo(&pods, &results);
+
+        self.configure_external_pods(&pods, &mut results);
+        self.schedule.on_attach(Instant::now());
+        for (reply, result) in replies.into_iter().zip(results) {
+            send_reply(reply, result);
+        }
+    }
+
+    /// Watches the ports that were configured, and detaches the pods of the others.
+    fn watch_or_undo(&mut self, pods: &[PodPort], results: &[Result<(), NetError>]) {
+        for (pod, result) in pods.iter().zip(results) {
+            if result.is_ok() {
+                self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
+                self.watch_filter.neighbours.insert(pod.address);
+            } else {
+                self.pods.detach(&pod.host_interface, Instant::now());
+            }
+        }
+        if results.iter().any(Result::is_err) {
+            // Removes what was configured for the failed pods.
+            self.apply_own_change();
+        }
+    }
+
+    fn validate(&self, pod: &PodPort) -> Result<(), NetError> {
+        let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
+        Ok(validate::check_pod(spec, pod)?)
+    }
+
+    /// Adds pods to the guard and configures their ports. Returns one result per pod.
+    fn connect(&mut self, pods: &[PodPort]) -> Vec<Result<(), NetError>> {
+        let Some(spec) = self.spec.clone() else {
+            return pods.iter().map(|_| Err(NetError::NotReady)).collect();
+        };
+
+        if let Err(error) = self.add_to_guard(&spec, pods) {
+            // A kernel error cannot be cloned, so each requester gets its text.
+            let text = error.to_string();
+            return pods.iter().map(|_| Err(NetError::Firewall(text.clone()))).collect();
+        }
+        self.configure_ports(&spec, pods).into_iter().map(|result| result.map_err(NetError::Kernel)).collect()
+    }
+
+    /// Adds pods to the guard's sets. If that fails or the bridge is missing, tries again after a pass.
+    fn add_to_guard(&mut self, spec: &NodeSpec, pods: &[PodPort]) -> Result<(), KernelError> {
+        let added = self.kernel.add_pod_elements(pods, spec.bridge_mac);
+        let has_bridge = self.kernel.index(spec.options.names.bridge).is_some();
+        if added.is_ok() && has_bridge {
+            return Ok(());
+        }
+        self.reconcile();
+        self.kernel.add_pod_elements(pods, spec.bridge_mac)
+    }
+
+    /// Configures the ports of pods. If that fails for one, tries again after a pass. Returns one result per pod.
+    fn configure_ports(&mut self, spec: &NodeSpec, pods: &[PodPort]) -> Vec<Result<(), KernelError>> {
+        let results = self.kernel.configure_ports(pods, spec.address);
+        if results.iter().all(Result::is_ok) {
+            return results;
+        }
+
+        self.reconcile();
+        let mut results = self.kernel.configure_ports(pods, spec.address);
+        for (pod, result) in pods.iter().zip(&mut results).filter(|(_, result)| result.is_err()) {
+            // The kernel refuses a route that the pass has already added.
+            let is_complete = self.check_port(pod).is_ok();
+            if is_complete {
+                *result = Ok(());
+            }
+        }
+        results
+    }
+
+    /// Runs a pass for external pods, which need more than a port: address translation. They are rare.
+    fn configure_external_pods(&mut self, pods: &[PodPort], results: &mut [Result<(), NetError>]) {
+        if !self.has_external_pod(pods) {
+            return;
+        }
+        self.apply_own_change();
+        for (pod, result) in pods.iter().zip(results).filter(|(_, result)| result.is_ok()) {
+            *result = self.check_port(pod);
+            if result.is_err() {
+                self.pods.detach(&pod.host_interface, Instant::now());
+            }
+        }
+    }
+
+    fn has_external_pod(&self, pods: &[PodPort]) -> bool {
+        let Some(spec) = &self.spec else { return false };
+        pods.iter().any(|pod| validate::is_external_pod(spec.mesh_range, pod))
+    }
+
+    /// Returns an error that names what is missing for a pod.
+    pub(super) fn check_port(&mut self, pod: &PodPort) -> Result<(), NetError> {
+        let pod = &self.macs.with_current_mac(pod.clone());
+        let mut spec = self.spec_without_peers().ok_or(NetError::NotReady)?;
+        spec.pods.retain(|other| other.host_interface != pod.host_interface);
+        spec.pods.push(pod.clone());
+        let desired = desired::desired(&spec)?;
+        let observed = self.kernel.observe(&desired, Scope::Local)?;
+
+        let incomplete = |missing| NetError::PortIncomplete { port: pod.host_interface.clone(), missing };
+        if !observed.devices.contains_key(&pod.host_interface) {
+            return Err(incomplete("the interface does not exist".to_owned()));
+        }
+
+        let steps = plan(&desired, &observed).steps;
+        let missing = steps_for_pod(&steps, pod, spec.bridge_mac, spec.options.ipv6);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let missing: Vec<String> = missing.into_iter().map(ToString::to_string).collect();
+        Err(incomplete(format!("still to do: {}", missing.join(", "))))
+    }
+
+    /// Removes the kernel objects of pods. Returns false if a pass is needed for that, which reports the error.
+    fn try_remove_pods(&mut self, pods: &[PodPort]) -> bool {
+        let Some(spec) = &self.spec else { return false };
+        self.kernel.remove_pods(pods, spec.bridge_mac).is_ok()
+    }
+
+    pub(super) fn detach(&mut self, requests: Vec<DetachRequest>) {
+        let now = Instant::now();
+        let mut gone = Vec::new();
+        for request in &requests {
+            if let Some(pod) = self.pods.detach(&request.port, now) {
+                gone.push(self.macs.with_current_mac(pod));
+                self.macs.remove(&request.port);
+            }
+        }
+
+        // The next check deletes their connections. The requesters need not wait for that.
+        self.released_addresses.extend(gone.iter().map(|pod| pod.address));
+        let is_removed = gone.is_empty() || self.try_remove_pods(&gone);
+        if !is_removed || self.has_external_pod(&gone) {
+            self.apply_own_change();
+        } else {
+            // A pass after the deletion of a pod's device may have reported that the port is incomplete.
+            for request in &requests {
+                self.health.remove_problems_of(&request.port);
+            }
+        }
+
+        for DetachRequest { port, reply } in requests {
+            let problem = self.health.problems().iter().find(|problem| problem.concerns(&port));
+            send_reply(reply, problem.map_or(Ok(()), |problem| Err(problem.to_error())));
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! A *pass* of the reconciler: makes the kernel match the *spec*, the desired network of the node.
+//!
+//! A pass reads the kernel's state, plans the steps to the desired state, and executes them. It repeats this until
+//! no step is left. Then it checks whether firewalls ([`forwarding`]) or routes ([`overlap`]) of other programs
+//! affect pods.
+//!
+//! In a large mesh, nearly all objects belong to peers, and reading them takes long. So while the peers'
+//! objects are known to be right, a pass is *local* ([`Scope::Local`]) and skips them. A *complete* pass
+//! reads everything. It runs after a notification about the peers' objects, after lost notifications, after a
+//! change of the spec's settings, and from time to time. A local pass becomes complete if it has more to do
+//! than the ports of pods.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+use weave_kernel::KernelError;
+
+use super::Reconciler;
+use super::known::KnownPeerObjects;
+use crate::net::channels::{BridgeState, publish};
+use crate::net::error::Problem;
+use crate::net::observe::{ObservedState, Scope};
+use crate::net::plan::{Plan, plan, steps_on_existing_devices};
+use crate::net::state::{DesiredState, TUNNEL_DEVICES};
+use crate::net::watch::WatchFilter;
+use crate::net::{desired, forwarding, overlap};
+use crate::spec::NodeSpec;
+
+/// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
+/// flushes neighbours. The last one only finds that nothing is left. Steps that are left then wait for the
+/// next pass, so that two programs that undo each other's changes do not keep a processor busy.
+const MAX_ATTEMPTS: usize = 3;
+
+/// A local pass has ended early, because only a complete one can make the kernel match.
+struct NeedsCompletePass;
+
+impl Reconciler {
+    /// Runs a pass after the desired state has changed. Its steps do not count as a repair.
+    pub(super) fn apply_own_change(&mut self) {
+        self.health.on_own_change();
+        self.reconcile();
+    }
+
+    /// Runs a local pass if that is enough, and otherwise a complete one. Publishes the result.
+    pub(super) fn reconcile(&mut self) {
+        self.macs.remove_obsolete(&self.pods.current());
+        if self.has_new_pods {
+            self.has_new_pods = false;
+            self.health.on_own_change();
+        }
+
+        let may_be_local =
+            self.known.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
+        if !may_be_local {
+            return self.run_complete_pass();
+        }
+        match self.run_pass(Scope::Local) {
+            Ok(()) => {}
+            Err(NeedsCompletePass) => self.run_complete_pass(),
+        }
+    }
+
+    fn run_complete_pass(&mut self) {
+        self.health.on_complete_pass();
+        self.known = KnownPeerObjects::NONE;
+        let _never_ends_early = self.run_pass(Scope::Complete);
+        // The desired and the observed objects have taken 4 kB per peer.
+        weave_kernel::sys::release_free_memory();
+    }
+
+    fn run_pass(&mut self, scope: Scope) -> Result<(), NeedsCompletePass> {
+        let Some(spec) = self.current_spec(scope) else { return Ok(()) };
+        let problems = match desired::desired(&spec) {
+            Ok(desired) => self.apply(&desired, scope)?,
+            Err(error) => vec![Problem::of_node(&error)],
+        };
+
+        if problems.is_empty()
+            && let Some(spec) = self.spec_for_probes()
+        {
+            self.foreign_firewalls.update(&mut self.kernel, &spec);
+        }
+        if scope == Scope::Complete {
+            // Each change of an overlapping route triggers a complete pass.
+            self.find_overlapping_routes(&spec);
+            self.schedule.on_complete_pass(Instant::now(), spec.peers.len());
+        }
+        self.watch_overlapping_routes();
+
+        self.health.set_problems(problems);
+        self.schedule.on_pass(Instant::now(), self.health.is_applied());
+        self.publish_health();
+        Ok(())
+    }
+
+    /// Updates the warnings about other programs' routes that overlap the range. After an error, the old ones stay.
+    fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
+        let mut found = Vec::new();
+        for range in forwarding::ranges(spec) {
+            match overlap::overlapping_routes(spec.options.names, range) {
+                Ok(routes) => found.extend(routes),
+                Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),
+            }
+        }
+        self.health.set_overlapping_routes(found);
+    }
+
+    /// Watches the devices of these routes. The kernel does not report a route that it removes with its device.
+    fn watch_overlapping_routes(&mut self) {
+        let devices = self.health.devices_of_overlapping_routes();
+        self.watch_filter.devices.extend(devices.filter_map(|device| self.kernel.index(device)));
+    }
+
+    /// Observes, plans and executes until no step is left. Returns what could not be done.
+    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Result<Vec<Problem>, NeedsCompletePass> {
+        if desired.ipv6.is_some()
+            && let Err(error) = self.route_watch.include_ipv6()
+        {
+            return Ok(vec![Problem::of_node(&error)]);
+        }
+
+        let mut errors = Vec::new();
+        for attempt in 1..=MAX_ATTEMPTS {
+            // The following observation includes all changes in its scope that were reported before it.
+            self.read_notifications(&[]);
+            if scope < self.known.needed_scope() {
+                return Err(NeedsCompletePass);
+            }
+            let observed = match self.observe(desired, scope) {
+                Ok(observed) => observed,
+                Err(error) => return Ok(vec![Problem::of_node(&error)]),
+            };
+
+            let plan = plan(desired, &observed);
+            if plan.steps.is_empty() {
+                // Earlier errors no longer matter. For example, a pod was deleted after the observation.
+                return Ok(self.finish(desired, &observed, plan, Vec::new()));
+            }
+
+            // A local pass may only complete the ports of pods, and only while it has attempts left.
+            let is_last_attempt = attempt == MAX_ATTEMPTS;
+            let is_only_for_pods = plan.steps.iter().all(|step| step.is_for_pod(desired.names));
+            if scope == Scope::Local && (is_last_attempt || !is_only_for_pods) {
+                return Err(NeedsCompletePass);
+            }
+            if is_last_attempt {
+                return Ok(self.finish(desired, &observed, plan, errors));
+            }
+
+            self.health.on_steps(&plan.steps, &observed);
+            errors = self.kernel.execute(&plan.steps);
+        }
+        Ok(errors)
+    }
+
+    /// Reads the kernel's state, and from now on watches for changes of that state.
+    fn observe(&mut self, desired: &DesiredState, scope: Scope) -> Result<ObservedState, KernelError> {
+        self.generation = self.read_generation();
+        let observed = self.kernel.observe(desired, scope)?;
+        self.update_watch_filter(desired);
+        self.health.set_bridge_full(observed.is_bridge_full(desired.names));
+        Ok(observed)
+    }
+
+    /// Ends the attempts with the `remaining` plan, and publishes the bridge. Returns what could not be done.
+    fn finish(
+        &mut self,
+        desired: &DesiredState,
+        observed: &ObservedState,
+        remaining: Plan,
+        errors: Vec<Problem>,
+    ) -> Vec<Problem> {
+        self.known = KnownPeerObjects::after_pass(&remaining, desired.names);
+        publish(&self.channels.bridge, bridge_state(desired, observed));
+        remaining_problems(errors, remaining, desired)
+    }
+
+    fn update_watch_filter(&mut self, desired: &DesiredState) {
+        let names = desired.devices.keys().copied().chain(desired.ports.keys().map(String::as_str));
+        self.watch_filter = WatchFilter {
+            names: desired.names,
+            devices: names.filter_map(|name| self.kernel.index(name)).collect(),
+            tunnels: TUNNEL_DEVICES.iter().filter_map(|name| self.kernel.index(name)).collect(),
+            neighbours: desired.ports.values().map(|pod| pod.address).collect(),
+            mesh_range: Some(desired.mesh_range),
+            ipv6: desired.ipv6,
+        };
+    }
+}
+
+/// Returns the state of the bridge. `None` if it does not exist.
+fn bridge_state(desired: &DesiredState, observed: &ObservedState) -> Option<BridgeState> {
+    let name = desired.names.bridge;
+    let wanted = desired.devices.get(name)?;
+    let found = observed.devices.get(name)?;
+    let own = desired.firewall.inputs.address;
+
+    let mut extra = BTreeSet::new();
+    for found in observed.addresses.iter().filter(|found| found.device == name) {
+        if desired.mesh_range.contains(found.address) && Some(found.address) != own {
+            extra.insert(found.address);
+        }
+    }
+    Some(BridgeState {
+        bridge_index: found.index,
+        bridge_mac: wanted.mac,
+        address: own,
+        extra_addresses: extra.into_iter().collect(),
+        mtu: wanted.mtu,
+        mesh_range: desired.mesh_range,
+        ipv6: desired.ipv6,
+    })
+}
+
+/// Returns what keeps the kernel from matching the desired state after the last attempt.
+fn remaining_problems(errors: Vec<Problem>, plan: Plan, desired: &DesiredState) -> Vec<Problem> {
+    // The errors already name the devices that could not be created. The steps that need them would only
+    // repeat that.
+    let names = desired.names;
+    let steps = if errors.is_empty() {
+        plan.steps.iter().collect()
+    } else {
+        steps_on_existing_devices(names, &plan.steps)
+    };
+    let open: Vec<_> =
+        steps.into_iter().map(|step| step.problem(names, format!("still to do: {step}"))).collect();
+
+    let mut problems = errors;
+    for conflict in plan.conflicts {
+        problems.push(Problem::of_node(&KernelError::from(conflict)));
+    }
+    problems.extend(open);
+    problems.extend(desired.skipped.iter().cloned());
+    problems
+}
