@@ -12,7 +12,7 @@ use weave_os::sync::lock;
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason, Target};
 
 use super::data::{self, DataAttempt};
-use super::endpoint::{self, Protocol};
+use super::endpoint::{self, DialError, Protocol};
 use super::event::PeerEvent;
 use super::link::{self, EstablishedLink, HELLO_TIMEOUT};
 use super::reason::{Stage, explain, for_protocol, is_abandoned};
@@ -67,6 +67,8 @@ impl ConnectionAttempt {
         match self.open_tcp_endpoint(stream).await {
             Ok((endpoint, carrier)) => {
                 let accept = async move {
+                    // A caller that starts no QUIC handshake has asked for nothing, so there is no failure to
+                    // report.
                     if let Ok(Some(incoming)) = timeout(HELLO_TIMEOUT, endpoint.accept()).await {
                         self.accept(incoming, handshake).await;
                     }
@@ -115,7 +117,7 @@ impl ConnectionAttempt {
             Err(Failure::Handshake(ConnectionError::TimedOut)) => {
                 tracing::debug!(%addr, "inbound handshake timed out");
             }
-            Err(failure) => match for_protocol(failure.into_reason(), self.protocol) {
+            Err(failure) => match failure.into_reason(self.protocol) {
                 reason if is_abandoned(&reason) => tracing::debug!(%addr, "inbound handshake was abandoned"),
                 reason => self.shared.send(PeerEvent::Refused { addr, reason }).await,
             },
@@ -133,12 +135,10 @@ impl ConnectionAttempt {
     ) {
         let config = endpoint::client_config(Arc::clone(&self.trust.client));
         let established = match endpoint::connect(&endpoint, config, addr) {
-            Ok(connecting) => {
-                self.establish(connecting, Direction::Outbound).await.map_err(Failure::into_reason)
-            }
-            Err(error) => Err(Reason::from(error.to_string())),
+            Ok(connecting) => self.establish(connecting, Direction::Outbound).await,
+            Err(error) => Err(Failure::Dial(error)),
         };
-        match established.map_err(|reason| for_protocol(reason, self.protocol)) {
+        match established.map_err(|failure| failure.into_reason(self.protocol)) {
             Ok(link) => self.run(link, Origin::Dialled { dial, tcp_target }).await,
             Err(reason) => self.shared.send(PeerEvent::DialFailed { dial, reason }).await,
         }
@@ -175,36 +175,43 @@ impl ConnectionAttempt {
         link.map_err(Failure::Hello)
     }
 
-    /// Reports the link, runs it, and reports its end.
-    async fn run(self, established: EstablishedLink, origin: Origin) {
-        let (direction, dial, tcp_target) = match origin {
-            Origin::Accepted => (Direction::Inbound, None, None),
-            Origin::Dialled { dial, tcp_target } => (Direction::Outbound, Some(dial), tcp_target),
+    /// Describes a new link for the topology.
+    fn describe(&self, link: LinkId, established: &EstablishedLink, origin: &Origin) -> LinkUp {
+        let (direction, dial) = match *origin {
+            Origin::Accepted => (Direction::Inbound, None),
+            Origin::Dialled { dial, .. } => (Direction::Outbound, Some(dial)),
         };
-        let Self { shared, next_link, protocol, .. } = self;
-        let link = LinkId(next_link.fetch_add(1, Ordering::Relaxed));
+        let listen = self.shared.listen;
         let addr = established.remote_addr();
-        let key = established.key;
-        let dialled_addr = established.dialled_ip().map(|ip| SocketAddr::new(ip, shared.listen.port()));
-        let up = LinkUp {
+        let dialled_addr = established.dialled_ip().map(|ip| SocketAddr::new(ip, listen.port()));
+        LinkUp {
             link,
             dial,
             direction,
             addr,
-            local: dialled_addr.or_else(|| endpoint::source(shared.listen, addr)),
-            is_tcp: protocol == Protocol::Tcp,
-            key,
+            local: dialled_addr.or_else(|| endpoint::source(listen, addr)),
+            is_tcp: self.protocol == Protocol::Tcp,
+            key: established.key,
             hello: established.hello.clone(),
             nonce: established.nonce,
-        };
+        }
+    }
+
+    /// Reports the link, runs it, and reports its end.
+    async fn run(self, established: EstablishedLink, origin: Origin) {
+        let link = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
+        let up = self.describe(link, &established, &origin);
+        let Self { shared, protocol, .. } = self;
 
         // Register the link before the event is sent, because the receiver may use it at once.
         lock(&shared.links).insert(link, Arc::clone(&established.handle));
-        if let Some(target) = tcp_target {
-            lock(&shared.tcp_links).insert(link, TcpLink { target, addr, key });
+        if let Origin::Dialled { tcp_target: Some(target), .. } = origin {
+            lock(&shared.tcp_links).insert(link, TcpLink { target, addr: up.addr, key: up.key });
         }
         let registration = LinkRegistration { shared: &shared, link };
-        if shared.events.send(PeerEvent::LinkUp(Box::new(up))).await.is_err() {
+        let sent = shared.events.send(PeerEvent::LinkUp(Box::new(up))).await;
+        if sent.is_err() {
+            // The event loop has ended, so nobody can use the link.
             return;
         }
 
@@ -230,15 +237,18 @@ impl Drop for LinkRegistration<'_> {
 
 /// The step at which an attempt failed.
 enum Failure {
+    Dial(DialError),
     Handshake(ConnectionError),
     Hello(Reason),
 }
 
 impl Failure {
-    fn into_reason(self) -> Reason {
-        match self {
+    fn into_reason(self, protocol: Protocol) -> Reason {
+        let reason = match self {
+            Self::Dial(error) => error.into(),
             Self::Handshake(error) => explain(&error, Stage::Connecting),
             Self::Hello(reason) => reason,
-        }
+        };
+        for_protocol(reason, protocol)
     }
 }

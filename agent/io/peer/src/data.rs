@@ -91,6 +91,7 @@ impl DataAttempt {
         };
         match connection {
             Ok(connection) => {
+                // No peer has another key than Ed25519. Such a connection is dropped, which closes it.
                 if let Some((_, key)) = tls::peer_certificate(&connection) {
                     self.report_up(key, Direction::Inbound, connection);
                 }
@@ -118,7 +119,7 @@ impl DataAttempt {
         config
             .transport_config(self.transport_config())
             .initial_dst_cid_provider(Arc::new(data_connection_id));
-        let connecting = endpoint::connect(endpoint, config, addr).map_err(|error| error.to_string())?;
+        let connecting = endpoint::connect(endpoint, config, addr)?;
         handshake(connecting, self.protocol).await.map_err(|error| explain(&error, Stage::Connecting))
     }
 

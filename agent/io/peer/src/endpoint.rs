@@ -12,6 +12,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, VarInt};
 use weave_os::random::random_bytes;
 use weave_state_files::identity::Identity;
+use weave_topology::Reason;
 
 use super::admission::MAX_HANDSHAKES;
 use super::tls::{SERVER_NAME, Trust};
@@ -120,6 +121,13 @@ pub(super) enum DialError {
     Socket(#[from] std::io::Error),
     #[error(transparent)]
     Quic(#[from] quinn::ConnectError),
+}
+
+/// The topology retries all of these alike, and only shows their text.
+impl From<DialError> for Reason {
+    fn from(error: DialError) -> Self {
+        Self::from(error.to_string())
+    }
 }
 
 /// Converts `addr` to the address family of the local socket.

@@ -230,8 +230,10 @@ impl MeshTls {
     #[must_use]
     pub fn write_flight(&mut self) -> Vec<u8> {
         let mut flight = Vec::new();
-        // Writing to a vector does not fail.
-        while self.tls.wants_write() && self.tls.write_tls(&mut flight).is_ok_and(|written| written > 0) {}
+        while self.tls.wants_write() {
+            // Writing to a vector does not fail.
+            let Ok(1..) = self.tls.write_tls(&mut flight) else { break };
+        }
         flight
     }
 
@@ -252,6 +254,7 @@ impl MeshTls {
 impl VerifiedPeer {
     /// Returns a secret that only the two ends know. Each context gives another one.
     pub fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
+        // The handshake is complete and the length is small, so TLS does not refuse.
         self.tls.export_keying_material([0; 32], EXPORT_LABEL, Some(context)).ok()
     }
 }

@@ -98,7 +98,7 @@ impl ProxySettings {
         tunnel.map_err(|error| ProxyError::Tunnel { proxy: proxy.authority, error })
     }
 
-    /// Returns the address of the proxy, if there is a valid one.
+    /// Returns the address of the proxy, if there is a valid one. [`Self::connect`] reports an invalid URL.
     pub fn address(&self) -> Option<Target> {
         Proxy::parse(&self.url).ok()?.authority.parse().ok()
     }
@@ -106,7 +106,8 @@ impl ProxySettings {
     /// Returns whether there is a proxy, and no exception names the target.
     pub fn applies_to(&self, target: &Target) -> bool {
         let mut exceptions = self.exceptions.split([',', ' ']).filter(|item| !item.is_empty());
-        !self.url.trim().is_empty() && !exceptions.any(|exception| is_exempt(target, exception))
+        let has_proxy = !self.url.trim().is_empty();
+        has_proxy && !exceptions.any(|exception| is_exempt(target, exception))
     }
 }
 
@@ -196,6 +197,7 @@ async fn read_status(stream: &mut TcpStream) -> Result<u16, TunnelError> {
         match (response.parse(&header), response.code) {
             (Ok(httparse::Status::Complete(_)), Some(status)) => return Ok(status),
             (Ok(_), _) => {}
+            // Whatever the flaw is, no HTTP proxy has answered.
             (Err(_), _) => break,
         }
     }

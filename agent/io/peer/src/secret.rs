@@ -74,16 +74,27 @@ pub enum SecretError {
     },
 }
 
+/// Where secrets come from.
+#[derive(Clone, PartialEq, Eq)]
+enum Source {
+    /// The mesh has no secret, and uses [`PUBLIC_SECRET`].
+    Public,
+    /// A file, or a text in its format.
+    Lines {
+        /// Names the source in warnings.
+        origin: String,
+        /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a
+        /// secret.
+        has_marked_comment: bool,
+    },
+}
+
 /// One or more secrets. The first one signs. Its `Debug` form does not show them, and they are
 /// zeroized when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
     texts: Zeroizing<Vec<String>>,
-    origin: String,
-    public: bool,
-    /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a
-    /// secret.
-    has_marked_comment: bool,
+    source: Source,
     /// The file that keeps the derived seeds for the next agent.
     pub(crate) seed_file: Option<PathBuf>,
 }
@@ -107,15 +118,11 @@ impl Secrets {
     pub fn from_lines(text: &str, origin: &str) -> Result<Self, SecretError> {
         let mut texts = Zeroizing::new(Vec::new());
         let mut seen = BTreeSet::new();
-        let mut has_marked_comment = false;
-        for (index, line) in text.lines().enumerate() {
-            // This removes blanks, but keeps a byte order mark.
-            let line = line.trim();
-            if without_mark(line).is_empty() || without_mark(line).starts_with('#') {
-                has_marked_comment |= line.starts_with(BOM);
-                continue;
-            }
-            if !seen.insert(line) {
+        // Trimming removes blanks, but keeps a byte order mark.
+        let lines = text.lines().map(str::trim);
+        for (index, line) in lines.clone().enumerate().filter(|(_, line)| !is_comment(line)) {
+            let is_new = seen.insert(line);
+            if !is_new {
                 continue;
             }
             if line.len() > MAX_SECRET_LEN {
@@ -125,26 +132,22 @@ impl Secrets {
             texts.push(line.to_owned());
         }
 
-        match texts.len() {
-            0 => Err(SecretError::Empty { origin: origin.to_owned() }),
-            count if count > MAX_SECRETS => Err(SecretError::TooMany { origin: origin.to_owned(), count }),
-            _ => Ok(Self {
-                texts,
-                origin: origin.to_owned(),
-                public: false,
-                has_marked_comment,
-                seed_file: None,
-            }),
+        let origin = origin.to_owned();
+        if texts.is_empty() {
+            return Err(SecretError::Empty { origin });
         }
+        if texts.len() > MAX_SECRETS {
+            return Err(SecretError::TooMany { origin, count: texts.len() });
+        }
+        let has_marked_comment = lines.filter(|line| is_comment(line)).any(|line| line.starts_with(BOM));
+        Ok(Self { texts, source: Source::Lines { origin, has_marked_comment }, seed_file: None })
     }
 
     /// Returns the well-known secret of a mesh without a secret.
     pub fn public() -> Self {
         Self {
             texts: Zeroizing::new(vec![PUBLIC_SECRET.to_owned()]),
-            origin: "no secret".to_owned(),
-            public: true,
-            has_marked_comment: false,
+            source: Source::Public,
             seed_file: None,
         }
     }
@@ -158,7 +161,7 @@ impl Secrets {
 
     /// Returns true if this is the well-known secret.
     pub const fn is_public(&self) -> bool {
-        self.public
+        matches!(self.source, Source::Public)
     }
 
     /// Returns true if both have a secret in common.
@@ -182,14 +185,13 @@ impl Secrets {
 
     /// Returns a warning for each weak secret and each harmful byte order mark, without the secret itself.
     pub fn warnings(&self) -> Vec<String> {
-        if self.public {
+        let Source::Lines { origin, has_marked_comment } = &self.source else {
             return vec![
                 "anyone who reaches this port can join the mesh and take its addresses (--open-to-anyone)"
                     .to_owned(),
             ];
-        }
+        };
 
-        let origin = &self.origin;
         let mut warnings = Vec::new();
         for (number, text) in (1..).zip(self.texts.iter()) {
             if let Some(weakness) = Weakness::find(without_mark(text)) {
@@ -199,13 +201,13 @@ impl Secrets {
                 ));
             }
         }
-        if self.has_marked_comment {
+        if *has_marked_comment {
             warnings.push(format!(
                 "{origin} has a byte order mark before a comment or an empty line: older agents use that line as their \
                  secret, and are refused; save it as UTF-8 without the mark on all nodes"
             ));
         }
-        if self.texts.iter().any(|text| text.strip_prefix(BOM).unwrap_or(text) != without_mark(text)) {
+        if self.texts.iter().any(|text| has_blanks_after_mark(text)) {
             warnings.push(format!(
                 "{origin} has blanks between a byte order mark and a secret: peers without the same blanks are refused; \
                  save it as UTF-8 without the mark on all nodes"
@@ -217,8 +219,22 @@ impl Secrets {
 
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} secret(s) of {}", self.texts.len(), self.origin)
+        let origin = match &self.source {
+            Source::Public => "no secret",
+            Source::Lines { origin, .. } => origin.as_str(),
+        };
+        write!(f, "{} secret(s) of {origin}", self.texts.len())
     }
+}
+
+/// Returns whether a line has no secret, because it is empty or begins with `#`.
+fn is_comment(line: &str) -> bool {
+    let line = without_mark(line);
+    line.is_empty() || line.starts_with('#')
+}
+
+fn has_blanks_after_mark(secret: &str) -> bool {
+    secret.strip_prefix(BOM).unwrap_or(secret) != without_mark(secret)
 }
 
 /// Returns a new random secret in the format of the file.

@@ -4,6 +4,9 @@
 //! Each side makes a new X25519 key (RFC 7748), and signs it with its peer's key. Their shared secret
 //! encrypts one answer. No clock or counter is needed: the answer to a replayed query is sealed for a key
 //! that nobody has any more.
+//!
+//! A failure has no cause here, as in the cryptographic library: its errors carry none, and a forged answer
+//! is treated like a damaged one.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce};
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};

@@ -163,23 +163,46 @@ impl FromStr for JoinToken {
             return Err(TokenError::Empty);
         }
 
-        let (token, damaged) = match text.split_once(INVITATION_PREFIX) {
-            Some((_, token)) => (token, TokenError::DamagedInvitation),
-            None => {
-                let (_, token) = text.split_once(PREFIX).ok_or(TokenError::Missing)?;
-                (token, TokenError::Damaged)
-            }
-        };
-        let token = token.trim_end_matches(|letter| !is_base64url(letter));
-        if let Some(other) = token.chars().find(|&letter| !is_base64url(letter)) {
-            return Err(TokenError::Character(other));
-        }
-
-        let mut token = decode(token).ok_or(damaged)?;
+        let (kind, encoded) = find_encoded(&text)?;
+        // The operator can only copy a damaged token again, and a detailed error could quote its secrets.
+        let mut token = decode(encoded).ok_or_else(|| kind.damaged())?;
         // The tokens of 0.2.0 have no options, but their commands can have some.
         let words: Vec<_> = token.options.split_whitespace().chain(options_before_token(command)).collect();
         token.options = words.join(" ");
         Ok(token)
+    }
+}
+
+/// What the prefix of a token announces.
+#[derive(Clone, Copy)]
+enum TokenKind {
+    Plain,
+    Invitation,
+}
+
+impl TokenKind {
+    const fn damaged(self) -> TokenError {
+        match self {
+            Self::Plain => TokenError::Damaged,
+            Self::Invitation => TokenError::DamagedInvitation,
+        }
+    }
+}
+
+/// Returns the base64url characters after a token's prefix, without the punctuation that may follow them.
+fn find_encoded(text: &str) -> Result<(TokenKind, &str), TokenError> {
+    let (kind, rest) = if let Some((_, rest)) = text.split_once(INVITATION_PREFIX) {
+        (TokenKind::Invitation, rest)
+    } else if let Some((_, rest)) = text.split_once(PREFIX) {
+        (TokenKind::Plain, rest)
+    } else {
+        return Err(TokenError::Missing);
+    };
+
+    let encoded = rest.trim_end_matches(|letter| !is_base64url(letter));
+    match encoded.chars().find(|&letter| !is_base64url(letter)) {
+        Some(other) => Err(TokenError::Character(other)),
+        None => Ok((kind, encoded)),
     }
 }
 
@@ -192,6 +215,7 @@ fn options_before_token(command: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).skip_while(|word| !word.starts_with("--")).collect()
 }
 
+/// Returns `None` if the encoding, the checksum or the content is invalid.
 fn decode(base64: &str) -> Option<JoinToken> {
     let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(base64).ok()?);
     let (expected, content) = bytes.split_first_chunk()?;
@@ -204,29 +228,54 @@ fn parse(text: &[u8]) -> Option<JoinToken> {
     let udp = lines.next()?;
     let secrets = lines.next()?;
 
-    let mut targets: Vec<&str> = udp.split_whitespace().collect();
-    for tcp in secrets.lines().filter_map(|line| line.strip_prefix(TCP_LINE)) {
-        targets.extend(tcp.split_whitespace());
-    }
-    let options = secrets.lines().find_map(|line| line.strip_prefix(OPTIONS_LINE));
-
-    let mut invitation = None;
-    if let Some(keys) = secrets.lines().find_map(|line| line.strip_prefix(INVITATION_LINE)) {
-        let (admin_key, seed) = keys.split_once(' ')?;
-        invitation = Some(InvitationKeys {
-            admin_key: PeerKey(bytes_from_hex(admin_key)?),
-            seed: bytes_from_hex(seed)?,
-        });
-    }
+    let extensions = Extensions::find(secrets);
+    let targets = udp.split_whitespace().chain(extensions.tcp_targets);
+    let invitation = match extensions.invitation {
+        Some(keys) => Some(parse_invitation(keys)?),
+        None => None,
+    };
 
     Some(JoinToken {
         invitation,
         universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
-        peers: targets.into_iter().map(str::parse).collect::<Result<_, _>>().ok()?,
+        peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
         secrets: Secrets::from_lines(secrets, "the join token").ok()?,
-        is_outside: secrets.lines().any(|line| line == OUTSIDE_LINE),
-        options: options.unwrap_or_default().to_owned(),
+        is_outside: extensions.is_outside,
+        options: extensions.options.unwrap_or_default().to_owned(),
     })
+}
+
+/// The optional parts of a token, which are comments among its secrets.
+#[derive(Default)]
+struct Extensions<'a> {
+    is_outside: bool,
+    options: Option<&'a str>,
+    invitation: Option<&'a str>,
+    tcp_targets: Vec<&'a str>,
+}
+
+impl<'a> Extensions<'a> {
+    /// Skips the secrets, and the comments of later versions.
+    fn find(lines: &'a str) -> Self {
+        let mut found = Self::default();
+        for line in lines.lines() {
+            if line == OUTSIDE_LINE {
+                found.is_outside = true;
+            } else if let Some(options) = line.strip_prefix(OPTIONS_LINE) {
+                found.options.get_or_insert(options);
+            } else if let Some(keys) = line.strip_prefix(INVITATION_LINE) {
+                found.invitation.get_or_insert(keys);
+            } else if let Some(targets) = line.strip_prefix(TCP_LINE) {
+                found.tcp_targets.extend(targets.split_whitespace());
+            }
+        }
+        found
+    }
+}
+
+fn parse_invitation(keys: &str) -> Option<InvitationKeys> {
+    let (admin_key, seed) = keys.split_once(' ')?;
+    Some(InvitationKeys { admin_key: PeerKey(bytes_from_hex(admin_key)?), seed: bytes_from_hex(seed)? })
 }
 
 fn checksum(text: &[u8]) -> [u8; CHECKSUM_LEN] {

@@ -110,44 +110,32 @@ impl Watchdog {
 
     /// Sends probes when they are due. Returns when one gets no reply.
     async fn wait_for_silence(&self) {
-        let mut last_frames = self.frames();
-        let mut last_received = Instant::now();
-        // `None` while no probe waits for its reply.
-        let mut deadline: Option<Instant> = None;
-        let mut tick = Instant::now() + TICK;
-
+        let mut liveness = Liveness::new(self.frames(), Instant::now());
         loop {
-            let is_requested = tokio::select! {
-                () = sleep_until(deadline.map_or(tick, |deadline| deadline.min(tick))) => false,
-                () = self.probe_requested.notified(), if deadline.is_none() => true,
+            let awaits_reply = liveness.reply_deadline.is_some();
+            let trigger = tokio::select! {
+                () = sleep_until(liveness.next_check()) => Trigger::Timer,
+                () = self.probe_requested.notified(), if !awaits_reply => Trigger::Request,
                 Ok(_) = self.connection.read_datagram(), if self.purpose == Purpose::Link => {
-                    last_frames = self.frames();
-                    last_received = Instant::now();
-                    deadline = None;
-                    tick = last_received + TICK + PROBE_LATENESS;
+                    liveness.on_probe_received(self.frames(), Instant::now());
                     continue;
                 }
             };
 
             let frames = self.frames();
             let now = Instant::now();
-            tick = align(now.into_std() + TICK).into();
-
-            let has_received = frames.received != last_frames.received;
-            let is_unanswered = frames.sent != last_frames.sent && !has_received;
-            last_frames = frames;
-            if has_received {
-                last_received = now;
-                deadline = None;
+            let activity = liveness.observe(frames, now);
+            if let Some(deadline) = liveness.reply_deadline {
+                if deadline <= now {
+                    return;
+                }
+                continue;
             }
 
-            match deadline {
-                Some(deadline) if deadline <= now => return,
-                None if is_requested || is_unanswered || last_received + self.allowed_silence() <= now => {
-                    self.probe();
-                    deadline = Some(now + self.probe_timeout());
-                }
-                Some(_) | None => {}
+            let is_silent = liveness.last_received + self.allowed_silence() <= now;
+            if trigger == Trigger::Request || activity == Activity::OnlySent || is_silent {
+                self.probe();
+                liveness.reply_deadline = Some(now + self.probe_timeout());
             }
         }
     }
@@ -157,8 +145,12 @@ impl Watchdog {
     /// limit.
     fn probe(&self) {
         let is_regular = self.connection.side().is_client() && !self.is_quiet.load(Ordering::Relaxed);
-        if is_regular && self.connection.send_datagram(vec![0_u8].into()).is_ok() {
-            return;
+        if is_regular {
+            // This fails if the other end accepts no datagrams.
+            let sent = self.connection.send_datagram(vec![0_u8].into());
+            if sent.is_ok() {
+                return;
+            }
         }
         let probes = self.probes.fetch_add(1, Ordering::Relaxed);
         self.connection.set_receive_window(VarInt::from_u32((WINDOW + 1).saturating_add(probes)));
@@ -188,6 +180,63 @@ impl Watchdog {
         FrameCounts {
             sent: count_frames(stats.frame_tx),
             received: count_frames(stats.frame_rx) + stats.frame_rx.acks,
+        }
+    }
+}
+
+/// Why the watchdog checks its connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Timer,
+    /// The owner has asked for a probe.
+    Request,
+}
+
+/// What a connection has carried between two checks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    Idle,
+    /// The other end owes an acknowledgement.
+    OnlySent,
+    Received,
+}
+
+/// What the watchdog has seen of the other end.
+struct Liveness {
+    frames: FrameCounts,
+    last_received: Instant,
+    /// `None` while no probe waits for its reply.
+    reply_deadline: Option<Instant>,
+    next_tick: Instant,
+}
+
+impl Liveness {
+    fn new(frames: FrameCounts, now: Instant) -> Self {
+        Self { frames, last_received: now, reply_deadline: None, next_tick: now + TICK }
+    }
+
+    fn next_check(&self) -> Instant {
+        self.reply_deadline.map_or(self.next_tick, |deadline| deadline.min(self.next_tick))
+    }
+
+    /// Notes a probe of the dialer. No check is needed until the next one is late.
+    fn on_probe_received(&mut self, frames: FrameCounts, now: Instant) {
+        *self =
+            Self { frames, last_received: now, reply_deadline: None, next_tick: now + TICK + PROBE_LATENESS };
+    }
+
+    /// Compares the counters with those of the last check. Any received frame counts as a probe's reply.
+    fn observe(&mut self, frames: FrameCounts, now: Instant) -> Activity {
+        let last = std::mem::replace(&mut self.frames, frames);
+        self.next_tick = align(now.into_std() + TICK).into();
+        if self.frames.received != last.received {
+            self.last_received = now;
+            self.reply_deadline = None;
+            Activity::Received
+        } else if self.frames.sent != last.sent {
+            Activity::OnlySent
+        } else {
+            Activity::Idle
         }
     }
 }

@@ -89,6 +89,7 @@ impl LinkHandle {
     /// Returns a secret that only the two ends of this connection know. Each context gives another one.
     pub(crate) fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
         let mut secret = [0; 32];
+        // TLS refuses only lengths far above this one.
         self.connection.export_keying_material(&mut secret, EXPORT_LABEL, context).ok()?;
         Some(secret)
     }

@@ -70,7 +70,9 @@ impl MessageReader {
                 Ok(message) => message,
                 Err(end) => return end,
             };
-            if events.send(PeerEvent::Message { link, message }).await.is_err() {
+            let sent = events.send(PeerEvent::Message { link, message }).await;
+            if sent.is_err() {
+                // The event loop has ended, so the agent is stopping.
                 return LinkEnd::Refuse(Refusal { code: RefusalCode::Goodbye, text: String::new() });
             }
 
@@ -99,6 +101,7 @@ impl MessageReader {
                 Err(ReadError::ConnectionLost(error)) => {
                     return Err(LinkEnd::Lost(explain(&error, self.stage)));
                 }
+                // The peer has finished or reset its stream. Only its closing packet says why.
                 Ok(None) | Err(_) => return Err(LinkEnd::Lost(self.await_close().await)),
             }
         }
@@ -176,15 +179,14 @@ impl MessageWriter {
         }
     }
 
-    /// Sends a refusal and waits until the peer has acknowledged it.
+    /// Sends a refusal and waits until the peer has acknowledged it. Gives up at the first error, because the
+    /// closing packet has the reason too.
     async fn send_refusal(&mut self, refusal: &Refusal) {
-        if let Ok(frame) = self.encoder.encode(&Message::Refusal(refusal.clone()))
-            && self.write(Kind::Refusal, &frame).await.is_ok()
-            && self.stream.finish().is_ok()
-        {
-            // Fails only if the connection is closed.
-            let _ = self.stream.stopped().await;
-        }
+        let Ok(frame) = self.encoder.encode(&Message::Refusal(refusal.clone())) else { return };
+        let Ok(()) = self.write(Kind::Refusal, &frame).await else { return };
+        let Ok(()) = self.stream.finish() else { return };
+        // Fails only if the connection is closed.
+        let _ = self.stream.stopped().await;
     }
 }
 

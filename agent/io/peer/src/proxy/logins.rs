@@ -72,11 +72,13 @@ impl ProxyLogins {
             let (status, stream) = request.await?;
             self.handle_status(status);
             if is_refusal(status) {
+                // This refusal has begun a delay, which the error names.
                 self.check_delay()?;
             }
             Ok((status, stream))
         });
 
+        // While the password is in doubt, keep the turn until the proxy has answered, or for `TURN_TIMEOUT`.
         if !is_accepted && let Ok(result) = timeout(TURN_TIMEOUT, &mut login).await {
             return result;
         }
