@@ -25,15 +25,17 @@ mod reachable;
 mod rejections;
 mod removals;
 mod replicated;
+mod roster_checks;
 mod settings;
 mod status;
 mod timers;
 mod topology_outputs;
+mod unlinked;
 mod unpublished;
 mod unstored;
 mod warnings;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -61,6 +63,7 @@ use self::removals::Removals;
 use self::unpublished::Unpublished;
 use self::unstored::Unstored;
 use crate::api::{Config, Output, StoreOp};
+use crate::node::UnlinkedPeer;
 
 /// The id of the router's own request for the node's address. Callers use ids from 1.
 const EXPOSE_REQUEST: RequestId = RequestId(0);
@@ -82,11 +85,14 @@ pub struct Router {
     own_addresses: OwnAddresses,
     ipv6: ipv6::Ipv6State,
     outside: outside::OutsidePeers,
+    roster_checks: roster_checks::RosterChecks,
     lockout: lockout::Lockout,
     directories: Directories,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
     published: Published,
+    /// The peers without a link, as the data plane knows them.
+    unlinked: BTreeMap<PeerName, UnlinkedPeer>,
     unpublished: Unpublished,
     outputs: VecDeque<Output>,
     unstored: Unstored,
@@ -136,9 +142,11 @@ impl Router {
             own_addresses: OwnAddresses::default(),
             ipv6: ipv6::Ipv6State::default(),
             outside: outside::OutsidePeers::restore(config.outside),
+            roster_checks: roster_checks::RosterChecks::default(),
             lockout: lockout::Lockout::restore(config.trust, now),
             address_requests: BTreeSet::new(),
             published: Published::default(),
+            unlinked: BTreeMap::new(),
             unpublished: Unpublished::new(now),
             outputs: VecDeque::new(),
             unstored: Unstored::default(),
@@ -239,7 +247,8 @@ impl Router {
     /// Handles the list of peers to which pods have sent packets since the last call.
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) {
         self.overlay_for_event(now).handle_traffic(peers, now);
-        if self.topology.handle_traffic(peers, now) {
+        let has_outputs = self.topology.handle_traffic(peers, now);
+        if has_outputs {
             self.run_until_idle(now);
         }
     }
@@ -296,15 +305,16 @@ impl Router {
     }
 
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
-        if matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave) {
+        let gives_addresses =
+            matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave);
+        if gives_addresses {
             self.address_requests.insert(id);
-            if self.topology.duplicate_identity(now).is_some() {
-                self.refuse_address_requests(now);
-                self.run_until_idle(now);
-                return;
-            }
         }
-        self.ipam.handle_request(id, request, now);
+        if gives_addresses && self.topology.duplicate_identity(now).is_some() {
+            self.refuse_address_requests(now);
+        } else {
+            self.ipam.handle_request(id, request, now);
+        }
         self.run_until_idle(now);
     }
 
@@ -431,7 +441,16 @@ impl Router {
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
         self.directories.sync(mesh, now);
         self.unpublished.note_event(now);
-        if self.ipam.removed().is_some() && self.removals.note_own() {
+        self.rejoin_if_removed();
+    }
+
+    /// Outputs [`Output::Rejoin`] once, after this peer was removed for good.
+    fn rejoin_if_removed(&mut self) {
+        if self.ipam.removed().is_none() {
+            return;
+        }
+        let is_new = self.removals.note_own();
+        if is_new {
             self.outputs.push_back(Output::Rejoin);
         }
     }

@@ -10,30 +10,22 @@
 //! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its
 //! owner, because pods run on while their agent is down. An empty directory sends none of these messages.
 
+mod schedule;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
 use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
 use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Signer, VersionStamp};
-use weave_topology::{ComparisonPace, LinkId, Topology};
+use weave_topology::{LinkId, Topology};
 
+use self::schedule::{Comparison, Comparisons, NewsQueue, OwnListingTimer};
 use super::replicated::{ListingError, Replicated};
 use crate::Output;
 
-/// The minimum interval between two listings that a peer sends. All containers that start in this time share
-/// the next one.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between two announcements in a large mesh. So one message announces the listings of
-/// many nodes.
-const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between two summaries. Links are reliable, so listings are rarely lost.
-const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
-/// After every so many summaries, the neighbour also gets all versions, because different versions can have
-/// the same summary.
-const SUMMARIES_PER_LIST: u32 = 60;
 /// The summary of a directory without listings.
 const EMPTY_SUMMARY: u64 = 0;
 /// The most entries of all other peers: two per pod of the largest Kubernetes cluster.
@@ -76,17 +68,9 @@ pub(super) struct DirectoryState<C> {
     own_entries: Option<C>,
     /// Whether other peers have a listing of an earlier run. Then an empty one must replace it.
     has_earlier_listing: bool,
-    /// Whether the neighbours lack the newest own listing.
-    is_own_unsent: bool,
-    next_send: Instant,
-    next_summary: Instant,
-    /// The versions to announce on each link.
-    news: BTreeMap<LinkId, BTreeMap<PeerName, VersionStamp>>,
-    next_news: Instant,
-    /// The link that got the last summary.
-    last_compared: Option<LinkId>,
-    sent_summaries: u32,
-    pace: ComparisonPace,
+    own_timer: OwnListingTimer,
+    news: NewsQueue,
+    comparisons: Comparisons,
     /// The links that have not got all versions yet.
     new_links: BTreeSet<LinkId>,
     /// The versions that neighbours have announced. Each is requested once its owner is known.
@@ -108,14 +92,9 @@ impl<C: Replicated> DirectoryState<C> {
             others_entries: 0,
             own_entries: None,
             has_earlier_listing: false,
-            is_own_unsent: false,
-            next_send: now,
-            next_summary: now + SUMMARY_INTERVAL,
-            news: BTreeMap::new(),
-            next_news: now,
-            last_compared: None,
-            sent_summaries: 0,
-            pace: ComparisonPace::default(),
+            own_timer: OwnListingTimer::new(now),
+            news: NewsQueue::new(now),
+            comparisons: Comparisons::new(now),
             new_links: BTreeSet::new(),
             wanted: BTreeMap::new(),
         }
@@ -129,16 +108,14 @@ impl<C: Replicated> DirectoryState<C> {
     pub(super) fn drop_link(&mut self, link: LinkId, now: Instant) {
         self.new_links.remove(&link);
         if self.wanted.values().any(|wanted| wanted.announced_on == link) {
-            self.next_summary = now;
+            self.comparisons.make_due(now);
         }
     }
 
     /// Returns when to call [`Self::sync`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let summary = if self.is_used() { Some(self.next_summary) } else { None };
-        let news = if self.news.is_empty() { None } else { Some(self.next_news) };
-        let own = if self.is_own_unsent { Some(self.next_send) } else { None };
-        let timers = [summary, news, own];
+        let summary = if self.is_used() { Some(self.comparisons.due()) } else { None };
+        let timers = [summary, self.news.due(), self.own_timer.due()];
         timers.into_iter().flatten().min()
     }
 
@@ -194,38 +171,42 @@ impl<C: Replicated> DirectoryState<C> {
         let signature =
             self.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
         let listing = Arc::new(Listing { owner: self.me, uid, version, entries: entries.clone(), signature });
-        self.is_own_unsent = true;
+        self.own_timer.on_new_listing();
         self.set_listed(mesh, self.me, Some(ListedPeer { listing, unreachable_since: None }));
     }
 
     /// Sends what is due: all versions on new links, the own listing, news, and a summary.
     pub(super) fn sync(&mut self, mesh: &mut Mesh<'_>, now: Instant) {
-        if !self.new_links.is_empty() {
-            for link in mesh.links() {
-                if self.new_links.remove(&link) {
-                    self.send_versions(mesh, link);
-                }
-            }
-        }
+        self.send_versions_on_new_links(mesh);
 
-        if self.next_summary <= now {
+        if self.comparisons.due() <= now {
             self.sign_listing(mesh);
             self.send_summary(mesh);
-            self.next_summary = now + SUMMARY_INTERVAL;
+            self.comparisons.restart_timer(now);
         }
 
-        if self.is_own_unsent && self.next_send <= now {
-            self.is_own_unsent = false;
-            self.next_send = now + PUBLISH_INTERVAL;
+        if self.own_timer.due().is_some_and(|due| due <= now) {
+            self.own_timer.on_sent(now);
             for link in mesh.links() {
                 self.send_listing(mesh, link, self.me);
             }
         }
 
-        if !self.news.is_empty() && self.next_news <= now {
-            self.next_news = if mesh.topology.is_large() { now + LARGE_NEWS_INTERVAL } else { now };
-            for (link, versions) in std::mem::take(&mut self.news) {
-                mesh.send::<C>(link, DirectoryMessage::News(versions.into_values().collect()));
+        for (link, versions) in self.news.take_due(mesh.topology, now) {
+            mesh.send::<C>(link, DirectoryMessage::News(versions.into_values().collect()));
+        }
+    }
+
+    /// Sends all versions on the new links that are in use by now.
+    fn send_versions_on_new_links(&mut self, mesh: &mut Mesh<'_>) {
+        // This runs after each event, and listing the links allocates.
+        if self.new_links.is_empty() {
+            return;
+        }
+        for link in mesh.links() {
+            let is_new = self.new_links.remove(&link);
+            if is_new {
+                self.send_versions(mesh, link);
             }
         }
     }
@@ -237,19 +218,16 @@ impl<C: Replicated> DirectoryState<C> {
             return;
         }
         if !self.wanted.is_empty() {
-            self.pace.on_difference();
+            self.comparisons.on_difference();
         }
         self.wanted.clear();
 
-        let with_quiet = self.pace.start_round(self.summary());
-        let links = BTreeSet::from_iter(mesh.topology.links_to_compare(with_quiet));
-        let later = links.iter().find(|&&link| Some(link) > self.last_compared);
-        let Some(&link) = later.or_else(|| links.first()) else { return };
-        self.last_compared = Some(link);
-
-        mesh.send::<C>(link, DirectoryMessage::Summary(self.summary()));
-        self.sent_summaries += 1;
-        if self.sent_summaries.is_multiple_of(SUMMARIES_PER_LIST) {
+        let summary = self.summary();
+        let Some(Comparison { link, with_versions }) = self.comparisons.begin(summary, mesh.topology) else {
+            return;
+        };
+        mesh.send::<C>(link, DirectoryMessage::Summary(summary));
+        if with_versions {
             self.send_versions(mesh, link);
         }
     }
@@ -276,7 +254,7 @@ impl<C: Replicated> DirectoryState<C> {
             }
             DirectoryMessage::Summary(hash) if hash == self.summary() => {}
             DirectoryMessage::Summary(_) if self.versions().next().is_some() => {
-                self.pace.on_difference();
+                self.comparisons.on_difference();
                 self.send_versions(mesh, link);
             }
             // This peer has no versions to reply with, and starts no comparison itself. Its empty summary
@@ -337,7 +315,7 @@ impl<C: Replicated> DirectoryState<C> {
         let sender = mesh.topology.peer_of(link);
         for other in mesh.topology.uninformed_links(&[owner]) {
             if mesh.topology.peer_of(other) != sender {
-                self.news.entry(other).or_default().insert(owner, version);
+                self.news.push(other, version);
             }
         }
         Ok(())

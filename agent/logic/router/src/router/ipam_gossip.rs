@@ -50,20 +50,41 @@ struct Round {
     had_only_donations: bool,
 }
 
+/// Where the changes since the last round came from.
+#[derive(Debug, Default)]
+enum ChangeSource {
+    #[default]
+    Unchanged,
+    /// Only from these peers, which also send them to their own neighbours.
+    Peers(BTreeSet<PeerName>),
+    /// This peer has made at least one.
+    Local,
+}
+
+/// What the next round has to send.
+#[derive(Debug, Default)]
+struct Backlog {
+    source: ChangeSource,
+    /// The neighbours that lack a part of this state, with their state if it is known.
+    behind: BTreeMap<PeerName, Option<IpamState>>,
+    /// The donations that each neighbour has sent, and need not get.
+    received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
+}
+
+/// A neighbour's state, while the allocator's outputs about it are handled.
+#[derive(Debug)]
+struct ReceivedState {
+    sender: PeerName,
+    state: IpamState,
+}
+
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
 pub(crate) struct IpamGossip {
-    /// Whether this peer has changed the state.
-    changed_here: bool,
-    /// The peers that sent other changes. They also send them to their own neighbours.
-    learned_from: BTreeSet<PeerName>,
-    /// The neighbours that lack a part of this state, with their state if it is known.
-    behind: BTreeMap<PeerName, Option<IpamState>>,
-    /// The sender of the state that is being merged, and that state. If the allocator finds that sender
-    /// behind, `mark_behind` takes the state, so that the answer has only what it lacks.
-    being_merged: Option<(PeerName, IpamState)>,
-    /// The donations that each neighbour has sent since the last changes were sent.
-    received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
+    backlog: Backlog,
+    /// If the allocator finds the sender behind, `mark_behind` takes this state, so that the answer has only
+    /// what it lacks.
+    being_merged: Option<ReceivedState>,
     last_round: Option<Round>,
     /// The digest of the last state that was sent on each link.
     digest_sent_on: BTreeMap<LinkId, u64>,
@@ -72,11 +93,14 @@ pub(crate) struct IpamGossip {
 impl IpamGossip {
     /// Notes a change that this peer made or learned from another.
     pub(crate) fn mark_changed(&mut self, learned_from: Option<PeerName>) {
-        match learned_from {
-            Some(peer) => {
-                self.learned_from.insert(peer);
+        let source = &mut self.backlog.source;
+        match (learned_from, &mut *source) {
+            (None, _) => *source = ChangeSource::Local,
+            (Some(peer), ChangeSource::Unchanged) => *source = ChangeSource::Peers(BTreeSet::from([peer])),
+            (Some(peer), ChangeSource::Peers(peers)) => {
+                peers.insert(peer);
             }
-            None => self.changed_here = true,
+            (Some(_), ChangeSource::Local) => {}
         }
     }
 
@@ -84,10 +108,10 @@ impl IpamGossip {
     /// comparison.
     pub(crate) fn mark_behind(&mut self, peer: PeerName) {
         let state = match self.being_merged.take() {
-            Some((sender, state)) if sender == peer => Some(state),
+            Some(ReceivedState { sender, state }) if sender == peer => Some(state),
             Some(_) | None => None,
         };
-        self.behind.insert(peer, state);
+        self.backlog.behind.insert(peer, state);
     }
 
     /// Forgets what was sent on a closed link, because it may not have arrived.
@@ -96,7 +120,7 @@ impl IpamGossip {
     }
 
     fn has_changes(&self) -> bool {
-        self.changed_here || !self.learned_from.is_empty() || !self.behind.is_empty()
+        !matches!(self.backlog.source, ChangeSource::Unchanged) || !self.backlog.behind.is_empty()
     }
 }
 
@@ -110,7 +134,7 @@ impl Router {
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.count_rejected(from, result);
 
-        self.ipam_gossip.being_merged = Some((from, state));
+        self.ipam_gossip.being_merged = Some(ReceivedState { sender: from, state });
         self.run_until_idle(now);
         self.ipam_gossip.being_merged = None;
     }
@@ -125,7 +149,7 @@ impl Router {
             Ok(Added::Known) if !self.ipam_gossip.has_changes() => {}
             // The next message leaves out what this neighbour has sent itself.
             Ok(Added::New | Added::Known) => {
-                let received = self.ipam_gossip.received_from.entry(from).or_default();
+                let received = self.ipam_gossip.backlog.received_from.entry(from).or_default();
                 received.extend(donations.iter().take(MAX_DONATIONS - received.len()));
             }
             Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
@@ -133,11 +157,13 @@ impl Router {
         }
     }
 
-    /// Returns when to send the changes. `None` if there are none, or if they can be sent at once.
+    /// Returns the timer for the changes that wait. The first round needs none, because it is sent at once.
     pub(crate) fn next_ipam_send(&self) -> Option<Instant> {
-        if !self.ipam_gossip.has_changes() {
-            return None;
-        }
+        if self.ipam_gossip.has_changes() { self.end_of_ipam_interval() } else { None }
+    }
+
+    /// Returns the earliest time of the next round. `None` before the first one.
+    fn end_of_ipam_interval(&self) -> Option<Instant> {
         let last_round = self.ipam_gossip.last_round.as_ref()?;
 
         let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
@@ -152,15 +178,13 @@ impl Router {
     /// Sends the changes if the interval has passed. Call this after all outputs of the modules are queued,
     /// because the state may contain something that must be stored first.
     pub(crate) fn send_ipam_changes(&mut self, now: Instant) {
-        let next = self.next_ipam_send();
-        if !self.ipam_gossip.has_changes() || next.is_some_and(|next| next > now) {
+        if !self.ipam_gossip.has_changes() || self.end_of_ipam_interval().is_some_and(|end| now < end) {
             return;
         }
 
         let since_last_round = self.begin_round(now);
-        let links = self.take_links_to_inform();
-        let mut behind = std::mem::take(&mut self.ipam_gossip.behind);
-        let mut received_from = std::mem::take(&mut self.ipam_gossip.received_from);
+        let Backlog { source, mut behind, mut received_from } = std::mem::take(&mut self.ipam_gossip.backlog);
+        let links = self.links_to_inform(&source);
         for (peer, link) in self.topology.links().collect::<Vec<_>>() {
             let lacking = match behind.remove(&peer) {
                 Some(their_state) => self.lacking_in(their_state),
@@ -181,15 +205,14 @@ impl Router {
         lacking
     }
 
-    /// Returns the links whose neighbours may get the changes only from this peer, and forgets where the
-    /// changes came from.
-    fn take_links_to_inform(&mut self) -> BTreeSet<LinkId> {
-        let learned_from = std::mem::take(&mut self.ipam_gossip.learned_from);
-        let changed_here = std::mem::take(&mut self.ipam_gossip.changed_here);
-        if changed_here {
-            self.all_links().into_iter().collect()
-        } else {
-            learned_from.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
+    /// Returns the links whose neighbours may get the changes only from this peer.
+    fn links_to_inform(&self, source: &ChangeSource) -> BTreeSet<LinkId> {
+        match source {
+            ChangeSource::Unchanged => BTreeSet::new(),
+            ChangeSource::Peers(peers) => {
+                peers.iter().flat_map(|&peer| self.topology.uninformed_links(&[peer])).collect()
+            }
+            ChangeSource::Local => self.all_links().into_iter().collect(),
         }
     }
 

@@ -46,6 +46,32 @@ struct Checks {
     missed: u32,
 }
 
+/// What the checks of a peer have shown so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Confirmed,
+    Unconfirmed,
+    LockedOut,
+}
+
+impl Checks {
+    fn add(&mut self, contact: Contact) -> Standing {
+        match contact {
+            // Nothing is left to take from a peer that is unknown.
+            Contact::Linked | Contact::Unknown => Standing::Confirmed,
+            Contact::Reachable => {
+                self.passed += 1;
+                self.missed = 0;
+                if self.passed >= CONFIRMING_CHECKS { Standing::Confirmed } else { Standing::Unconfirmed }
+            }
+            Contact::Unreachable => {
+                self.missed += 1;
+                if self.missed >= MAX_MISSED_CHECKS { Standing::LockedOut } else { Standing::Unconfirmed }
+            }
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Lockout {
     saved: SavedTrust,
@@ -70,7 +96,8 @@ impl Lockout {
     }
 
     fn set_secrets(&mut self, secrets: BTreeSet<u64>, peers: impl Iterator<Item = PeerName>, now: Instant) {
-        if !self.saved.secrets.is_subset(&secrets) {
+        let is_any_withdrawn = !self.saved.secrets.is_subset(&secrets);
+        if is_any_withdrawn {
             self.saved.unconfirmed = peers.filter(|&peer| !self.contains(peer)).collect();
             self.checks.clear();
             self.last_check = now;
@@ -78,29 +105,32 @@ impl Lockout {
         self.saved.secrets = secrets;
     }
 
-    /// Checks an unconfirmed peer. Returns true if it is now confirmed or locked out.
-    fn check(&mut self, peer: PeerName, contact: Contact) -> bool {
-        let checks = self.checks.entry(peer).or_default();
-        let is_confirmed = match contact {
-            Contact::Linked | Contact::Unknown => true,
-            Contact::Reachable => {
-                checks.passed += 1;
-                checks.missed = 0;
-                checks.passed >= CONFIRMING_CHECKS
-            }
-            Contact::Unreachable => {
-                checks.missed += 1;
-                false
-            }
-        };
-
-        if checks.missed >= MAX_MISSED_CHECKS {
-            self.saved.locked_out.insert(peer);
-        } else if !is_confirmed {
-            return false;
+    /// Begins a round of checks if it is due. Returns the peers to check.
+    fn take_due(&mut self, now: Instant) -> BTreeSet<PeerName> {
+        if self.next_check().is_none_or(|at| now < at) {
+            return BTreeSet::new();
         }
-        self.checks.remove(&peer);
-        self.saved.unconfirmed.remove(&peer)
+        self.last_check = now;
+        self.saved.unconfirmed.clone()
+    }
+
+    /// Checks an unconfirmed peer.
+    fn check(&mut self, peer: PeerName, contact: Contact) -> Standing {
+        let standing = self.checks.entry(peer).or_default().add(contact);
+        if standing != Standing::Unconfirmed {
+            self.checks.remove(&peer);
+            self.saved.unconfirmed.remove(&peer);
+        }
+        if standing == Standing::LockedOut {
+            self.saved.locked_out.insert(peer);
+        }
+        standing
+    }
+
+    /// Makes a peer that is locked out unconfirmed again.
+    fn release(&mut self, peer: PeerName) {
+        self.saved.locked_out.remove(&peer);
+        self.saved.unconfirmed.insert(peer);
     }
 }
 
@@ -115,14 +145,10 @@ impl Router {
     }
 
     pub(super) fn check_unconfirmed_peers(&mut self, now: Instant) {
-        if self.lockout.next_check().is_none_or(|at| now < at) {
-            return;
-        }
-        self.lockout.last_check = now;
-
         let mut has_changed = false;
-        for peer in self.lockout.saved.unconfirmed.clone() {
-            has_changed |= self.lockout.check(peer, self.contact(peer));
+        for peer in self.lockout.take_due(now) {
+            let standing = self.lockout.check(peer, self.contact(peer));
+            has_changed |= standing != Standing::Unconfirmed;
             if self.lockout.contains(peer) {
                 self.unpublished.note_peer(peer);
                 self.outputs.push_back(Output::CloseSessions(peer));
@@ -136,8 +162,7 @@ impl Router {
     /// Ends the lockout of a peer that has returned or was removed.
     pub(super) fn review_lockout(&mut self, peer: PeerName) {
         if self.lockout.contains(peer) && self.contact(peer) != Contact::Unreachable {
-            self.lockout.saved.locked_out.remove(&peer);
-            self.lockout.saved.unconfirmed.insert(peer);
+            self.lockout.release(peer);
             self.save_trust();
         }
     }

@@ -3,23 +3,20 @@
 //! Such a machine advertises [`Features::OUTSIDE`]. But all agents that have seen it may be replaced while it
 //! is away, and a new agent knows only the first split. So the cluster keeps a *roster*: the outside
 //! machines, and a copy of the ring. Each agent of the cluster merges the roster before it removes a peer,
-//! and writes it if it knows more. A machine uses new addresses only after a Node has confirmed that the
-//! roster has them.
+//! and writes it if it knows more. `roster_checks.rs` confirms to a machine that the roster has its
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::IpamPhase;
-use weave_proto::peer::{Features, IpamState, RosterCheck, RoutedBody};
+use weave_proto::peer::{Features, IpamState};
 use weave_proto::{AddressRange, Nickname, PeerName};
 
 use super::Router;
 use super::keys::signers;
 use crate::{OutsideMachines, StoreOp};
-
-/// Delay before a machine asks the next Node about its unsaved addresses. A container waits meanwhile.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a cluster stores about the machines outside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,12 +64,6 @@ pub(super) struct OutsidePeers {
     of_nodes: BTreeSet<PeerName>,
     /// The hash of the last ring that was merged from a roster.
     merged: Option<u64>,
-    /// On a Node: the addresses that it confirms to each machine.
-    confirmed: BTreeMap<PeerName, Vec<AddressRange>>,
-    /// On an outside machine: the Node that it has asked last about its unsaved addresses.
-    last_asked: Option<PeerName>,
-    /// When the machine asks again. `None` while it awaits no reply.
-    next_check: Option<Instant>,
 }
 
 impl OutsidePeers {
@@ -80,23 +71,17 @@ impl OutsidePeers {
         Self { listed: saved.clone(), saved, ..Self::default() }
     }
 
-    pub(super) const fn next_check(&self) -> Option<Instant> {
-        self.next_check
-    }
-
-    /// Takes the machines and their addresses from the stored roster.
+    /// Takes the machines and their host names from the stored roster.
     fn read_roster(&mut self, stored: Option<&Roster>, of_nodes: BTreeSet<PeerName>) {
         self.of_nodes = of_nodes;
-        self.confirmed.clear();
         let Some(roster) = stored else { return };
-
-        self.confirmed.clone_from(&roster.addresses);
         for peer in roster.addresses.keys() {
             self.listed.insert(*peer, roster.nicknames.get(peer).cloned());
         }
     }
 
-    fn all(&self) -> BTreeSet<PeerName> {
+    /// Returns the peers that are outside.
+    pub(super) fn all(&self) -> BTreeSet<PeerName> {
         let all = self.advertised.iter().chain(self.listed.keys());
         all.copied().filter(|peer| !self.of_nodes.contains(peer)).collect()
     }
@@ -118,16 +103,18 @@ impl Router {
     ) -> RosterStep {
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
         self.outside.read_roster(stored, of_nodes);
+        self.roster_checks.set_saved(stored.map(|roster| roster.addresses.clone()).unwrap_or_default());
         self.pass_outside_peers(now);
         let is_merged = match stored {
             Some(roster) => self.merge_ring(&roster.ring, now),
             None => true,
         };
         self.run_until_idle(now);
-        if !is_merged {
-            return RosterStep::Behind;
-        }
+        if is_merged { self.compare_with_roster(stored) } else { RosterStep::Behind }
+    }
 
+    /// Stores the outside machines that own addresses. Returns whether the merged roster must be written.
+    fn compare_with_roster(&mut self, stored: Option<&Roster>) -> RosterStep {
         let outside = self.outside.all();
         let mut addresses = self.ipam.ranges();
         addresses.retain(|peer, _| outside.contains(peer));
@@ -168,6 +155,7 @@ impl Router {
         if self.outside.merged == Some(digest) {
             return true;
         }
+        // The caller only needs to know that it is behind, whichever rival has signed.
         if self.check_signers(&signers(ring), now).is_err() {
             return false;
         }
@@ -177,51 +165,6 @@ impl Router {
             self.outside.merged = Some(digest);
         }
         is_merged
-    }
-
-    /// Asks the Nodes in turn whether the roster has this machine's unsaved addresses. Returns true if it has
-    /// sent a request.
-    pub(super) fn check_unsaved_addresses(&mut self, now: Instant) -> bool {
-        self.outside.next_check.take_if(|at| *at <= now);
-        if self.outside.next_check.is_some() {
-            return false;
-        }
-        let Some(&range) = self.ipam.unsaved().first() else { return false };
-        let Some(node) = self.next_node_to_ask() else { return false };
-
-        self.outside.last_asked = Some(node);
-        self.outside.next_check = Some(now + CHECK_INTERVAL);
-        self.topology.send_routed(node, RoutedBody::RosterCheck(RosterCheck::Request(range)));
-        true
-    }
-
-    /// Returns the reachable Node after the one that was asked last, or else the first.
-    fn next_node_to_ask(&self) -> Option<PeerName> {
-        let outside = self.outside.all();
-        let mut nodes = self.reachable.all().keys().copied().filter(|peer| !outside.contains(peer));
-        let first = nodes.clone().next();
-        nodes.find(|&node| Some(node) > self.outside.last_asked).or(first)
-    }
-
-    /// Answers a machine's request, or accepts a Node's confirmation. If either is lost, the machine asks
-    /// again.
-    pub(super) fn on_roster_check(&mut self, from: PeerName, check: RosterCheck, now: Instant) {
-        match check {
-            RosterCheck::Request(range) => {
-                if let Some(confirmed) = self.outside.confirmed.get(&from)
-                    && confirmed.iter().any(|saved| saved.covers(range))
-                {
-                    self.topology.send_routed(from, RoutedBody::RosterCheck(RosterCheck::Saved(range)));
-                }
-            }
-            RosterCheck::Saved(range)
-                if self.ipam.unsaved().contains(&range) && !self.outside.all().contains(&from) =>
-            {
-                self.outside.next_check = None;
-                self.ipam.handle_saved(range, now);
-            }
-            RosterCheck::Saved(_) => {}
-        }
     }
 
     /// Notes whether a peer, or this one, says that it is outside.

@@ -6,21 +6,20 @@
 //! * A *snapshot* is the state that the kernel must be configured for.
 //! * The *terms* say whether this peer requires encryption of the packets that it exchanges with one
 //!   neighbour.
-//! * A *distant* peer has no link with this one and normally needs none, because the mesh is large.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use weave_paths::PeerInfo;
+use weave_paths::{ForwardingTable, PeerInfo};
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::{EncryptionTerms, Features, MeshHandshake, Message};
-use weave_proto::{AddressRange, Cidr, PeerName};
+use weave_proto::peer::{EncryptionTerms, Message};
+use weave_proto::{AddressRange, Cidr, Ipv6Range, PeerName};
 use weave_topology::{LinkId, Watch};
 
 use super::Router;
 use super::unpublished::Changes;
-use crate::node::{NodeSnapshot, UnlinkedPeer};
+use crate::node::NodeSnapshot;
 use crate::{Notice, Output, StoreOp};
 
 /// What was last published.
@@ -28,7 +27,6 @@ use crate::{Notice, Output, StoreOp};
 pub(super) struct Published {
     /// The addresses of each owner.
     ranges: BTreeMap<PeerName, Vec<AddressRange>>,
-    unlinked: BTreeMap<PeerName, UnlinkedPeer>,
     snapshot: Option<NodeSnapshot>,
     /// The terms that each neighbour got, and on which link.
     terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
@@ -38,6 +36,27 @@ impl Published {
     /// Returns the number of peers that own addresses.
     pub(super) fn owners(&self) -> usize {
         self.ranges.len()
+    }
+}
+
+/// The addresses in a snapshot. They are cheap to compute, unlike its table and its pods.
+struct NodeAddresses {
+    address: Option<IpAddr>,
+    extra_addresses: Vec<IpAddr>,
+    own_ranges: Vec<Cidr>,
+    ipv6: Option<Ipv6Range>,
+    other_ipv6: BTreeSet<Cidr>,
+    tcp_listeners: BTreeSet<SocketAddr>,
+}
+
+impl NodeAddresses {
+    fn are_those_of(&self, snapshot: &NodeSnapshot) -> bool {
+        self.address == snapshot.address
+            && self.extra_addresses == snapshot.extra_addresses
+            && self.own_ranges == snapshot.own_ranges
+            && self.ipv6 == snapshot.ipv6
+            && self.other_ipv6 == snapshot.other_ipv6
+            && self.tcp_listeners == snapshot.tcp_listeners
     }
 }
 
@@ -74,8 +93,10 @@ impl Router {
         if is_caused_by_peers {
             self.unpublished.count_snapshot(now);
         }
-        if table_changed || concerns_overlay || has_listings {
-            self.publish_snapshot(table_changed);
+        if table_changed {
+            self.publish_snapshot(Some(self.overlay.table()));
+        } else if concerns_overlay || has_listings {
+            self.publish_snapshot(None);
         }
     }
 
@@ -115,7 +136,7 @@ impl Router {
     }
 
     /// Returns what is known about another peer. `None` if it must have no path.
-    fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
+    pub(super) fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
         if name == self.me || self.lockout.contains(name) {
             return None;
         }
@@ -177,90 +198,31 @@ impl Router {
         }
     }
 
-    /// Passes a message of another peer's data plane to that of this node.
-    pub(crate) fn on_handshake(&mut self, from: PeerName, message: MeshHandshake, now: Instant) {
-        // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN
-        // fails. This node must probe, too.
-        if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
-            if self.unpublished.has_peer(from) {
-                self.overlay.handle_changed_peers([(from, self.peer_info(from))].into(), now);
-            }
-            self.overlay.handle_urgent_probe(from, now);
-            // The data plane answers only the peers that were published.
-            self.publish_unlinked_peers(&BTreeSet::from([from]));
-        }
-        self.outputs.push_back(Output::Handshake { from, message });
-    }
-
-    /// Updates the `changed` peers in the list of those that need keys through the mesh. Publishes the list
-    /// if it now differs.
-    pub(super) fn publish_unlinked_peers(&mut self, changed: &BTreeSet<PeerName>) {
-        let mut has_changed = false;
-        for &name in changed {
-            let unlinked = self.unlinked_peer(name);
-            has_changed |= self.published.unlinked.remove(&name) != unlinked;
-            if let Some(peer) = unlinked {
-                self.published.unlinked.insert(name, peer);
-            }
-        }
-        if has_changed {
-            self.outputs
-                .push_back(Output::UnlinkedPeers(self.published.unlinked.values().cloned().collect()));
+    fn node_addresses(&self) -> NodeAddresses {
+        NodeAddresses {
+            address: self.own_addresses.exposed(),
+            extra_addresses: self.extra_addresses(),
+            own_ranges: self.ranges_of(self.me),
+            ipv6: self.ipv6_range(),
+            other_ipv6: self.other_ipv6_ranges(),
+            tcp_listeners: self.tcp_listeners(),
         }
     }
 
-    /// Returns a reachable peer without a link, if both have tunnels in user space and may need them.
-    fn unlinked_peer(&self, name: PeerName) -> Option<UnlinkedPeer> {
-        if name == self.me {
-            return None;
-        }
-        let peer = self.topology.known_peer(name)?;
-
-        let is_distant = self.topology.is_distant(peer);
-        // A distant peer of a large mesh gets keys only on demand.
-        let needs_keys =
-            !is_distant || self.overlay.needs_session(name) || self.topology.needed_links().contains(&name);
-        let is_unlinked = self.topology.link_to(name).is_none() && self.topology.is_reachable(name);
-        let both_have_tunnels =
-            has_tunnels(self.topology.own_advertisement().features) && has_tunnels(peer.features);
-        if !is_unlinked || !both_have_tunnels || !needs_keys {
-            return None;
-        }
-
-        let distant = if is_distant { self.topology.peer(name) } else { None };
-        Some(UnlinkedPeer {
-            name,
-            key: peer.key,
-            underlay: peer.underlay.map(|addr| addr.ip()),
-            awaits_introduction: self.topology.awaits_introduction(name),
-            relays: self.topology.relays(name),
-            distant_uid: distant.map(|peer| peer.advertisement.uid),
-        })
-    }
-
-    /// Outputs a snapshot, unless it equals the last one.
-    fn publish_snapshot(&mut self, table_changed: bool) {
-        let extra_addresses = self.extra_addresses();
-        let address = self.own_addresses.exposed();
-        let own_ranges = self.ranges_of(self.me);
-        let ipv6 = self.ipv6_range();
-        let tcp_listeners = self.tcp_listeners();
-        let other_ipv6 = self.other_ipv6_ranges();
-        let table = if table_changed { Some(self.overlay.table()) } else { None };
-
+    /// Outputs a snapshot, unless it equals the last one. `table` is the forwarding table if it may have
+    /// changed.
+    fn publish_snapshot(&mut self, table: Option<ForwardingTable>) {
+        let addresses = self.node_addresses();
         // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
         if let Some(old) = &self.published.snapshot
-            && old.address == address
-            && old.extra_addresses == extra_addresses
-            && old.own_ranges == own_ranges
-            && old.ipv6 == ipv6
-            && old.other_ipv6 == other_ipv6
-            && old.tcp_listeners == tcp_listeners
+            && addresses.are_those_of(old)
             && table.as_ref().is_none_or(|table| *table == *old.table)
         {
             return;
         }
 
+        let NodeAddresses { address, extra_addresses, own_ranges, ipv6, other_ipv6, tcp_listeners } =
+            addresses;
         let new = NodeSnapshot {
             universe: self.range,
             ipv6,
@@ -287,9 +249,4 @@ impl Router {
         addresses.sort_unstable();
         addresses
     }
-}
-
-/// Returns whether a peer with these features has tunnels in user space.
-fn has_tunnels(features: Features) -> bool {
-    features.has(Features::SLEEVE) || features.has(Features::QUIC)
 }

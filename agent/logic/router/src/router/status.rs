@@ -192,25 +192,20 @@ const fn method_name(method: Method) -> MethodName {
     }
 }
 
-fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
-    let mut name = MethodName::None;
-    let mut via = None;
-    let mut first_hop = None;
-    match report.path {
-        None => {}
-        Some(Path { method, via: Via::Direct }) => name = method_name(method),
-        Some(Path { method, via: Via::Relay(relay) }) => {
-            name = MethodName::Relay;
-            via = Some(relay);
-            first_hop = Some(method.to_string());
-        }
-    }
+/// Returns the smaller of the two MTUs that are known.
+fn effective_mtu(of_path: Option<u32>, of_node: Option<u32>) -> Option<u32> {
+    of_path.into_iter().chain(of_node).min()
+}
 
-    let mtu = match (report.mtu, mtu) {
-        _ if report.path.is_none() => None,
-        (Some(of_path), Some(of_node)) => Some(of_path.min(of_node)),
-        (of_path, of_node) => of_path.or(of_node),
+fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
+    let (name, via, first_hop) = match report.path {
+        None => (MethodName::None, None, None),
+        Some(Path { method, via: Via::Direct }) => (method_name(method), None, None),
+        Some(Path { method, via: Via::Relay(relay) }) => {
+            (MethodName::Relay, Some(relay), Some(method.to_string()))
+        }
     };
+    let mtu = if report.path.is_some() { effective_mtu(report.mtu, mtu) } else { None };
     MethodStatus {
         name,
         reason: report.reason,

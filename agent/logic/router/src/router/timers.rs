@@ -41,7 +41,7 @@ impl Router {
         let gossip = self.next_ipam_send().map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));
         let roster =
-            self.outside.next_check().map(|at| (at, "ask whether the cluster has saved new addresses"));
+            self.roster_checks.next_check().map(|at| (at, "ask whether the cluster has saved new addresses"));
 
         let timers = [
             self.topology.poll_timeout(),
