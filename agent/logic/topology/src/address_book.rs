@@ -67,14 +67,22 @@ impl DialPriority {
     }
 }
 
+/// How this peer has learned of an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressSource {
+    /// From a link, from other peers, or from the store.
+    Mesh,
+    /// The operator has named it.
+    Target,
+    /// It is a target in the family that no link with a hub uses. The site may lack that family.
+    SecondFamilyTarget,
+}
+
 /// Why an address may be dialled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DialIntent {
     pub(crate) priority: DialPriority,
-    /// The operator named this address.
-    pub(crate) is_target: bool,
-    /// This is a target in the family that no link with a hub uses. The site may lack that family.
-    pub(crate) is_second_family: bool,
+    pub(crate) source: AddressSource,
     /// The peer that others have seen at this address.
     pub(crate) peer: Option<PeerName>,
     /// The time to wait before the first attempt.
@@ -90,8 +98,7 @@ impl DialIntent {
     pub(crate) const fn new(priority: DialPriority, peer: Option<PeerName>) -> Self {
         Self {
             priority,
-            is_target: false,
-            is_second_family: false,
+            source: AddressSource::Mesh,
             peer,
             delay: Duration::ZERO,
             needs_introduction: false,
@@ -102,6 +109,11 @@ impl DialIntent {
     /// Returns the intent for the address of a neighbour.
     pub(crate) const fn linked(peer: PeerName) -> Self {
         Self::new(DialPriority::Unneeded, Some(peer))
+    }
+
+    /// Returns whether the operator has named the address.
+    pub(crate) const fn is_target(&self) -> bool {
+        matches!(self.source, AddressSource::Target | AddressSource::SecondFamilyTarget)
     }
 }
 
@@ -123,6 +135,33 @@ impl Phase {
     }
 }
 
+/// The last introduction that has allowed an attempt at an address, since its last link.
+#[derive(Debug, Clone, Copy)]
+enum Introduction {
+    Never,
+    /// The attempt that follows it has not begun.
+    Unused {
+        ended: Instant,
+    },
+    Used {
+        ended: Instant,
+    },
+}
+
+impl Introduction {
+    const fn is_unused(self) -> bool {
+        matches!(self, Self::Unused { .. })
+    }
+
+    /// Returns whether it has ended within the last [`QUIET_TIME`].
+    fn is_recent(self, now: Instant) -> bool {
+        match self {
+            Self::Never => false,
+            Self::Unused { ended } | Self::Used { ended } => now < ended + QUIET_TIME,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct AddressEntry {
     pub(crate) phase: Phase,
@@ -132,10 +171,7 @@ pub(crate) struct AddressEntry {
     /// The last peer that this address led to, or the one that is expected there.
     pub(crate) peer: Option<PeerName>,
     pub(crate) last_error: Option<Reason>,
-    /// An introduction has ended, and the attempt that follows it has not begun.
-    is_introduced: bool,
-    /// When an introduction last allowed an attempt. `None` after a link.
-    last_introduced: Option<Instant>,
+    introduction: Introduction,
 }
 
 impl AddressEntry {
@@ -148,8 +184,7 @@ impl AddressEntry {
             attempts: Attempts::default(),
             peer: intent.peer,
             last_error: None,
-            is_introduced: false,
-            last_introduced: None,
+            introduction: Introduction::Never,
         }
     }
 
@@ -160,7 +195,7 @@ impl AddressEntry {
 
     /// Returns the peer that must be introduced before the next attempt.
     pub(crate) fn awaited_introduction(&self) -> Option<PeerName> {
-        if self.intent.needs_introduction && !self.is_introduced { self.intent.peer } else { None }
+        if self.intent.needs_introduction && !self.introduction.is_unused() { self.intent.peer } else { None }
     }
 
     /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own
@@ -174,7 +209,7 @@ impl AddressEntry {
         };
 
         // The other peer may have traffic, so its introduction interrupts a rest.
-        if self.is_introduced {
+        if self.introduction.is_unused() {
             return Some(due);
         }
         match self.intent.rest.and_then(|rest| self.attempts.end_of(rest)) {
@@ -187,13 +222,29 @@ impl AddressEntry {
         matches!(self.phase, Phase::Dialing { .. })
     }
 
+    const fn is_waiting(&self) -> bool {
+        matches!(self.phase, Phase::Waiting { .. })
+    }
+
+    fn begin_attempt(&mut self, dial: DialId, now: Instant) {
+        self.phase = Phase::Dialing { dial, started: now };
+        if let Introduction::Unused { ended } = self.introduction {
+            self.introduction = Introduction::Used { ended };
+        }
+        if self.intent.needs_introduction {
+            self.attempts.note_introduction_step(now);
+        } else {
+            self.attempts.note_dial(now);
+        }
+    }
+
     fn set_intent(&mut self, intent: DialIntent, now: Instant) {
         // In a large mesh, a peer closes surplus links with the refusal `Limit`, although it may not be full.
         // A change from `Spare` to `Optional` means that this peer now needs the link. So it skips the long
         // delay after that refusal.
         let is_needed_now =
             self.intent.priority == DialPriority::Spare && intent.priority == DialPriority::Optional;
-        if is_needed_now && self.is_peer_full() && matches!(self.phase, Phase::Waiting { .. }) {
+        if is_needed_now && self.is_peer_full() && self.is_waiting() {
             self.phase = Phase::waiting(now + intent.delay);
         }
 
@@ -284,7 +335,7 @@ impl AddressBook {
 
     /// Returns whether the operator has named this address.
     pub(crate) fn is_target(&self, addr: SocketAddr) -> bool {
-        self.entries.get(&addr).is_some_and(|entry| entry.intent.is_target)
+        self.entries.get(&addr).is_some_and(|entry| entry.intent.is_target())
     }
 
     /// Returns the number of attempts without a result.
@@ -306,7 +357,7 @@ impl AddressBook {
         self.entries.retain(|addr, entry| intents.contains_key(addr) || entry.is_dialing());
         for (_, unwanted) in self.entries.iter_mut().filter(|(addr, _)| !intents.contains_key(addr)) {
             unwanted.intent.priority = DialPriority::Unneeded;
-            unwanted.intent.is_target = false;
+            unwanted.intent.source = AddressSource::Mesh;
         }
 
         for (&addr, &intent) in intents {
@@ -331,13 +382,7 @@ impl AddressBook {
     pub(crate) fn dial(&mut self, addr: SocketAddr, now: Instant) -> Option<DialId> {
         let dial = self.new_dial_id();
         let entry = self.entries.get_mut(&addr)?;
-        entry.phase = Phase::Dialing { dial, started: now };
-        entry.is_introduced = false;
-        if entry.intent.needs_introduction {
-            entry.attempts.note_introduction_step(now);
-        } else {
-            entry.attempts.note_dial(now);
-        }
+        entry.begin_attempt(dial, now);
         self.dials.insert(dial, addr);
         Some(dial)
     }
@@ -362,12 +407,9 @@ impl AddressBook {
     /// it allows only one attempt per address within [`QUIET_TIME`].
     pub(crate) fn on_introduced(&mut self, peer: PeerName, now: Instant) {
         for entry in self.entries.values_mut().filter(|entry| entry.awaited_introduction() == Some(peer)) {
-            if matches!(entry.phase, Phase::Waiting { .. })
-                && entry.last_introduced.is_none_or(|last| last + QUIET_TIME <= now)
-            {
+            if entry.is_waiting() && !entry.introduction.is_recent(now) {
                 entry.phase = Phase::waiting(now);
-                entry.is_introduced = true;
-                entry.last_introduced = Some(now);
+                entry.introduction = Introduction::Unused { ended: now };
             }
         }
     }
@@ -384,8 +426,7 @@ impl AddressBook {
         entry.peer = Some(peer);
         entry.attempts = Attempts::default();
         entry.last_error = None;
-        entry.is_introduced = false;
-        entry.last_introduced = None;
+        entry.introduction = Introduction::Never;
 
         // If the other peer has dialled at the same time, this peer's attempt still gets its own result.
         let awaits_result =
@@ -402,14 +443,14 @@ impl AddressBook {
             if was_stable {
                 entry.backoff.reset();
             }
-            if matches!(entry.phase, Phase::Waiting { .. }) {
+            if entry.is_waiting() {
                 entry.fail(reason.clone(), rng, now);
             }
         }
     }
 
-    /// Notes that the attempt failed or that the link was refused. Returns whether the reason differs from
-    /// the last one.
+    /// Notes that the attempt failed or that the link was refused. Returns whether the operator would read
+    /// another reason than after the last failure.
     pub(crate) fn on_failure(
         &mut self,
         addr: SocketAddr,

@@ -26,12 +26,13 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{RefusalCode, is_large_mesh};
+use weave_proto::peer::{Features, RefusalCode, is_large_mesh};
 use weave_proto::{PeerName, RateLimit, TokenBucket};
 
 pub(crate) use self::intents::needs_introduction;
-use crate::address_book::{AddressBook, AddressEntry, DialIntent, DialPriority};
+use crate::address_book::{AddressBook, AddressEntry, AddressSource, DialIntent, DialPriority};
 use crate::backoff::Backoff;
+use crate::demand::is_hidden;
 use crate::families::Families;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
@@ -73,18 +74,43 @@ pub(crate) struct Connector {
     salt: u64,
     /// When the next address is due. Addresses that wait until an attempt or a link ends are not counted.
     next_dial: Option<Instant>,
-    /// Delays optional dials after a peer was full.
-    optional_backoff: Backoff,
-    optional_after: Instant,
+    full_peer_pause: FullPeerPause,
     are_intents_stale: bool,
     /// Addresses that have failed for a new reason. They are reported when it is known whether the mesh needs
     /// the link, because the time of the next attempt depends on that.
     unreported: Vec<SocketAddr>,
-    /// The peers whose introduction is to begin.
-    pub(crate) introductions: BTreeSet<PeerName>,
-    introduction_limit: TokenBucket,
+    introductions: IntroductionQueue,
     pub(crate) rounds: Rounds,
     pub(crate) families: Families,
+}
+
+/// Delays the dials that the connection limit applies to, after another peer was full.
+#[derive(Debug)]
+struct FullPeerPause {
+    backoff: Backoff,
+    end: Instant,
+}
+
+impl FullPeerPause {
+    fn begin(&mut self, rng: &mut impl Rng, now: Instant) {
+        self.end = now + self.backoff.next(rng) * FULL_PEER_FACTOR;
+    }
+}
+
+/// The peers whose introduction is to begin.
+#[derive(Debug)]
+struct IntroductionQueue {
+    peers: BTreeSet<PeerName>,
+    limit: TokenBucket,
+}
+
+impl IntroductionQueue {
+    /// Adds a peer. Above [`INTRODUCTION_LIMIT`], returns the time to wait instead.
+    fn try_push(&mut self, peer: PeerName, now: Instant) -> Result<(), Duration> {
+        self.limit.take(1, now)?;
+        self.peers.insert(peer);
+        Ok(())
+    }
 }
 
 /// An address that waits to be dialled. Candidates are dialled in the order of these fields.
@@ -95,6 +121,25 @@ struct Candidate {
     tie_breaker: u64,
     addr: SocketAddr,
     due: Instant,
+}
+
+/// What the limits leave for the remaining candidates of one pass.
+struct DialBudget {
+    /// The number of this peer's links.
+    links: usize,
+    /// How many more links the connection limit allows.
+    free_links: usize,
+    /// For each young attempt without a result, the time at which it stops delaying others.
+    unanswered: Vec<Instant>,
+}
+
+/// What to do about a [`Candidate`].
+enum DialDecision {
+    /// Wait for the end of an attempt or a link. That event causes another pass, so no timer is needed.
+    AwaitEvent,
+    WaitUntil(Instant),
+    Introduce(PeerName),
+    Dial,
 }
 
 impl Connector {
@@ -112,12 +157,13 @@ impl Connector {
             sparse: Sparse::new(config.name, config.features, salt, now),
             salt,
             next_dial: None,
-            optional_backoff: Backoff::default(),
-            optional_after: now,
+            full_peer_pause: FullPeerPause { backoff: Backoff::default(), end: now },
             are_intents_stale: true,
             unreported: Vec::new(),
-            introductions: BTreeSet::new(),
-            introduction_limit: TokenBucket::new(INTRODUCTION_LIMIT),
+            introductions: IntroductionQueue {
+                peers: BTreeSet::new(),
+                limit: TokenBucket::new(INTRODUCTION_LIMIT),
+            },
             rounds: Rounds::default(),
             families: Families::default(),
         };
@@ -135,6 +181,14 @@ impl Connector {
     /// Makes the next [`Self::plan`] compute again which addresses to dial.
     pub(crate) const fn invalidate(&mut self) {
         self.are_intents_stale = true;
+    }
+
+    /// Notes which obstacles are in front of this peer now.
+    pub(crate) fn set_own_features(&mut self, features: Features) {
+        self.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
+        self.is_hidden = is_hidden(features);
+        self.addresses.end_rests();
+        self.invalidate();
     }
 
     /// Adds targets, or replaces all. They are dialled at once, whatever failed before.
@@ -190,7 +244,7 @@ impl Connector {
     /// Notes that this peer accepts a link. `dial` is the attempt that led to it, if this peer dialled.
     pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, rng: &mut impl Rng, now: Instant) {
         self.invalidate();
-        self.sparse.on_link(now);
+        self.sparse.pace.on_link(now);
         if link.is_tcp() {
             if let Some(dial) = dial {
                 self.tcp.on_link(dial, link.peer(), rng, now);
@@ -207,7 +261,7 @@ impl Connector {
 
     /// Notes that the other peer accepts a link too.
     pub(crate) const fn on_link_confirmed(&mut self) {
-        self.optional_backoff.reset();
+        self.full_peer_pause.backoff.reset();
         self.invalidate();
     }
 
@@ -257,7 +311,7 @@ impl Connector {
     ) -> bool {
         self.invalidate();
         if reason.refusal_code() == Some(RefusalCode::Limit) {
-            self.optional_after = now + self.optional_backoff.next(rng) * FULL_PEER_FACTOR;
+            self.full_peer_pause.begin(rng, now);
         }
 
         // The address is unneeded if another one has led to a link meanwhile.
@@ -328,7 +382,7 @@ impl Connector {
     fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
         let entry = self.addresses.entry(addr)?;
         let is_needed = !matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Unneeded);
-        if !entry.intent.is_target || entry.intent.is_second_family || !is_needed {
+        if entry.intent.source != AddressSource::Target || !is_needed {
             return None;
         }
         let text = entry.last_error.as_ref()?.text.clone();
@@ -345,7 +399,7 @@ impl Connector {
             due = due.max(round);
         }
         if entry.intent.priority.is_limited() {
-            due = due.max(self.optional_after);
+            due = due.max(self.full_peer_pause.end);
         }
         Some(due)
     }
@@ -371,34 +425,27 @@ impl Connector {
     /// `links` is the number of this peer's links.
     fn dial_due(&mut self, links: usize, now: Instant) -> Vec<Output> {
         let mut outputs = Vec::new();
-        let mut free_links = link_limit::allowance(self.limit, links + self.addresses.dialing());
-        let period = self.sparse.unanswered_period();
-        // For each young attempt without a result, the time at which it stops delaying others.
-        let mut unanswered = self.addresses.unanswered_until(period, now);
         let mut timers = Vec::new();
+        let period = self.sparse.unanswered_period();
+        let mut budget = DialBudget {
+            links,
+            free_links: link_limit::allowance(self.limit, links + self.addresses.dialing()),
+            unanswered: self.addresses.unanswered_until(period, now),
+        };
 
-        for Candidate { priority, addr, due, .. } in self.candidates() {
-            let due = self.sparse.postpone(due, priority, links);
-            let max_unanswered = sparse::max_unanswered(priority, links);
-            let is_at_limit = priority.is_limited() && free_links == 0;
-            if is_at_limit || max_unanswered == 0 || self.addresses.dialing() >= MAX_DIALING {
-                // This address waits for the end of an attempt or a link. That event leads here again, so set
-                // no timer.
-                continue;
-            }
-
-            if due > now {
-                timers.push(due);
-            } else if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction)
-            {
-                timers.push(now + self.begin_introduction(peer, now));
-            } else if unanswered.len() >= max_unanswered {
-                timers.extend(unanswered.first());
-            } else if let Some(dial) = self.addresses.dial(addr, now) {
-                free_links = free_links.saturating_sub(1);
-                self.sparse.on_dial(priority, now);
-                unanswered.push(now + period);
-                outputs.push(Output::Dial { dial, addr });
+        for candidate in self.candidates() {
+            match self.decide(&candidate, &budget, now) {
+                DialDecision::AwaitEvent => {}
+                DialDecision::WaitUntil(at) => timers.push(at),
+                DialDecision::Introduce(peer) => timers.push(now + self.begin_introduction(peer, now)),
+                DialDecision::Dial => {
+                    let Candidate { priority, addr, .. } = candidate;
+                    let Some(dial) = self.addresses.dial(addr, now) else { continue };
+                    self.sparse.pace.on_dial(priority, now);
+                    budget.free_links = budget.free_links.saturating_sub(1);
+                    budget.unanswered.push(now + period);
+                    outputs.push(Output::Dial { dial, addr });
+                }
             }
         }
 
@@ -406,14 +453,41 @@ impl Connector {
         outputs
     }
 
+    fn decide(&self, candidate: &Candidate, budget: &DialBudget, now: Instant) -> DialDecision {
+        let Candidate { priority, addr, due, .. } = *candidate;
+        let max_unanswered = sparse::max_unanswered(priority, budget.links);
+        let has_enough_links = (priority.is_limited() && budget.free_links == 0) || max_unanswered == 0;
+        if has_enough_links || self.addresses.dialing() >= MAX_DIALING {
+            return DialDecision::AwaitEvent;
+        }
+
+        let due = self.sparse.postpone(due, priority, budget.links);
+        if due > now {
+            return DialDecision::WaitUntil(due);
+        }
+        if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction) {
+            return DialDecision::Introduce(peer);
+        }
+        match budget.unanswered.first() {
+            Some(&first_end) if budget.unanswered.len() >= max_unanswered => {
+                DialDecision::WaitUntil(first_end)
+            }
+            Some(_) | None => DialDecision::Dial,
+        }
+    }
+
     /// Begins the introduction of a peer, if the limit allows it. Returns the time until the next try.
     fn begin_introduction(&mut self, peer: PeerName, now: Instant) -> Duration {
-        if let Err(wait) = self.introduction_limit.take(1, now) {
+        if let Err(wait) = self.introductions.try_push(peer, now) {
             return wait;
         }
-        self.introductions.insert(peer);
         self.addresses.on_introduction_step(peer, now);
         QUIET_TIME
+    }
+
+    /// Returns the peers whose introduction has begun since the last call.
+    pub(crate) fn take_introductions(&mut self) -> BTreeSet<PeerName> {
+        std::mem::take(&mut self.introductions.peers)
     }
 
     /// Returns whether this peer may dial all of so many peers.
@@ -456,8 +530,9 @@ impl Connector {
 
     /// Returns whether [`Self::links_to_close`] may return a peer.
     pub(crate) fn is_above_limit(&self, links: usize) -> bool {
-        self.limit.is_some_and(|limit| links > limit.get())
-            || self.sparse.limit(0).is_some_and(|limit| links > limit.get())
+        // The limit of a large mesh is lowest if no link is needed.
+        let limits = [self.limit, self.sparse.limit(0)];
+        limits.into_iter().flatten().any(|limit| links > limit.get())
     }
 
     /// Returns whether to refuse an inbound link because of the number of links.

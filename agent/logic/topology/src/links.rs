@@ -50,6 +50,19 @@ pub(crate) struct Rank {
     nonce: u64,
 }
 
+/// How far a link has come, and its place among the links with its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    /// No message has arrived yet.
+    Pending,
+    /// Pending, in place of the links with an earlier agent of the peer, which has restarted.
+    Replacing,
+    /// The best of the links that the other end has accepted too.
+    InUse,
+    /// Both ends have accepted it, but a better link is in use.
+    Duplicate { close_at: Instant },
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     pub(crate) id: LinkId,
@@ -60,8 +73,6 @@ pub(crate) struct Link {
     /// The address of this end, before any NAT.
     pub(crate) local: Option<SocketAddr>,
     pub(crate) since: Instant,
-    /// The peer has restarted, and this link has replaced those with its earlier agent.
-    pub(crate) is_replacement: bool,
     /// The link is rarely probed (`topology/quiet.rs`).
     pub(crate) is_quiet: bool,
     /// The result of this end's port test (`topology/reachability.rs`), once there is one.
@@ -71,10 +82,7 @@ pub(crate) struct Link {
     /// The source address of VXLAN packets that the peer has reported on this link.
     pub(crate) vxlan_source: Option<IpAddr>,
     rank: Rank,
-    /// The other end has accepted the link too.
-    confirmed: bool,
-    /// When to close a duplicate.
-    close_at: Option<Instant>,
+    state: LinkState,
 }
 
 impl Link {
@@ -91,14 +99,12 @@ impl Link {
             addr: up.addr,
             local: up.local,
             since: now,
-            is_replacement: false,
             is_quiet: false,
             peer_port: None,
             is_own_port_closed: false,
             vxlan_source: None,
             rank,
-            confirmed: false,
-            close_at: None,
+            state: LinkState::Pending,
         }
     }
 
@@ -136,8 +142,24 @@ impl Link {
         }
     }
 
+    /// Notes that this new link replaces those with an earlier agent of its peer.
+    pub(crate) const fn mark_replacing(&mut self) {
+        self.state = LinkState::Replacing;
+    }
+
+    /// Returns whether the link has replaced those with an earlier agent, and is still pending.
+    pub(crate) const fn is_replacing(&self) -> bool {
+        matches!(self.state, LinkState::Replacing)
+    }
+
+    /// Returns whether the other end has accepted the link too.
     pub(crate) const fn is_confirmed(&self) -> bool {
-        self.confirmed
+        matches!(self.state, LinkState::InUse | LinkState::Duplicate { .. })
+    }
+
+    /// Returns when to close the link. `None` unless it is a duplicate.
+    const fn close_at(&self) -> Option<Instant> {
+        if let LinkState::Duplicate { close_at } = self.state { Some(close_at) } else { None }
     }
 }
 
@@ -177,9 +199,11 @@ impl Links {
     pub(crate) fn confirm(&mut self, id: LinkId, now: Instant) -> bool {
         let Some(peer) = self.peer_by_link.get(&id) else { return false };
         let Some(links) = self.by_peer.get_mut(peer) else { return false };
-        let Some(link) = links.iter_mut().find(|link| link.id == id && !link.confirmed) else { return false };
+        let Some(link) = links.iter_mut().find(|link| link.id == id && !link.is_confirmed()) else {
+            return false;
+        };
 
-        link.confirmed = true;
+        link.state = LinkState::InUse;
         choose_primary(links, now);
         true
     }
@@ -211,7 +235,7 @@ impl Links {
             return Vec::new();
         }
         let expired =
-            self.by_peer.values().flatten().filter(|link| link.close_at.is_some_and(|at| at <= now));
+            self.by_peer.values().flatten().filter(|link| link.close_at().is_some_and(|at| at <= now));
         let ids: Vec<LinkId> = expired.map(|link| link.id).collect();
         ids.into_iter().filter_map(|id| self.remove(id, now)).collect()
     }
@@ -222,7 +246,7 @@ impl Links {
         if self.peer_by_link.len() == self.by_peer.len() {
             return None;
         }
-        self.by_peer.values().flatten().filter_map(|link| link.close_at).min()
+        self.by_peer.values().flatten().filter_map(Link::close_at).min()
     }
 
     /// Returns a link in any state.
@@ -249,7 +273,7 @@ impl Links {
 
     /// Returns the link in use with a peer.
     pub(crate) fn to(&self, peer: PeerName) -> Option<&Link> {
-        self.by_peer.get(&peer)?.first().filter(|link| link.confirmed)
+        self.by_peer.get(&peer)?.first().filter(|link| link.is_confirmed())
     }
 
     pub(crate) fn set_vxlan_source(&mut self, id: LinkId, addr: IpAddr) {
@@ -260,12 +284,12 @@ impl Links {
 
     /// Returns the links in use, at most one per peer.
     pub(crate) fn in_use(&self) -> impl Iterator<Item = &Link> {
-        self.by_peer.values().filter_map(|links| links.first().filter(|link| link.confirmed))
+        self.by_peer.values().filter_map(|links| links.first().filter(|link| link.is_confirmed()))
     }
 
     /// Returns the links on which no message has arrived.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &Link> {
-        self.by_peer.values().flatten().filter(|link| !link.confirmed)
+        self.by_peer.values().flatten().filter(|link| !link.is_confirmed())
     }
 
     /// Returns the peers with a link in use, sorted.
@@ -306,16 +330,17 @@ impl Links {
 
 /// Sorts the links with one peer, the best one first, and sets when to close the duplicates.
 fn choose_primary(links: &mut [Link], now: Instant) {
-    links.sort_by_key(|link| (!link.confirmed, link.rank, link.id));
+    links.sort_by_key(|link| (!link.is_confirmed(), link.rank, link.id));
     let is_quiet = links.first().is_some_and(|link| link.is_quiet);
     let lifetime = if is_quiet { QUIET_DUPLICATE_LIFETIME } else { DUPLICATE_LIFETIME };
 
     for (position, link) in links.iter_mut().enumerate() {
-        let is_duplicate = position > 0 && link.confirmed;
-        if is_duplicate {
-            link.close_at.get_or_insert(now + lifetime);
-        } else {
-            link.close_at = None;
+        match link.state {
+            LinkState::Duplicate { .. } if position == 0 => link.state = LinkState::InUse,
+            LinkState::InUse if position > 0 => {
+                link.state = LinkState::Duplicate { close_at: now + lifetime }
+            }
+            LinkState::Pending | LinkState::Replacing | LinkState::InUse | LinkState::Duplicate { .. } => {}
         }
     }
 }

@@ -36,6 +36,27 @@ const SPARE_LINKS_INTERVAL: Duration = Duration::from_secs(15);
 /// need space compare numbers that differ by thousands, so an old number is good enough.
 const FREE_COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// What the mesh gains from the links that the advertisement lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NewLinks {
+    /// They lead only to peers that are reachable through others.
+    Spare,
+    /// A peer may be unreachable without one of them.
+    Needed,
+}
+
+/// The most urgent difference between the published version and the next one.
+#[derive(Debug, Clone, Copy)]
+enum Difference {
+    /// The node's address, the features, or whether any address is free. Other peers need the address for
+    /// their routes, and must soon know whether this peer can donate at all.
+    Essentials,
+    /// A link has gone or changed, or these are the first links.
+    Links,
+    AddedLinks,
+    FreeCount,
+}
+
 #[derive(Debug)]
 pub(crate) struct OwnAdvertisement {
     advertisement: Advertisement,
@@ -49,9 +70,10 @@ pub(crate) struct OwnAdvertisement {
     /// Whether the content may have changed since the last [`Self::update`].
     is_outdated: bool,
     is_mesh_large: bool,
-    /// Whether the advertisement lacks a link with a peer that may be unreachable without it.
-    has_new_peer: bool,
+    new_links: NewLinks,
+    /// When the last version was published. `None` before the first change.
     published: Option<Instant>,
+    /// When a change that has to wait may be published.
     due: Option<Instant>,
 }
 
@@ -77,7 +99,7 @@ impl OwnAdvertisement {
             info: LocalInfo { founders: config.founders, ..LocalInfo::default() },
             is_outdated: false,
             is_mesh_large: false,
-            has_new_peer: false,
+            new_links: NewLinks::Spare,
             published: None,
             due: None,
         };
@@ -127,7 +149,9 @@ impl OwnAdvertisement {
     /// version: the address is published with the next change, which normally is this link. An IPv4 address
     /// is preferred, because NAT hides it.
     pub(crate) const fn on_dialled_from(&mut self, local: Option<SocketAddr>) {
-        if !matches!((self.local, local), (Some(SocketAddr::V4(_)), Some(SocketAddr::V6(_)))) {
+        let would_lose_ipv4 =
+            matches!((self.local, local), (Some(SocketAddr::V4(_)), Some(SocketAddr::V6(_))));
+        if !would_lose_ipv4 {
             self.local = local;
         }
     }
@@ -142,13 +166,13 @@ impl OwnAdvertisement {
 
     /// Publishes the new links sooner, because the mesh may need one of them to reach a peer.
     pub(crate) const fn on_new_peer(&mut self) {
-        self.has_new_peer = true;
+        self.new_links = NewLinks::Needed;
         self.is_outdated = true;
     }
 
     /// Returns whether a link with this peer is unpublished, and would wait as long as a spare one.
     pub(crate) fn delays_link_to(&self, peer: PeerName) -> bool {
-        !self.has_new_peer && self.advertisement.links.iter().all(|link| link.peer != peer)
+        self.new_links == NewLinks::Spare && self.advertisement.links.iter().all(|link| link.peer != peer)
     }
 
     /// Returns whether to call [`Self::update`].
@@ -167,7 +191,8 @@ impl OwnAdvertisement {
         self.due = None;
         self.is_outdated = false;
 
-        let Some(interval) = self.interval(&links) else { return false };
+        let Some(difference) = self.difference(&links) else { return false };
+        let interval = self.interval(difference, links.len());
         if let Some(published) = self.published
             && now < published + interval
         {
@@ -175,6 +200,11 @@ impl OwnAdvertisement {
             return false;
         }
 
+        self.publish(links, now);
+        true
+    }
+
+    fn publish(&mut self, links: Vec<AdvertisedLink>, now: Instant) {
         self.advertisement.overlay = self.info.overlay;
         self.advertisement.free = self.info.free;
         self.advertisement.features = self.features;
@@ -183,37 +213,39 @@ impl OwnAdvertisement {
         self.sign();
 
         self.published = Some(now);
-        self.has_new_peer = false;
-        true
+        self.new_links = NewLinks::Spare;
     }
 
-    /// Returns how long after the last version one with this content may follow. `None` if nothing has
-    /// changed.
-    fn interval(&self, links: &[AdvertisedLink]) -> Option<Duration> {
+    /// Compares the published version with one that has these links. `None` if nothing has changed.
+    fn difference(&self, links: &[AdvertisedLink]) -> Option<Difference> {
         let old = &self.advertisement;
         let info = &self.info;
-        let shortest = MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links.len()).unwrap_or(u32::MAX);
-
-        // Other peers need the node's address for their routes, and must soon know whether this peer can
-        // donate at all.
-        let is_urgent = info.overlay != old.overlay
+        let has_other_essentials = info.overlay != old.overlay
             || (info.free == 0) != (old.free == 0)
             || self.features != old.features;
-        if is_urgent {
-            return Some(shortest);
+        if has_other_essentials {
+            return Some(Difference::Essentials);
         }
         if links == old.links {
-            return if info.free == old.free { None } else { Some(FREE_COUNT_INTERVAL) };
+            return if info.free == old.free { None } else { Some(Difference::FreeCount) };
         }
 
         let only_adds =
             !old.links.is_empty() && old.links.iter().all(|link| links.binary_search(link).is_ok());
-        if !self.is_mesh_large || !only_adds {
-            Some(shortest)
-        } else if self.has_new_peer {
-            Some(NEW_LINKS_INTERVAL)
-        } else {
-            Some(SPARE_LINKS_INTERVAL)
+        Some(if only_adds { Difference::AddedLinks } else { Difference::Links })
+    }
+
+    /// Returns how long after the last version one with this difference and so many links may follow.
+    fn interval(&self, difference: Difference, links: usize) -> Duration {
+        match difference {
+            Difference::FreeCount => FREE_COUNT_INTERVAL,
+            Difference::AddedLinks if self.is_mesh_large => match self.new_links {
+                NewLinks::Needed => NEW_LINKS_INTERVAL,
+                NewLinks::Spare => SPARE_LINKS_INTERVAL,
+            },
+            Difference::Essentials | Difference::Links | Difference::AddedLinks => {
+                MIN_INTERVAL + INTERVAL_PER_LINK * u32::try_from(links).unwrap_or(u32::MAX)
+            }
         }
     }
 }

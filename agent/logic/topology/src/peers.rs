@@ -146,7 +146,7 @@ struct Entry {
     /// The neighbour that has reported the peer first, or the peer itself if it has sent its advertisement.
     reporter: PeerName,
     reachability: Reachability,
-    /// The number of its last accepted announcement of pods.
+    /// The UID and the number of its last accepted announcement of pods. Numbers begin with 1.
     last_announcement: (PeerUid, u64),
 }
 
@@ -186,14 +186,49 @@ impl Entry {
     }
 }
 
+/// The limit that a reported advertisement would exceed.
+#[derive(Debug, Clone, Copy)]
+enum ReportLimit {
+    /// [`MAX_REPORTED_PER_NEIGHBOUR`].
+    Neighbour,
+    /// [`MAX_REPORTED`].
+    Total,
+}
+
+/// The summed [`weight`] of the other peers that each neighbour has reported.
+#[derive(Debug)]
+struct ReportedWeights(BTreeMap<PeerName, usize>);
+
+impl ReportedWeights {
+    fn count(entries: &BTreeMap<PeerName, Box<Entry>>) -> Self {
+        let mut weights = BTreeMap::new();
+        for (&name, entry) in entries {
+            if entry.reporter != name {
+                *weights.entry(entry.reporter).or_default() += weight(&entry.advertisement);
+            }
+        }
+        Self(weights)
+    }
+
+    fn try_add(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
+        if self.0.get(&reporter).is_some_and(|&sum| sum + more > MAX_REPORTED_PER_NEIGHBOUR) {
+            return Err(ReportLimit::Neighbour);
+        }
+        if self.0.values().sum::<usize>() + more > MAX_REPORTED {
+            return Err(ReportLimit::Total);
+        }
+        *self.0.entry(reporter).or_default() += more;
+        Ok(())
+    }
+}
+
 /// The other peers. This one is not among them.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     entries: BTreeMap<PeerName, Box<Entry>>,
     pub(crate) saved: SavedPeers,
-    /// The summed [`weight`] of the peers that each neighbour has reported. `None` if it must be counted
-    /// again.
-    reported_weights: Option<BTreeMap<PeerName, usize>>,
+    /// A cache. `None` if the weights must be counted again.
+    reported_weights: Option<ReportedWeights>,
     /// The *relinked* peers: those whose advertisement has other links, is new or is gone, since the last
     /// [`Self::take_relinked`].
     relinked: BTreeSet<PeerName>,
@@ -219,26 +254,37 @@ impl Peers {
             return outcome;
         }
 
-        let is_known = known.is_some();
         let has_other_links = known.is_none_or(|known| known.links != received.links);
-        let old_weight = known.map_or(0, weight);
-        let new_weight = weight(&received);
-
-        // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
-        let reporter = self.entries.get(&name).map_or(from, |entry| entry.reporter);
-        let needs_room = from != name && reporter != name && new_weight > old_weight;
-        if needs_room && !self.make_room(reporter, new_weight - old_weight) {
-            return MergeOutcome::Crowded;
+        match self.count_weight(&received, from) {
+            Ok(()) => {}
+            Err(ReportLimit::Neighbour | ReportLimit::Total) => return MergeOutcome::Crowded,
         }
 
-        if is_known && old_weight != new_weight {
-            self.reported_weights = None;
-        }
         if has_other_links {
             self.relinked.insert(name);
         }
         self.store(received, from, now);
         MergeOutcome::Newer
+    }
+
+    /// Counts a newer advertisement against the limits of its reporter.
+    fn count_weight(&mut self, received: &Advertisement, from: PeerName) -> Result<(), ReportLimit> {
+        let name = received.name;
+        let known = self.entries.get(&name);
+        let reporter = known.map_or(from, |entry| entry.reporter);
+        let old_weight = known.map(|entry| weight(&entry.advertisement));
+        let new_weight = weight(received);
+
+        // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
+        let is_hearsay = from != name && reporter != name;
+        let growth = new_weight.saturating_sub(old_weight.unwrap_or(0));
+        if is_hearsay && growth > 0 {
+            self.make_room(reporter, growth)?;
+        }
+        if old_weight.is_some_and(|old| old != new_weight) {
+            self.reported_weights = None;
+        }
+        Ok(())
     }
 
     /// Stores a newer advertisement that has passed the limits.
@@ -269,25 +315,26 @@ impl Peers {
         }
     }
 
-    /// Adds the weight `more` to what the neighbour `from` has reported. Returns false if that exceeds a
-    /// limit. If all neighbours together report too many, first drops the peers that have been unreachable
-    /// for the longest time.
-    fn make_room(&mut self, from: PeerName, more: usize) -> bool {
-        let counts = self.reported_weights.get_or_insert_with(|| count_reported_weights(&self.entries));
-        if counts.get(&from).is_some_and(|&count| count + more > MAX_REPORTED_PER_NEIGHBOUR) {
-            return false;
+    /// Adds the weight `more` to what a neighbour has reported. If all neighbours together report too many,
+    /// first drops the peers that have been unreachable for the longest time.
+    fn make_room(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
+        loop {
+            let weights = self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries));
+            match weights.try_add(reporter, more) {
+                Err(ReportLimit::Total) => {
+                    let name = self.longest_unreachable().ok_or(ReportLimit::Total)?;
+                    self.remove_entry(name);
+                    self.given_up.push(name);
+                }
+                result @ (Ok(()) | Err(ReportLimit::Neighbour)) => return result,
+            }
         }
-        if counts.values().sum::<usize>() + more <= MAX_REPORTED {
-            *counts.entry(from).or_default() += more;
-            return true;
-        }
+    }
 
-        let Some(name) = self.longest_unreachable() else { return false };
+    fn remove_entry(&mut self, name: PeerName) {
         self.entries.remove(&name);
         self.relinked.insert(name);
-        self.given_up.push(name);
         self.reported_weights = None;
-        self.make_room(from, more)
     }
 
     /// Returns the peer that has been unreachable for the longest time, among those that only others have
@@ -420,22 +467,9 @@ impl Peers {
 
     /// Drops all information about a peer that was removed from the mesh.
     pub(crate) fn forget(&mut self, name: PeerName) {
-        self.entries.remove(&name);
-        self.relinked.insert(name);
-        self.reported_weights = None;
+        self.remove_entry(name);
         self.saved.forget(name);
     }
-}
-
-/// Returns the summed [`weight`] of the other peers that each neighbour has reported.
-fn count_reported_weights(entries: &BTreeMap<PeerName, Box<Entry>>) -> BTreeMap<PeerName, usize> {
-    let mut weights = BTreeMap::new();
-    for (&name, entry) in entries {
-        if entry.reporter != name {
-            *weights.entry(entry.reporter).or_default() += weight(&entry.advertisement);
-        }
-    }
-    weights
 }
 
 /// Returns the earlier of two timers, each of which may be unset.

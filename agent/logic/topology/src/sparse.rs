@@ -22,6 +22,8 @@
 //! starts is dialled by about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable
 //! peer is a *search*.
 
+mod pace;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -30,6 +32,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::peer::{Features, MAX_OTHERS_IN_SMALL_MESH, is_large_mesh};
 
+use self::pace::{DialPace, SEARCH_INTERVAL};
 use crate::address_book::DialPriority;
 use crate::demand::BusyPeers;
 use crate::link_limit::{self, address_tie_breaker, tie_breaker};
@@ -54,25 +57,39 @@ const MAX_SPARE_LINKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
 /// A peer with fewer links searches for unreachable peers at once. Its two links in the circle complete
 /// [`MIN_LINKS`].
 pub(crate) const ENTRY_LINKS: usize = 2;
-/// The interval between two searches. A peer that starts would otherwise link with its whole sample, before
-/// it learns that these peers are reachable through others.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long searches pause after a new link or a new peer, through which the others may become reachable. On
-/// a busy node, that takes seconds, and more links would make it busier.
-const SEARCH_PAUSE: Duration = Duration::from_secs(5);
-/// The longest time without a search while new peers keep coming.
-const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(30);
 /// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new
 /// peer gets its addresses.
 const DIAL_DELAY: Duration = Duration::from_secs(1);
-/// How long dials wait after the number of reachable peers has grown by an eighth (see `Sparse::postpone`).
-/// Each new peer may change this peer's neighbours in the circle, and each link changes two advertisements.
-const GROWTH_PAUSE: Duration = Duration::from_secs(5);
-/// A [`GROWTH_PAUSE`] begins when the number of reachable peers has grown by one part in so many.
-const GROWTH_DIVISOR: usize = 8;
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 
+/// This peer's random subset of the peers and of the targets.
+#[derive(Debug)]
+struct Sample {
+    salt: u64,
+    taken_at: Instant,
+}
+
+impl Sample {
+    /// Takes another sample if this one is older than [`SAMPLE_LIFETIME`].
+    fn renew_if_old(&mut self, me: PeerName, now: Instant) {
+        if self.taken_at + SAMPLE_LIFETIME <= now {
+            *self = Self { salt: tie_breaker(self.salt, me), taken_at: now };
+        }
+    }
+
+    /// Returns whether it has this one of so many peers.
+    fn has_peer(&self, peer: PeerName, peers: usize) -> bool {
+        is_sampled(tie_breaker(self.salt, peer), peers)
+    }
+
+    /// Returns whether it has this one of so many addresses.
+    fn has_address(&self, addr: SocketAddr, addresses: usize) -> bool {
+        is_sampled(address_tie_breaker(self.salt, addr), addresses)
+    }
+}
+
+/// The size of the mesh, and the links that this peer needs in a large one.
 #[derive(Debug)]
 pub(crate) struct Sparse {
     me: PeerName,
@@ -84,9 +101,7 @@ pub(crate) struct Sparse {
     sparse_peers: usize,
     /// The number of addresses of the targets.
     pub(crate) targets: usize,
-    /// Selects the sample.
-    salt: u64,
-    sampled_at: Instant,
+    sample: Sample,
     /// The peers that VXLAN does not reach.
     pub(crate) needed: BTreeSet<PeerName>,
     /// The peers with traffic across NAT or TCP.
@@ -95,11 +110,7 @@ pub(crate) struct Sparse {
     relays: BTreeSet<PeerName>,
     /// This peer's neighbours in the circle of names.
     circle: Vec<PeerName>,
-    /// The number of reachable peers when the last [`GROWTH_PAUSE`] began, or the lowest since.
-    reached_at_pause: usize,
-    growth_pause_end: Instant,
-    last_search: Instant,
-    next_search: Instant,
+    pub(crate) pace: DialPace,
 }
 
 impl Sparse {
@@ -110,16 +121,12 @@ impl Sparse {
             keeps_links: false,
             sparse_peers: 0,
             targets: 0,
-            salt,
-            sampled_at: now,
+            sample: Sample { salt, taken_at: now },
             needed: BTreeSet::new(),
             busy: BusyPeers::default(),
             relays: BTreeSet::new(),
             circle: Vec::new(),
-            reached_at_pause: 0,
-            growth_pause_end: now,
-            last_search: now,
-            next_search: now,
+            pace: DialPace::new(now),
         }
     }
 
@@ -144,27 +151,13 @@ impl Sparse {
         // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes
         // another sample from time to time.
         let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
-        if !reaches_half && self.sampled_at + SAMPLE_LIFETIME <= now {
-            self.salt = tie_breaker(self.salt, self.me);
-            self.sampled_at = now;
+        if !reaches_half {
+            self.sample.renew_if_old(self.me, now);
         }
 
         self.circle = snapshot.circle().neighbours(self.me);
-        self.pause_after_growth(reached, now);
+        self.pace.pause_after_growth(reached, now);
         self.choose_relays(view, failed);
-    }
-
-    /// Begins a [`GROWTH_PAUSE`] if the number of `reached` peers has grown by an eighth.
-    fn pause_after_growth(&mut self, reached: usize, now: Instant) {
-        // Growth is measured from the lowest number only some time after a pause. Otherwise peers that come
-        // and go would begin one pause after the other.
-        if self.growth_pause_end + GROWTH_PAUSE <= now {
-            self.reached_at_pause = self.reached_at_pause.min(reached);
-        }
-        if reached > self.reached_at_pause + self.reached_at_pause / GROWTH_DIVISOR {
-            self.reached_at_pause = reached;
-            self.growth_pause_end = now + GROWTH_PAUSE;
-        }
     }
 
     /// Chooses relays to the needed peers whose last attempt has `failed`.
@@ -175,29 +168,10 @@ impl Sparse {
                     snapshot.graph().neighbours(peer).filter(|&relay| relay != self.me).collect();
                 // Neighbours of this peer come first, and peers that cannot be dialled last.
                 relays.sort_by_key(|&relay| {
-                    (!links.has(relay), failed.contains(&relay), tie_breaker(self.salt, relay))
+                    (!links.has(relay), failed.contains(&relay), tie_breaker(self.sample.salt, relay))
                 });
                 self.relays.extend(relays.iter().take(MAX_RELAYS));
             }
-        }
-    }
-
-    /// Pauses the searches, because there is a new link.
-    pub(crate) fn on_link(&mut self, now: Instant) {
-        self.next_search = now + SEARCH_PAUSE;
-    }
-
-    /// Pauses the searches, because more peers are reachable than before.
-    pub(crate) fn on_growth(&mut self, now: Instant) {
-        let pause_end = (now + SEARCH_PAUSE).min(self.last_search + MAX_SEARCH_PAUSE);
-        self.next_search = self.next_search.max(pause_end);
-    }
-
-    /// Delays the next search if this attempt is one.
-    pub(crate) fn on_dial(&mut self, priority: DialPriority, now: Instant) {
-        if priority == DialPriority::Search {
-            self.next_search = self.next_search.max(now + SEARCH_INTERVAL);
-            self.last_search = now;
         }
     }
 
@@ -209,8 +183,8 @@ impl Sparse {
         }
         match priority {
             DialPriority::Search if links < ENTRY_LINKS => due,
-            DialPriority::Search => due.max(self.next_search).max(self.growth_pause_end),
-            DialPriority::Required | DialPriority::Spare => due.max(self.growth_pause_end),
+            DialPriority::Search => due.max(self.pace.earliest_search()),
+            DialPriority::Required | DialPriority::Spare => due.max(self.pace.growth_pause_end()),
             DialPriority::Optional | DialPriority::Unneeded => due,
         }
     }
@@ -242,7 +216,9 @@ impl Sparse {
     /// Returns whether these rules apply to a peer with these features.
     pub(crate) const fn applies_to(&self, features: Features) -> bool {
         let keeps_link = self.keeps_links || features.has(Features::KEEPS_LINKS);
-        self.is_large() && features.has(Features::SPARSE) && (features.has(Features::QUIET) || !keeps_link)
+        // Agents of 0.2.0 lack the feature `QUIET`.
+        let is_exempt = keeps_link && !features.has(Features::QUIET);
+        self.is_large() && features.has(Features::SPARSE) && !is_exempt
     }
 
     /// Returns whether the packets of pods need a link with a peer.
@@ -260,12 +236,12 @@ impl Sparse {
 
     /// Returns whether a peer may be dialled.
     pub(crate) fn may_dial(&self, peer: PeerName, features: Features) -> bool {
-        !self.is_spare(peer, features) || is_sampled(tie_breaker(self.salt, peer), self.sparse_peers)
+        !self.is_spare(peer, features) || self.sample.has_peer(peer, self.sparse_peers)
     }
 
     /// Returns whether the address of a target may be dialled.
     pub(crate) fn may_dial_target(&self, addr: SocketAddr) -> bool {
-        !self.is_large() || is_sampled(address_tie_breaker(self.salt, addr), self.targets)
+        !self.is_large() || self.sample.has_address(addr, self.targets)
     }
 
     /// Returns the addresses of the `targets`, each with the reachable peer that is known there. A large mesh

@@ -7,7 +7,7 @@ use std::time::Instant;
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, PeerLinkStatus, PeerStatus};
 use weave_proto::{Nickname, PeerName};
 
-use crate::address_book::{AddressEntry, DialPriority, Phase};
+use crate::address_book::{AddressEntry, AddressSource, DialPriority, Phase};
 use crate::links::Link;
 use crate::rejections::Rejection;
 use crate::routes::SortedNames;
@@ -93,29 +93,8 @@ impl Topology {
 
     /// Returns the status of an address without a link. `None` if it is of no interest.
     fn attempt(&self, addr: SocketAddr, entry: &AddressEntry, now: Instant) -> Option<ConnectionStatus> {
+        let state = attempt_state(entry)?;
         let last_error = entry.last_error.as_ref();
-        let priority = entry.intent.priority;
-        // These failures are no problem: a spare link only shortens routes, and a peer at its limit is
-        // reached through others.
-        let is_dispensable =
-            priority == DialPriority::Spare || (priority == DialPriority::Optional && entry.is_peer_full());
-        let is_silent =
-            last_error.is_none_or(|error| error.refusal_code().is_none() && !error.is_other_secret());
-        if entry.intent.is_second_family && is_silent {
-            return None;
-        }
-
-        let state = match entry.phase {
-            Phase::OwnAddress => ConnectionState::Failed,
-            Phase::Dialing { .. } | Phase::Waiting { .. } if priority == DialPriority::Unneeded => {
-                return None;
-            }
-            Phase::Dialing { .. } => ConnectionState::Connecting,
-            Phase::Waiting { .. } if is_dispensable => return None,
-            Phase::Waiting { .. } if last_error.is_none() && !entry.intent.is_target => return None,
-            Phase::Waiting { .. } => ConnectionState::Retrying,
-        };
-
         let info = last_error.map(|error| error.text.clone()).unwrap_or_default();
         let peer = entry.peer.or(entry.intent.peer);
         Some(ConnectionStatus {
@@ -153,6 +132,40 @@ impl Topology {
 
     fn advertised_nickname(&self, peer: Option<PeerName>) -> Option<Nickname> {
         Some(self.advertisement(peer?)?.nickname.clone())
+    }
+}
+
+/// Returns the state of the attempts at an address. `None` if the operator need not know of them.
+fn attempt_state(entry: &AddressEntry) -> Option<ConnectionState> {
+    // The site may lack the second family, so only a reply makes such a target worth listing.
+    if entry.intent.source == AddressSource::SecondFamilyTarget && !has_replied(entry) {
+        return None;
+    }
+    match entry.phase {
+        Phase::OwnAddress => Some(ConnectionState::Failed),
+        Phase::Dialing { .. } if entry.intent.priority != DialPriority::Unneeded => {
+            Some(ConnectionState::Connecting)
+        }
+        Phase::Waiting { .. } if is_link_missed(entry) => Some(ConnectionState::Retrying),
+        Phase::Dialing { .. } | Phase::Waiting { .. } => None,
+    }
+}
+
+/// Returns whether an agent has replied to the last failed attempt.
+fn has_replied(entry: &AddressEntry) -> bool {
+    entry.last_error.as_ref().is_some_and(|error| error.refusal_code().is_some() || error.is_other_secret())
+}
+
+/// Returns whether it is a problem that an address has no link.
+fn is_link_missed(entry: &AddressEntry) -> bool {
+    match entry.intent.priority {
+        // A spare link only shortens routes.
+        DialPriority::Spare | DialPriority::Unneeded => false,
+        // A peer at its limit is reached through others.
+        DialPriority::Optional if entry.is_peer_full() => false,
+        DialPriority::Required | DialPriority::Search | DialPriority::Optional => {
+            entry.last_error.is_some() || entry.intent.is_target()
+        }
     }
 }
 

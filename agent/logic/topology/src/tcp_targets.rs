@@ -31,18 +31,47 @@ const RESTART_PERIOD: Duration = Duration::from_secs(1);
 /// Time between two attempts within [`RESTART_PERIOD`].
 const RESTART_INTERVAL: Duration = Duration::from_millis(80);
 
+/// Whether a link with a TCP target is needed.
+#[derive(Debug, Clone, Copy, Default)]
+enum Need {
+    #[default]
+    Unneeded,
+    /// Until this time, UDP is tried alone.
+    NeededFrom(Instant),
+}
+
+/// Spaces the attempts at one target.
+#[derive(Debug, Default)]
+struct Retries {
+    /// `None` before the first attempt has ended.
+    next: Option<Instant>,
+    backoff: Backoff,
+    /// The end of the [`RESTART_PERIOD`].
+    restarting_until: Option<Instant>,
+}
+
+impl Retries {
+    fn back_off(&mut self, rng: &mut impl Rng, now: Instant) {
+        self.next = Some(now + self.backoff.next(rng));
+    }
+
+    fn on_failure(&mut self, rng: &mut impl Rng, now: Instant) {
+        if self.restarting_until.is_some_and(|until| now < until) {
+            self.next = Some(now + with_jitter(RESTART_INTERVAL, rng));
+        } else {
+            self.back_off(rng, now);
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct TcpTarget {
     /// The peer that this target or its twin has led to.
     pub(crate) peer: Option<PeerName>,
     /// The attempt that has no result yet.
     pub(crate) dial: Option<DialId>,
-    /// Since when a link by TCP is needed. `None` while it is not.
-    needed_since: Option<Instant>,
-    retry_at: Option<Instant>,
-    backoff: Backoff,
-    /// The end of the [`RESTART_PERIOD`].
-    restarting_until: Option<Instant>,
+    need: Need,
+    retries: Retries,
     pub(crate) last_error: Option<Reason>,
 }
 
@@ -52,8 +81,41 @@ impl TcpTarget {
         if self.dial.is_some() {
             return None;
         }
-        let first = self.needed_since? + FALLBACK_DELAY;
-        Some(self.retry_at.map_or(first, |retry_at| retry_at.max(first)))
+        let Need::NeededFrom(first) = self.need else { return None };
+        Some(self.retries.next.map_or(first, |retry| retry.max(first)))
+    }
+
+    /// Takes the peer of the `twins`, unless the known one is reachable.
+    fn update_peer(&mut self, twins: &[SocketAddr], udp: &AddressBook, view: MeshView<'_>) {
+        if self.peer.is_some_and(|peer| is_reachable(peer, view)) {
+            return;
+        }
+        if let Some(peer) = reachable_peer_at(twins, udp, view) {
+            self.peer = Some(peer);
+        }
+    }
+
+    fn update_need(&mut self, twins: &[SocketAddr], udp: &AddressBook, view: MeshView<'_>, now: Instant) {
+        let mut twin_entries = twins.iter().filter_map(|&addr| udp.entry(addr));
+        let is_own_address =
+            self.is_own_address() || twin_entries.any(|twin| twin.phase == Phase::OwnAddress);
+        let is_needed = !is_own_address && self.peer.is_none_or(|peer| needs_tcp_link(peer, udp, view));
+        self.need = match self.need {
+            Need::Unneeded if is_needed => Need::NeededFrom(now + FALLBACK_DELAY),
+            Need::NeededFrom(first) if is_needed => Need::NeededFrom(first),
+            Need::Unneeded | Need::NeededFrom(_) => Need::Unneeded,
+        };
+    }
+
+    fn on_tcp_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
+        self.last_error = Some(reason.clone());
+        // UDP had its time while the link was up.
+        self.need = Need::NeededFrom(now);
+        let may_restart =
+            link.is_confirmed() && reason.refusal_code().is_none_or(|code| code == RefusalCode::Goodbye);
+        if may_restart {
+            self.retries.restarting_until = Some(now + RESTART_PERIOD);
+        }
     }
 
     fn is_own_address(&self) -> bool {
@@ -74,15 +136,15 @@ impl TcpTargets {
     /// Adds a target, or forgets its failures.
     pub(crate) fn add(&mut self, target: Target) {
         let state = self.0.entry(target).or_default();
-        state.retry_at = None;
-        state.backoff = Backoff::default();
+        state.retries.next = None;
+        state.retries.backoff = Backoff::default();
         state.last_error = None;
     }
 
     /// Lets the targets that are needed now be dialled without the [`FALLBACK_DELAY`].
     pub(crate) fn skip_delay(&mut self, now: Instant) {
         for state in self.0.values_mut() {
-            state.needed_since = now.checked_sub(FALLBACK_DELAY);
+            state.need = Need::NeededFrom(now);
         }
     }
 
@@ -105,20 +167,8 @@ impl TcpTargets {
     ) {
         for (target, state) in &mut self.0 {
             let twins = resolver.addresses_at_host_of(target);
-            if !state.peer.is_some_and(|peer| is_reachable(peer, view))
-                && let Some(peer) = reachable_peer_at(&twins, udp, view)
-            {
-                state.peer = Some(peer);
-            }
-
-            let mut twin_entries = twins.iter().filter_map(|&addr| udp.entry(addr));
-            let is_own_address =
-                state.is_own_address() || twin_entries.any(|twin| twin.phase == Phase::OwnAddress);
-            if !is_own_address && state.peer.is_none_or(|peer| needs_tcp_link(peer, udp, view)) {
-                state.needed_since.get_or_insert(now);
-            } else {
-                state.needed_since = None;
-            }
+            state.update_peer(&twins, udp, view);
+            state.update_need(&twins, udp, view, now);
         }
     }
 
@@ -143,7 +193,7 @@ impl TcpTargets {
     /// refuse the link.
     pub(crate) fn on_link(&mut self, dial: DialId, peer: PeerName, rng: &mut impl Rng, now: Instant) {
         if let Some((_, state)) = self.end_attempt(dial) {
-            state.retry_at = Some(now + state.backoff.next(rng));
+            state.retries.back_off(rng, now);
             state.peer = Some(peer);
             state.last_error = None;
         }
@@ -158,9 +208,7 @@ impl TcpTargets {
         now: Instant,
     ) -> Option<Output> {
         let (target, state) = self.end_attempt(dial)?;
-        let is_restarting = state.restarting_until.is_some_and(|until| now < until);
-        let delay = if is_restarting { with_jitter(RESTART_INTERVAL, rng) } else { state.backoff.next(rng) };
-        state.retry_at = Some(now + delay);
+        state.retries.on_failure(rng, now);
 
         let notice = Notice::TcpDialFailed { target: target.clone(), text: reason.text.clone() };
         let is_new = state.last_error.as_ref() != Some(&reason);
@@ -172,17 +220,10 @@ impl TcpTargets {
     pub(crate) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
         for state in self.0.values_mut().filter(|state| state.peer == Some(link.peer())) {
             if link.since + STABLE_AFTER <= now {
-                state.backoff.reset();
+                state.retries.backoff.reset();
             }
             if link.is_tcp() {
-                state.last_error = Some(reason.clone());
-                // UDP had its time while the link was up.
-                state.needed_since = now.checked_sub(FALLBACK_DELAY);
-                let may_restart = link.is_confirmed()
-                    && reason.refusal_code().is_none_or(|code| code == RefusalCode::Goodbye);
-                if may_restart {
-                    state.restarting_until = Some(now + RESTART_PERIOD);
-                }
+                state.on_tcp_link_ended(link, reason, now);
             }
         }
     }

@@ -147,14 +147,7 @@ impl Topology {
 
     /// Does what is due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
-        // Only these timers can change whom to dial. The others are frequent while peers join.
-        let timers = [
-            Some(self.gossip.next_round()),
-            self.links.next_expiry(),
-            self.peers.next_expiry(),
-            self.connector.next_timeout(),
-        ];
-        if timers.into_iter().flatten().any(|at| at <= now) {
+        if self.has_expired_dial_timer(now) {
             self.connector.invalidate();
         }
 
@@ -166,17 +159,34 @@ impl Topology {
             self.start_round(now);
         }
 
+        self.expire_entries(now);
+        self.close_surplus(now);
+        self.finish_update(now);
+    }
+
+    /// Returns whether a timer has expired that can change whom to dial. The others are frequent while peers
+    /// join.
+    fn has_expired_dial_timer(&self, now: Instant) -> bool {
+        let timers = [
+            Some(self.gossip.next_round()),
+            self.links.next_expiry(),
+            self.peers.next_expiry(),
+            self.connector.next_timeout(),
+        ];
+        timers.into_iter().flatten().any(|at| at <= now)
+    }
+
+    /// Forgets departed peers, old refusals, and a duplicate identity that is no longer reported.
+    fn expire_entries(&mut self, now: Instant) {
         for Advertisement { name: peer, nickname, .. } in self.peers.expire(now) {
             self.outputs.push_back(Output::Notify(Notice::PeerDeparted { peer, nickname }));
             self.reports.add_peers([peer]);
         }
         self.rejections.expire(now);
-        if self.conflicts.expire_duplicate(now) {
+        let is_duplicate_gone = self.conflicts.expire_duplicate(now);
+        if is_duplicate_gone {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentityGone));
         }
-
-        self.close_surplus(now);
-        self.finish_update(now);
     }
 
     /// Does the periodic work: expires idle state, compares summaries with neighbours, and repeats probes.
@@ -412,7 +422,11 @@ impl Topology {
     }
 
     fn update_own_advertisement(&mut self, now: Instant) {
-        if self.own.needs_update(now) && self.own.update(self.links.advertised(), now) {
+        if !self.own.needs_update(now) {
+            return;
+        }
+        let has_new_version = self.own.update(self.links.advertised(), now);
+        if has_new_version {
             self.publish_own_advertisement();
         }
     }
@@ -435,16 +449,7 @@ impl Topology {
 
         changed.append(&mut self.reports.take_waiting_for_snapshot());
         for &peer in &changed {
-            self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
-            if self.depends_on_unpublished_link(peer) {
-                self.own.on_new_peer();
-            }
-            // When the link came up, the peer may have had no saved entry that could take the address.
-            if let Some(addr) = self.links.to(peer).and_then(Link::udp_addr) {
-                self.peers.saved.set_address(peer, addr);
-            } else if let Some(addresses) = self.snapshot.addresses(peer) {
-                self.peers.saved.choose_address(peer, addresses);
-            }
+            self.apply_snapshot_to_peer(peer, now);
         }
 
         self.reports.add_peers(changed);
@@ -453,7 +458,21 @@ impl Topology {
         self.update_quiet_links();
         self.update_own_advertisement(now);
         if self.snapshot.circle().len() > reached {
-            self.connector.sparse.on_growth(now);
+            self.connector.sparse.pace.on_growth(now);
+        }
+    }
+
+    /// Takes a peer's reachability and address from the new snapshot.
+    fn apply_snapshot_to_peer(&mut self, peer: PeerName, now: Instant) {
+        self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
+        if self.depends_on_unpublished_link(peer) {
+            self.own.on_new_peer();
+        }
+        // When the link came up, the peer may have had no saved entry that could take the address.
+        if let Some(addr) = self.links.to(peer).and_then(Link::udp_addr) {
+            self.peers.saved.set_address(peer, addr);
+        } else if let Some(addresses) = self.snapshot.addresses(peer) {
+            self.peers.saved.choose_address(peer, addresses);
         }
     }
 

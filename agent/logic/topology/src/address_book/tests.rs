@@ -88,7 +88,7 @@ fn address_keeps_the_peer_that_it_led_to() {
 
 fn addresses(priority: DialPriority) -> AddressBook {
     let mut addresses = AddressBook::default();
-    let intent = DialIntent { is_target: true, ..DialIntent::new(priority, None) };
+    let intent = DialIntent { source: AddressSource::Target, ..DialIntent::new(priority, None) };
     addresses.set_intents(&BTreeMap::from([(addr(1), intent)]), now());
     addresses
 }

@@ -11,7 +11,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Features, is_large_mesh};
 
 use super::{Connector, SECOND_DIALER_DELAY};
-use crate::address_book::{AddressEntry, DialIntent, DialPriority};
+use crate::address_book::{AddressEntry, AddressSource, DialIntent, DialPriority};
 use crate::demand::{LONG_REST, SHORT_REST, UNKNOWN_REST, is_hidden};
 use crate::mesh_snapshot::MeshView;
 use crate::subnets::is_same_family;
@@ -26,6 +26,23 @@ struct DiscoveredAddress {
     addr: SocketAddr,
     /// The delay of the first attempt.
     delay: Duration,
+}
+
+/// What an address leads to. It decides how long the address rests.
+#[derive(Clone, Copy)]
+enum Destination {
+    /// No peer is known there, and the address is private.
+    UnknownPrivate,
+    /// No peer is known there, or nothing is stored about it.
+    Unknown,
+    /// A peer with no obstacle in between.
+    Nearby,
+    /// A peer behind an obstacle, with which pods need a link.
+    InDemand,
+    /// An unreachable peer behind an obstacle, which may be this peer's own.
+    Unreachable { is_site: bool },
+    /// A reachable peer behind an obstacle, with which pods need no link.
+    Idle { is_private_address: bool },
 }
 
 type Intents = BTreeMap<SocketAddr, DialIntent>;
@@ -64,7 +81,9 @@ impl Connector {
             if priority == DialPriority::Spare && self.needs_hub_at(addr, view) {
                 priority = DialPriority::Optional;
             }
-            intents.insert(addr, DialIntent { is_target: true, ..DialIntent::new(priority, hidden_peer) });
+            let intent =
+                DialIntent { source: AddressSource::Target, ..DialIntent::new(priority, hidden_peer) };
+            intents.insert(addr, intent);
         }
     }
 
@@ -134,11 +153,11 @@ impl Connector {
         }
 
         let linked = view.links.addresses();
-        for (&addr, intent) in intents.iter_mut().filter(|(_, intent)| intent.is_target) {
+        for (&addr, intent) in intents.iter_mut().filter(|(_, intent)| intent.is_target()) {
             let peer = self.addresses.peer_at(addr).or(intent.peer);
             let may_be_hub = peer.is_none_or(|peer| hubs.iter().any(|hub| hub.peer() == peer));
             if may_be_hub && !hubs.iter().any(|hub| is_same_family(hub.addr, addr)) {
-                intent.is_second_family = true;
+                intent.source = AddressSource::SecondFamilyTarget;
                 intent.rest = if self.lacks_busy_link(view) { None } else { Some(SHORT_REST) };
                 if self.families.last_checked.is_none() && !linked.contains_key(&addr) {
                     intent.priority = DialPriority::Required;
@@ -169,28 +188,39 @@ impl Connector {
         has_hub: bool,
         view: MeshView<'_>,
     ) -> Option<Duration> {
+        match self.destination(addr, intent, view) {
+            Destination::UnknownPrivate if self.is_hidden && has_hub => Some(UNKNOWN_REST),
+            Destination::UnknownPrivate | Destination::Unknown => None,
+            Destination::Nearby | Destination::InDemand => None,
+            // A site that returns dials the hub. Without a hub, only the dials of both ends open their NATs.
+            Destination::Unreachable { is_site: true } if has_hub && !intent.is_target() => Some(SHORT_REST),
+            Destination::Unreachable { .. } => None,
+            // Such a target is a hub, which may relay the traffic of any peer.
+            Destination::Idle { is_private_address: false } if intent.is_target() => {
+                if self.sparse.busy.is_empty() { Some(SHORT_REST) } else { None }
+            }
+            Destination::Idle { .. } => Some(LONG_REST),
+        }
+    }
+
+    fn destination(&self, addr: SocketAddr, intent: &DialIntent, view: MeshView<'_>) -> Destination {
         let Some(peer) = intent.peer.or_else(|| self.addresses.peer_at(addr)) else {
             let is_private = matches!(addr, SocketAddr::V4(addr) if addr.ip().is_private());
-            return if self.is_hidden && has_hub && is_private { Some(UNKNOWN_REST) } else { None };
+            return if is_private { Destination::UnknownPrivate } else { Destination::Unknown };
         };
+        let Some(saved) = view.peers.saved.get(peer) else { return Destination::Unknown };
 
-        let is_peer_hidden = is_hidden(view.peers.saved.get(peer)?.features);
-        let is_nearby = !(self.is_hidden || is_peer_hidden) || self.own_network.contains(&peer);
-        if is_nearby || self.sparse.is_in_demand(peer) {
-            return None;
+        let is_site = is_hidden(saved.features);
+        let are_both_public = !self.is_hidden && !is_site;
+        if are_both_public || self.own_network.contains(&peer) {
+            Destination::Nearby
+        } else if self.sparse.is_in_demand(peer) {
+            Destination::InDemand
+        } else if !view.snapshot.graph().is_reachable(peer) {
+            Destination::Unreachable { is_site }
+        } else {
+            Destination::Idle { is_private_address: is_site && view.peers.local_address(peer) == Some(addr) }
         }
-
-        if !view.snapshot.graph().is_reachable(peer) {
-            // A site that returns dials the hub. Without a hub, only the dials of both ends open their NATs.
-            return if has_hub && is_peer_hidden && !intent.is_target { Some(SHORT_REST) } else { None };
-        }
-
-        let is_private = is_peer_hidden && view.peers.local_address(peer) == Some(addr);
-        if intent.is_target && !is_private {
-            // A hub may relay the traffic of any peer.
-            return if self.sparse.busy.is_empty() { Some(SHORT_REST) } else { None };
-        }
-        Some(LONG_REST)
     }
 
     /// Returns the peers whose targets may never answer, by the address of such a target. In Kubernetes, the

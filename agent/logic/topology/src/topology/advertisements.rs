@@ -22,6 +22,7 @@ use crate::routes::SortedNames;
 use crate::{AdvertisementDefect, LinkId, Notice, Output, Reason, RejectedGossip, gossip};
 
 impl Topology {
+    /// Handles each advertisement, also after a rejected one. Returns the last error.
     pub(super) fn on_advertisements(
         &mut self,
         link: LinkId,
@@ -31,27 +32,46 @@ impl Topology {
     ) -> Result<(), RejectedGossip> {
         let mut result = Ok(());
         for received in advertisements {
-            let about = received.name;
-            if self.is_outdated_copy(&received, from) {
-                // A later version is known already. If this was the answer to a request, the wanted version
-                // is still missing.
-                self.gossip.ask_next_announcer(about, link);
-            } else if let Some(defect) = self.defect(&received) {
-                result = Err(RejectedGossip::Malformed { from, about, defect });
-            } else if received.signature.is_none() && about != from {
-                // Nothing proves who has made this advertisement.
-                self.gossip.ask_next_announcer(about, link);
-            } else if about == self.me() {
-                // If a second connection claims a neighbour's identity, this peer tests the neighbour by
-                // asking it for this advertisement (`contenders.rs`). The answer shows that the first agent
-                // still runs, so the second is a clone.
-                self.refuse_contenders(link, now);
-                self.on_own_advertisement(&received, now);
-            } else if let Err(crowded) = self.on_others_advertisement(link, from, received, now) {
-                result = Err(crowded);
+            if let Err(error) = self.on_advertisement(link, from, received, now) {
+                result = Err(error);
             }
         }
         result
+    }
+
+    /// Checks an advertisement, and passes it on by whether it is about this peer or another.
+    fn on_advertisement(
+        &mut self,
+        link: LinkId,
+        from: PeerName,
+        received: Advertisement,
+        now: Instant,
+    ) -> Result<(), RejectedGossip> {
+        let about = received.name;
+        if self.is_outdated_copy(&received, from) {
+            // A later version is known already. If this was the answer to a request, the wanted version is
+            // still missing.
+            self.gossip.ask_next_announcer(about, link);
+            return Ok(());
+        }
+        if let Some(defect) = self.defect(&received) {
+            return Err(RejectedGossip::Malformed { from, about, defect });
+        }
+        if received.signature.is_none() && about != from {
+            // Nothing proves who has made this advertisement.
+            self.gossip.ask_next_announcer(about, link);
+            return Ok(());
+        }
+        if about != self.me() {
+            return self.on_others_advertisement(link, from, received, now);
+        }
+
+        // If a second connection claims a neighbour's identity, this peer tests the neighbour by asking it
+        // for this advertisement (`contenders.rs`). The answer shows that the first agent still runs, so the
+        // second is a clone.
+        self.refuse_contenders(link, now);
+        self.on_own_advertisement(&received, now);
+        Ok(())
     }
 
     /// Returns what is wrong with an advertisement. `None` if it is valid.
@@ -86,20 +106,37 @@ impl Topology {
             return Ok(());
         }
 
-        let known = self.peers.advertisement(name);
-        if name != from
-            && let Some(direct) = self.links.to(name)
-            && known.is_some_and(|known| is_invented(&received, known))
-        {
-            // This is far ahead of what the neighbour `name` has sent itself. Peers that store it would
-            // ignore the real advertisements as older. So it goes to `name`, which then publishes its own
-            // with a still larger UID. All peers take that one as the newest.
-            let message = Message::Topology(vec![received]);
-            self.outputs.push_back(Output::Send { link: direct.id, message });
+        if let Some(direct) = self.link_to_impersonated(&received, from) {
+            // Peers that store the invention would ignore the real advertisements as older. So it goes to
+            // `name`, which then publishes its own with a still larger UID. All peers take that one as the
+            // newest.
+            self.outputs.push_back(Output::Send { link: direct, message: Message::Topology(vec![received]) });
             return Ok(());
         }
+        self.merge_advertisement(link, from, received, now)
+    }
 
-        let is_new_neighbour = known.is_none() && name == from;
+    /// Returns the link with the advertisement's peer, if another neighbour has sent the advertisement and it
+    /// is far ahead of what that peer has sent itself.
+    fn link_to_impersonated(&self, received: &Advertisement, from: PeerName) -> Option<LinkId> {
+        if received.name == from {
+            return None;
+        }
+        let direct = self.links.to(received.name)?;
+        let known = self.peers.advertisement(received.name)?;
+        if is_invented(received, known) { Some(direct.id) } else { None }
+    }
+
+    /// Stores and announces another peer's checked advertisement if it is newer than the known one.
+    fn merge_advertisement(
+        &mut self,
+        link: LinkId,
+        from: PeerName,
+        received: Advertisement,
+        now: Instant,
+    ) -> Result<(), RejectedGossip> {
+        let name = received.name;
+        let is_new_neighbour = name == from && self.peers.advertisement(name).is_none();
         let stamp = received.stamp();
         match self.peers.merge(received, from, now) {
             MergeOutcome::Newer => {}
@@ -174,7 +211,8 @@ impl Topology {
 
     /// Notes that another agent runs with this peer's identity.
     pub(super) fn report_duplicate_identity(&mut self, text: String, now: Instant) {
-        if self.conflicts.note_duplicate(text.clone(), now) {
+        let is_new = self.conflicts.note_duplicate(text.clone(), now);
+        if is_new {
             self.outputs.push_back(Output::Notify(Notice::DuplicateIdentity(text)));
         }
     }

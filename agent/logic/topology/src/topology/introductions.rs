@@ -70,7 +70,7 @@ impl HolePuncher {
 impl Topology {
     /// Takes the first step of the introductions that the connector needs.
     pub(super) fn begin_introductions(&mut self, now: Instant) {
-        for peer in std::mem::take(&mut self.connector.introductions) {
+        for peer in self.connector.take_introductions() {
             self.take_step(peer, 0, now);
         }
     }

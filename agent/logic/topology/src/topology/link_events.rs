@@ -12,7 +12,7 @@ use weave_proto::peer::{Features, Refusal, RefusalCode};
 use super::Topology;
 use crate::hello::{HelloSide, check_hellos, with_original};
 use crate::links::Link;
-use crate::{Direction, LinkId, LinkUp, Notice, Output, Reason, link_limit};
+use crate::{DialId, Direction, LinkId, LinkUp, Notice, Output, Reason, link_limit};
 
 impl Topology {
     /// Makes a link of a connection, refuses it, or makes it wait as a [contender](super::contenders) while
@@ -42,7 +42,12 @@ impl Topology {
         if self.links.of_other_instance(&up.hello).next().is_some() {
             self.add_contender(up);
         } else {
-            self.accept_link(up, has_restarted, now);
+            let dial = up.dial;
+            let mut link = Link::new(self.me(), up, now);
+            if has_restarted {
+                link.mark_replacing();
+            }
+            self.accept_link(link, dial, now);
         }
     }
 
@@ -67,15 +72,11 @@ impl Topology {
         Ok(())
     }
 
-    /// Adds a pending link, and sends the first messages on it.
-    fn accept_link(&mut self, up: LinkUp, is_replacement: bool, now: Instant) {
-        let dial = up.dial;
-        if up.direction == Direction::Outbound {
-            self.own.on_dialled_from(up.local);
+    /// Adds a pending link, and sends the first messages on it. `dial` is the attempt that has led to it.
+    fn accept_link(&mut self, link: Link, dial: Option<DialId>, now: Instant) {
+        if link.direction == Direction::Outbound {
+            self.own.on_dialled_from(link.local);
         }
-        let mut link = Link::new(self.me(), up, now);
-        link.is_replacement = is_replacement;
-
         self.punch_for_sleeve(&link);
         self.connector.on_link(dial, &link, &mut self.rng, now);
         self.gossip.queue_advertisement(link.id, self.me());
@@ -106,15 +107,20 @@ impl Topology {
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
-        // Two agents have one key if a node's disk was cloned, and one of them must stop giving out
-        // addresses. The clone came later, so it is taken to be the one that dials and has no link yet. Its
-        // report names the other's address.
-        let has_own_key = up.key == self.key() && refusal.code == RefusalCode::NameCollision;
-        if has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none() {
+        if self.is_cloned_from(up, &refusal) {
             self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
         }
         self.note_refused_link(up, &refusal, now);
         self.outputs.push_back(Output::Close { link: up.link, refusal });
+    }
+
+    /// Returns whether this agent is a clone of the one at the other end of a refused connection.
+    ///
+    /// Two agents have one key if a node's disk was cloned, and one of them must stop giving out addresses.
+    /// The clone came later, so it is taken to be the one that dials and has no link yet.
+    fn is_cloned_from(&self, up: &LinkUp, refusal: &Refusal) -> bool {
+        let has_own_key = up.key == self.key() && refusal.code == RefusalCode::NameCollision;
+        has_own_key && up.direction == Direction::Outbound && self.links.in_use().next().is_none()
     }
 
     /// Delays the next dial after this peer has refused a connection, and reports the reason.
@@ -156,7 +162,8 @@ impl Topology {
     /// Handles a link that was removed from the table. One that the other end never accepted counts as a
     /// failed attempt.
     pub(super) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
-        if !self.links.has(link.peer()) && self.peers.saved.get(link.peer()).is_none() {
+        let is_key_bound = self.links.has(link.peer()) || self.peers.saved.get(link.peer()).is_some();
+        if !is_key_bound {
             self.outputs.push_back(Output::KeyForgotten(link.peer()));
         }
         self.connector.tcp.on_link_ended(link, reason, now);
@@ -164,7 +171,7 @@ impl Topology {
 
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
-            if link.is_replacement {
+            if link.is_replacing() {
                 // The advertisement and the routes still have the link that this one was to replace.
                 self.on_links_changed(link.peer());
             }
@@ -172,18 +179,25 @@ impl Topology {
         }
 
         if self.links.to(link.peer()).is_none() {
-            self.connector.on_link_lost(link, reason, &mut self.rng, now);
-            // After a refusal, the routers have still worked.
-            if reason.refusal_code().is_none() && self.has_feature(link.peer(), Features::BEHIND_NAT) {
-                self.connector.rounds.on_failure(link.peer(), now);
-            }
-            let peer = link.peer();
-            let nickname = link.hello.nickname.clone();
-            let addr = link.addr;
-            let text = reason.text.clone();
-            self.outputs.push_back(Output::Notify(Notice::LinkDown { peer, nickname, addr, text }));
+            self.on_neighbour_lost(link, reason, now);
         }
         self.on_links_changed(link.peer());
+    }
+
+    /// Handles the end of the last confirmed link with a peer: delays the next dial, and reports the loss.
+    fn on_neighbour_lost(&mut self, link: &Link, reason: &Reason, now: Instant) {
+        let peer = link.peer();
+        self.connector.on_link_lost(link, reason, &mut self.rng, now);
+        // After a refusal, the routers have still worked.
+        let may_be_caused_by_nat =
+            reason.refusal_code().is_none() && self.has_feature(peer, Features::BEHIND_NAT);
+        if may_be_caused_by_nat {
+            self.connector.rounds.on_failure(peer, now);
+        }
+
+        let nickname = link.hello.nickname.clone();
+        let text = reason.text.clone();
+        self.outputs.push_back(Output::Notify(Notice::LinkDown { peer, nickname, addr: link.addr, text }));
     }
 
     /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes,

@@ -33,18 +33,23 @@ enum Translation {
 }
 
 impl Topology {
-    /// Updates the features of this peer that follow from its links.
+    /// Updates the features of this peer that follow from its links, and the peers on its side of them.
     pub(super) fn update_own_obstacles(&mut self) {
         let features = self.observed_features();
         if features != self.own.features() {
-            self.own.set_features(features);
-            self.connector.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
-            self.connector.is_hidden = is_hidden(features);
-            self.connector.addresses.end_rests();
-            self.connector.invalidate();
-            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
+            self.set_own_features(features);
         }
+        self.update_own_network(features);
+    }
 
+    /// Publishes new features. They may change the obstacle to each peer.
+    fn set_own_features(&mut self, features: Features) {
+        self.own.set_features(features);
+        self.connector.set_own_features(features);
+        self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
+    }
+
+    fn update_own_network(&mut self, features: Features) {
         let own_network = if is_hidden(features) { self.find_own_network() } else { BTreeSet::new() };
         self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
         if own_network != self.connector.own_network {
@@ -75,16 +80,22 @@ impl Topology {
     /// wait until VXLAN has failed. A peer with several neighbours in its own network is no site, but a node
     /// in a cloud.
     fn must_link_with_old_agents(&self) -> bool {
-        let nearby = self.links.in_use().filter(|link| self.translation(link) == Translation::Absent);
-        nearby.count() < MIN_LINKS
-            && self.peers.saved.expected().any(|peer| !peer.features.has(Features::QUIET))
-            && self.connector.dials_all(self.peers.saved.expected().count())
+        if self.untranslated_links().count() >= MIN_LINKS {
+            return false;
+        }
+        let has_old_agents = self.peers.saved.expected().any(|peer| !peer.features.has(Features::QUIET));
+        has_old_agents && self.connector.dials_all(self.peers.saved.expected().count())
+    }
+
+    /// Returns the links on which the neighbour sees this peer at its own address.
+    fn untranslated_links(&self) -> impl Iterator<Item = &Link> {
+        self.links.in_use().filter(|link| self.translation(link) == Translation::Absent)
     }
 
     /// Returns the peers to which a chain of links without an obstacle leads. In a cloud, a link with one
     /// outside machine puts a node behind NAT, but no NAT is between that node and the others.
     fn find_own_network(&self) -> BTreeSet<PeerName> {
-        let nearby = self.links.in_use().filter(|link| self.translation(link) == Translation::Absent);
+        let nearby = self.untranslated_links();
         let mut unread: Vec<_> =
             nearby.map(Link::peer).filter(|&peer| self.obstacle(peer).is_none()).collect();
         let mut found: BTreeSet<_> = unread.iter().copied().collect();
@@ -115,9 +126,9 @@ impl Topology {
     /// the subnets of a cluster fails the tests of both ends. So two failures count only if another link has
     /// shown this peer to be a site.
     fn is_filtered(&self, link: &Link) -> bool {
-        link.is_own_port_closed
-            && (link.peer_port == Some(PortState::Open) || is_behind_router(self.own.features()))
-            && self.translation(link) == Translation::Absent
+        let is_test_conclusive =
+            link.peer_port == Some(PortState::Open) || is_behind_router(self.own.features());
+        link.is_own_port_closed && is_test_conclusive && self.translation(link) == Translation::Absent
     }
 
     /// Returns whether a NAT or a firewall is in front of a peer, as seen from this one.
