@@ -43,6 +43,9 @@ impl<'a> Draft<'a> {
         self.authorize(&change)?;
         let now = self.now;
         self.end_invitations(EndReason::Expired, |open| open.expires_at <= now);
+        if needs_locked_mesh(&change) && !self.list.locked.value {
+            return Err(ChangeError::NotLocked);
+        }
 
         match change {
             Change::Lock { peers, settings } => {
@@ -54,7 +57,6 @@ impl<'a> Draft<'a> {
             Change::ForgetRevoked { in_ring } => self.forget_revoked(&in_ring),
             Change::Request(request) => self.grant(request)?,
             Change::Refresh => {}
-            _ if !self.list.locked.value => return Err(ChangeError::NotLocked),
             Change::Unlock => {
                 self.list.locked = self.stamped(false);
                 self.end_invitations(EndReason::Cancelled, |_| true);
@@ -95,14 +97,8 @@ impl<'a> Draft<'a> {
         mut self,
         signed: Option<&MemberList>,
     ) -> Result<(MemberList, ChangeOutcome), ChangeError> {
-        self.end_invitations(EndReason::Used, |open| open.used >= open.uses);
-        // Only a merge can have too many invitations.
-        if let Some(first_excess) = self.list.invitations.get(MAX_INVITATIONS).copied() {
-            self.end_invitations(EndReason::Cancelled, |open| open.stamp >= first_excess.stamp);
-        }
-
+        self.drop_surplus_invitations();
         let Self { mut list, admin, revoked, cancelled, now } = self;
-        list.ended.drain(..list.ended.len().saturating_sub(MAX_HISTORY));
         if let Some(own) = list.members.iter_mut().find(|member| member.key == admin.node) {
             own.has_admin_key = true;
         }
@@ -122,16 +118,29 @@ impl<'a> Draft<'a> {
         Ok((list, outcome))
     }
 
+    /// Ends the invitations that are used up or exceed the limit, and forgets the oldest ended ones.
+    fn drop_surplus_invitations(&mut self) {
+        self.end_invitations(EndReason::Used, |open| open.used >= open.uses);
+        // Only a merge can have too many invitations.
+        if let Some(first_excess) = self.list.invitations.get(MAX_INVITATIONS).copied() {
+            self.end_invitations(EndReason::Cancelled, |open| open.stamp >= first_excess.stamp);
+        }
+        let forgotten = self.list.ended.len().saturating_sub(MAX_HISTORY);
+        self.list.ended.drain(..forgotten);
+    }
+
     /// Returns an error unless this node may make the change with its admin key.
     fn authorize(&self, change: &Change) -> Result<(), ChangeError> {
         let list = &self.list;
         let admin = self.admin;
+        // Any node may sign with a new key, because only the nodes that trust this key accept the list.
         if *change == Change::NewKey {
             return if admin.key == list.admin_key { Err(ChangeError::SameKey) } else { Ok(()) };
         }
 
         let node = self.acting_key(change);
         let name = admin.signer.name_of(&node);
+        // A take-over is how another member with the admin key becomes the admin node.
         if *change != Change::TakeOver {
             check_admin_node(list, name)?;
         }
@@ -226,7 +235,13 @@ impl<'a> Draft<'a> {
             member.has_admin_key = false;
         }
 
-        // Count from the start, because a thief of the former key may have used up the numbers.
+        self.renumber_stamps();
+    }
+
+    /// Counts the stamps from the start, because a thief of the former key may have used up the numbers. The
+    /// first four are those up to [`LAST_INHERITED_NUMBER`].
+    fn renumber_stamps(&mut self) {
+        let list = &mut self.list;
         list.seen = SeenStamps::default();
         let mut stamps = vec![
             &mut list.admin_node.stamp,
@@ -290,5 +305,23 @@ impl<'a> Draft<'a> {
         if let Some(newest_excess) = gone.nth_back(MAX_HISTORY).map(|peer| peer.stamp) {
             self.list.revoked.retain(|peer| peer.stamp > newest_excess || in_ring.contains(&peer.name));
         }
+    }
+}
+
+/// Returns whether a change is refused while the mesh is unlocked.
+const fn needs_locked_mesh(change: &Change) -> bool {
+    match change {
+        Change::Unlock
+        | Change::Invite { .. }
+        | Change::Cancel(_)
+        | Change::Revoke { .. }
+        | Change::Set(_)
+        | Change::Policies(_) => true,
+        Change::Lock { .. }
+        | Change::NewKey
+        | Change::TakeOver
+        | Change::ForgetRevoked { .. }
+        | Change::Request(_)
+        | Change::Refresh => false,
     }
 }

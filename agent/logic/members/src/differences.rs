@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use weave_proto::name::bytes_to_hex;
-use weave_proto::peer::members::MemberList;
+use weave_proto::peer::members::{MemberList, Stamp};
 
 use crate::merge::Values;
 
@@ -22,6 +22,15 @@ pub(crate) fn values(list: &MemberList) -> Values {
         values.insert(POLICIES.to_owned(), short_hash);
     }
     values
+}
+
+/// Returns the stamp of a key of [`values`]. All settings share one.
+pub(crate) fn stamp_of(list: &MemberList, key: &str) -> Stamp {
+    match key {
+        POLICIES => list.policies.stamp,
+        LOCKED => list.locked.stamp,
+        _ => list.settings.stamp,
+    }
 }
 
 /// Returns the value of a key. It is empty if the key is not set.

@@ -11,9 +11,9 @@ mod admin_node;
 mod api;
 mod applicants;
 mod exchange;
+mod schedule;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,8 +22,10 @@ use weave_proto::peer::{AdmissionMessage, Features, Hello, MembersMessage, Refus
 use weave_proto::{PeerKey, PeerName};
 
 pub use self::api::{
-    ConnectionId, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView, MeshState, Proposal,
+    ConnectionId, Dismissal, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView, MeshState,
+    Proposal,
 };
+use self::schedule::UpdateSchedule;
 use crate::differences;
 use crate::lists::{Lists, policy_hash};
 
@@ -48,6 +50,20 @@ struct LeaveRequest {
     next_send: Instant,
 }
 
+/// The last bundle that has arrived.
+#[derive(Debug)]
+struct StoredPolicies {
+    hash: PolicyHash,
+    bundle: Arc<PolicyBundle>,
+}
+
+/// A peer has not admitted this one.
+#[derive(Debug)]
+struct ReceivedRefusal {
+    from: PeerName,
+    refusal: Refusal,
+}
+
 /// The membership of one agent. After each event, call [`Self::update`], and perform the outputs of
 /// [`Self::poll_output`].
 #[derive(Debug)]
@@ -56,19 +72,17 @@ pub struct Gate {
     is_enabled: bool,
     lists: Lists,
     has_unstored_lists: bool,
-    policies: Option<(PolicyHash, Arc<PolicyBundle>)>,
+    policies: Option<StoredPolicies>,
     connections: BTreeMap<ConnectionId, Connection>,
     exchange: exchange::Exchange,
     admin: admin_node::AdminState,
     own_request: Option<MemberRequest>,
     leaving: Option<LeaveRequest>,
-    /// The last peer that has not admitted this one, and its reason.
-    refused_by: Option<(PeerName, Refusal)>,
+    last_refusal: Option<ReceivedRefusal>,
     /// Until when a started agent waits for the lists of a neighbour. `None` once that is over.
     comparing_until: Option<Instant>,
     view: MembersView,
-    needs_update: bool,
-    next_update: Option<Instant>,
+    updates: UpdateSchedule,
     outputs: VecDeque<GateOutput>,
 }
 
@@ -85,17 +99,16 @@ impl Gate {
         let mut gate = Self {
             is_enabled: config.is_enabled,
             has_unstored_lists: false,
-            policies: config.policies.map(|bundle| (policy_hash(&bundle), bundle)),
+            policies: config.policies.map(|bundle| StoredPolicies { hash: policy_hash(&bundle), bundle }),
             connections: BTreeMap::new(),
             exchange: exchange::Exchange::default(),
             admin: admin_node::AdminState::new(seed, now),
             own_request: config.request,
             leaving: None,
-            refused_by: None,
+            last_refusal: None,
             comparing_until,
             view: MembersView::default(),
-            needs_update: true,
-            next_update: None,
+            updates: UpdateSchedule::new(),
             outputs: VecDeque::new(),
             lists,
             me,
@@ -117,7 +130,7 @@ impl Gate {
 
     /// Returns when to call [`Self::update`] if no event comes first.
     pub const fn poll_timeout(&self) -> Option<Instant> {
-        self.next_update
+        self.updates.timer()
     }
 
     /// Handles a new connection, whose other end has proved `key`.
@@ -139,31 +152,36 @@ impl Gate {
         {
             self.outputs.push_back(GateOutput::Send(id, MembersMessage::Apply(request.clone())));
         }
-        self.needs_update = true;
+        self.updates.request();
     }
 
     /// Handles the end of a connection. `refusal` is the other end's reason, if it has sent one.
     pub fn handle_closed(&mut self, id: ConnectionId, refusal: Option<Refusal>) {
         let Some(connection) = self.connections.remove(&id) else { return };
-        self.needs_update = true;
+        self.updates.request();
 
-        let Some(refusal) = refusal else { return };
-        // A member ignores the refusal of an unlisted key.
-        let is_credible = connection.applicant.is_none() || !self.is_admitted();
-        if !is_credible {
-            return;
+        if let Some(refusal) = refusal
+            && self.is_worth_showing(&refusal, &connection)
+        {
+            self.last_refusal = Some(ReceivedRefusal { from: connection.name, refusal });
         }
+    }
 
-        let has_final = self.refused_by.as_ref().is_some_and(|(_, last)| last.code == RefusalCode::NotMember);
-        let is_waiting = refusal.code == RefusalCode::AdmissionPending && !self.is_admitted();
-        if refusal.code == RefusalCode::NotMember || (is_waiting && !has_final) {
-            self.refused_by = Some((connection.name, refusal));
+    /// Returns whether the refusal that has ended a connection replaces the last one.
+    fn is_worth_showing(&self, refusal: &Refusal, connection: &Connection) -> bool {
+        if refusal.code == RefusalCode::NotMember {
+            // A member ignores the refusal of an unlisted key.
+            return connection.applicant.is_none() || !self.is_admitted();
         }
+        // A pending admission says less than a denial, and nothing to a member.
+        let is_denied =
+            self.last_refusal.as_ref().is_some_and(|last| last.refusal.code == RefusalCode::NotMember);
+        refusal.code == RefusalCode::AdmissionPending && !self.is_admitted() && !is_denied
     }
 
     /// Handles a message on a connection.
     pub fn handle_message(&mut self, id: ConnectionId, message: MembersMessage, now: Instant) {
-        self.needs_update = true;
+        self.updates.request();
         match message {
             MembersMessage::Inventory(inventory) => self.on_inventory(id, inventory),
             MembersMessage::ListRequest { wanted, base } => self.send_list(id, wanted, base, now),
@@ -176,7 +194,7 @@ impl Gate {
 
     /// Handles a message that a member has sent through the mesh.
     pub fn handle_admission(&mut self, from: PeerName, message: AdmissionMessage) {
-        self.needs_update = true;
+        self.updates.request();
         match message {
             AdmissionMessage::Request(request) => self.queue_request(from, request),
             AdmissionMessage::Denied { key, denial } if self.admin_node() == Some(from) => {
@@ -189,25 +207,21 @@ impl Gate {
     /// Asks the admin node to drop this member, and repeats that until the agent stops.
     pub fn leave(&mut self, request: MemberRequest, now: Instant) {
         self.leaving = Some(LeaveRequest { request, next_send: now });
-        self.needs_update = true;
+        self.updates.request();
     }
 
     /// Does what follows from the last events and from the time. Returns whether there are outputs.
     pub fn update(&mut self, mesh: &dyn MeshState, now: Instant) -> bool {
-        self.refused_by.take_if(|(peer, _)| mesh.has_link(*peer));
-        self.needs_update |= self.next_update.is_some_and(|at| at <= now);
-        self.needs_update |= self.refusal(mesh) != self.view.refusal.as_ref();
+        self.last_refusal.take_if(|last| mesh.has_link(last.from));
+        if self.refusal(mesh) != self.view.refusal.as_ref() {
+            self.updates.request();
+        }
+        self.updates.handle_timeout(now);
 
-        while take(&mut self.needs_update) {
-            if self.comparing_until.is_some_and(|end| end <= now || self.has_lists_of_a_neighbour()) {
-                self.comparing_until = None;
-            }
-            self.next_update = self.comparing_until;
-
+        while self.updates.begin_update() {
+            self.update_comparison(now);
             self.act_as_admin(mesh, now);
-            if take(&mut self.has_unstored_lists) {
-                self.store_lists();
-            }
+            self.store_changed_lists();
             self.publish_view(mesh);
             self.review_applicants(now);
             self.repeat_leave(now);
@@ -217,24 +231,39 @@ impl Gate {
         !self.outputs.is_empty()
     }
 
+    /// Ends the wait for a neighbour's lists if they have arrived, or if its time is over.
+    fn update_comparison(&mut self, now: Instant) {
+        let Some(end) = self.comparing_until else { return };
+        if end <= now || self.has_lists_of_a_neighbour() {
+            self.comparing_until = None;
+        } else {
+            self.updates.request_at(end);
+        }
+    }
+
     /// Sends this member's request to leave, if that is due.
     fn repeat_leave(&mut self, now: Instant) {
         let Some(mut leaving) = self.leaving.take() else { return };
+        // Without a list, there is nothing to leave, so the request is dropped.
         let Some(admin_node) = self.admin_node() else { return };
 
         if leaving.next_send <= now {
             leaving.next_send = now + applicants::REQUEST_INTERVAL;
             self.route(admin_node, AdmissionMessage::Request(leaving.request.clone()));
         }
-        self.update_at(leaving.next_send);
+        self.updates.request_at(leaving.next_send);
         self.leaving = Some(leaving);
     }
 
     /// Outputs the changed lists for the store, and prepares them for the neighbours. The admin node also
     /// logs the changes.
-    fn store_lists(&mut self) {
+    fn store_changed_lists(&mut self) {
+        if !self.has_unstored_lists {
+            return;
+        }
+        self.has_unstored_lists = false;
         self.outputs.push_back(GateOutput::StoreLists(self.lists.stored().clone()));
-        self.refused_by = None;
+        self.last_refusal = None;
         self.index_lists();
 
         if let Some(before) = &self.view.list
@@ -247,16 +276,12 @@ impl Gate {
 
     /// Updates the view, and outputs it if it has changed.
     fn publish_view(&mut self, mesh: &dyn MeshState) {
-        let policies = match &self.policies {
-            Some((hash, bundle)) if self.named_policies() == Some(*hash) => Some(Arc::clone(bundle)),
-            Some(_) | None => None,
-        };
         let with_other_admin = self.neighbours().filter(|neighbour| neighbour.transfer.has_rejected());
         let journal = &self.lists.stored().journal;
         let view = MembersView {
             admin_key: self.lists.admin_key(),
             list: self.lists.current().cloned(),
-            policies,
+            policies: self.policies_in_force().map(|stored| Arc::clone(&stored.bundle)),
             is_comparing: self.comparing_until.is_some(),
             is_admin: self.is_admin(),
             refusal: self.refusal(mesh).cloned(),
@@ -280,7 +305,7 @@ impl Gate {
     /// Returns the last refusal. The admin node talks only to members, so a route to it disproves any
     /// refusal.
     fn refusal(&self, mesh: &dyn MeshState) -> Option<&Refusal> {
-        let (_, refusal) = self.refused_by.as_ref()?;
+        let ReceivedRefusal { refusal, .. } = self.last_refusal.as_ref()?;
         if self.reaches_admin_node(mesh) {
             return None;
         }
@@ -299,19 +324,24 @@ impl Gate {
         self.lists.current()?.policies.value
     }
 
+    /// Returns the stored policies if the current list names them.
+    fn policies_in_force(&self) -> Option<&StoredPolicies> {
+        self.policies.as_ref().filter(|stored| self.named_policies() == Some(stored.hash))
+    }
+
     fn is_admitted(&self) -> bool {
         self.lists.admits(self.me.name, &self.me.key)
     }
 
     const fn note_changed_lists(&mut self) {
         self.has_unstored_lists = true;
-        self.needs_update = true;
+        self.updates.request();
     }
 
     fn store_policies(&mut self, hash: PolicyHash, bundle: Arc<PolicyBundle>) {
         self.outputs.push_back(GateOutput::StorePolicies(Arc::clone(&bundle)));
-        self.policies = Some((hash, bundle));
-        self.needs_update = true;
+        self.policies = Some(StoredPolicies { hash, bundle });
+        self.updates.request();
     }
 
     fn route(&mut self, to: PeerName, message: AdmissionMessage) {
@@ -320,9 +350,5 @@ impl Gate {
         } else {
             self.outputs.push_back(GateOutput::Route(to, message));
         }
-    }
-
-    fn update_at(&mut self, at: Instant) {
-        self.next_update = Some(self.next_update.map_or(at, |next| next.min(at)));
     }
 }

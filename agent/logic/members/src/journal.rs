@@ -12,7 +12,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::members::{Change, MemberList, Stamp, Stamped};
 
 use crate::changes::{Draft, LAST_INHERITED_NUMBER};
-use crate::differences::{LOCKED, POLICIES, differing_keys, value, values};
+use crate::differences::{LOCKED, POLICIES, differing_keys, stamp_of, value, values};
 use crate::merge::{PROTECTIONS, Values, heads, safest_settings};
 
 /// The last change of one setting. An empty value is not set.
@@ -30,6 +30,13 @@ struct Loss {
     value: String,
     /// The value under a new admin key. A member sees no commands, so any other value ends the loss.
     inherited: Option<String>,
+}
+
+impl Loss {
+    /// Returns whether the value is still lost, now that its key has the value `present`.
+    fn persists(&self, present: &str) -> bool {
+        self.value != present && self.inherited.as_ref().is_none_or(|inherited| inherited == present)
+    }
 }
 
 /// What one node stores next to its lists.
@@ -55,7 +62,8 @@ impl Journal {
         self.note_dropped_values(LOCKED, &heads(lists, |list| &list.locked), &merged);
 
         let sides = heads(lists, |list| &list.settings);
-        if sides.windows(2).any(|pair| pair[0].settings != pair[1].settings) {
+        let is_forked = sides.windows(2).any(|pair| pair[0].settings != pair[1].settings);
+        if is_forked {
             self.merge_settings(sides, draft);
         }
     }
@@ -71,31 +79,46 @@ impl Journal {
     }
 
     /// Takes the settings of the other sides of a fork, and repeats this node's edits on them.
-    fn merge_settings(&mut self, mut sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
-        let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
-        if others.len() == sides.len() {
-            // No side has this node's last edit.
+    fn merge_settings(&mut self, sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
+        let has_own_side = sides.iter().any(|side| side.settings.stamp == self.last);
+        if !has_own_side {
             self.edits.clear();
-        } else if !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base)) {
-            // The edits are all that this node's side adds.
-            sides = others;
         }
+        let sides = self.without_repeatable_side(sides);
+        // An edit that all sides have seen is part of their settings, or was replaced knowingly.
         self.edits.retain(|_, edit| sides.iter().any(|side| !side.seen.contains(edit.stamp)));
 
-        let mut merged = safest_settings(&sides);
-        merged.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
-        merged.retain(|_, value| !value.is_empty());
-
-        for side in sides.iter().map(|side| &side.settings.value) {
-            for key in differing_keys(side, &merged) {
-                if self.edits.get(key).is_none_or(|edit| edit.old != value(side, key)) {
-                    self.add_loss(key, side, None);
-                }
-            }
+        let merged = self.repeat_edits(safest_settings(&sides));
+        for side in &sides {
+            self.note_dropped_settings(&side.settings.value, &merged);
         }
 
         self.last = draft.replace_settings(merged);
         self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
+    }
+
+    /// Leaves out this node's side of a fork if the edits are all that it adds to the others.
+    fn without_repeatable_side<'a>(&self, sides: Vec<&'a MemberList>) -> Vec<&'a MemberList> {
+        let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
+        let is_repeatable = !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base));
+        if is_repeatable { others } else { sides }
+    }
+
+    fn repeat_edits(&self, mut settings: Values) -> Values {
+        settings.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
+        settings.retain(|_, value| !value.is_empty());
+        settings
+    }
+
+    /// Notes a loss for each setting of one side that the merge changes, unless the operator has replaced
+    /// that very value.
+    fn note_dropped_settings(&mut self, side: &Values, merged: &Values) {
+        for key in differing_keys(side, merged) {
+            let is_intended = self.edits.get(key).is_some_and(|edit| edit.old == value(side, key));
+            if !is_intended {
+                self.add_loss(key, side, None);
+            }
+        }
     }
 
     /// Notes a change that has turned the settings `before` into those of `list`. It ends the losses of the
@@ -127,14 +150,9 @@ impl Journal {
         let old = values(former);
         let new = values(list);
         for key in differing_keys(&old, &new) {
-            let stamp = match key.as_str() {
-                POLICIES => list.policies.stamp,
-                LOCKED => list.locked.stamp,
-                _ => list.settings.stamp,
-            };
-            if stamp.number <= LAST_INHERITED_NUMBER
-                || PROTECTIONS.contains(&(key.as_str(), value(&old, key)))
-            {
+            let is_inherited = stamp_of(list, key).number <= LAST_INHERITED_NUMBER;
+            let was_protection = PROTECTIONS.contains(&(key.as_str(), value(&old, key)));
+            if is_inherited || was_protection {
                 self.add_loss(key, &old, Some(value(&new, key).to_owned()));
             }
         }
@@ -148,10 +166,7 @@ impl Journal {
     pub(crate) fn end_losses(&mut self, list: &MemberList) {
         self.returned.retain(|peer| list.member(*peer).is_some());
         let values = values(list);
-        self.losses.retain(|loss| {
-            let present = value(&values, &loss.key);
-            loss.value != present && loss.inherited.as_ref().is_none_or(|inherited| inherited == present)
-        });
+        self.losses.retain(|loss| loss.persists(value(&values, &loss.key)));
     }
 
     /// Ends all warnings.

@@ -25,8 +25,8 @@ mod stamps;
 pub use admin::Admin;
 pub use error::{ChangeError, ListError};
 pub use gate::{
-    ConnectionId, Gate, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView, MeshState,
-    Proposal,
+    ConnectionId, Dismissal, Gate, GateOutput, LocalPeer, MembersCommand, MembersConfig, MembersView,
+    MeshState, Proposal,
 };
 pub use journal::Journal;
 pub use lists::{Lists, MAX_LISTS, StoredLists, policy_hash};

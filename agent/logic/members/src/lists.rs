@@ -32,6 +32,13 @@ pub struct StoredLists {
     pub journal: Journal,
 }
 
+/// What happens to the stamp of a value that a change names, but leaves as it is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnchangedStamp {
+    Keep,
+    Renew,
+}
+
 /// The member lists of one agent.
 #[derive(Debug, Clone)]
 pub struct Lists {
@@ -108,11 +115,7 @@ impl Lists {
             return Ok(false);
         }
 
-        let signer = self.verifier.name_of(&key);
-        let signature = signed.signature.with_key(key);
-        if !list.is_valid() || !self.verifier.verify(signer, &member_list_text(list), &signature) {
-            return Err(ListError::Invalid);
-        }
+        self.verify(&signed)?;
 
         // The lists of a former key are never merged, because a thief may have signed them.
         let same_key = self.signed().iter().filter(|known| known.list.admin_key == key);
@@ -130,6 +133,18 @@ impl Lists {
         lists.push(signed);
         self.replace(key, lists);
         Ok(true)
+    }
+
+    /// Returns an error unless the list is within its limits, and its own admin key has signed it.
+    fn verify(&self, signed: &SignedList) -> Result<(), ListError> {
+        let list = &signed.list;
+        let signer = self.verifier.name_of(&list.admin_key);
+        let signature = signed.signature.with_key(list.admin_key);
+        if list.is_valid() && self.verifier.verify(signer, &member_list_text(list), &signature) {
+            Ok(())
+        } else {
+            Err(ListError::Invalid)
+        }
     }
 
     /// Checks that `node` is the admin node.
@@ -155,7 +170,7 @@ impl Lists {
     /// # Errors
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, admin: &Admin, change: Change, now: u64) -> Result<ChangeOutcome, ChangeError> {
-        self.sign(admin, &change, now, |_| {})
+        self.sign(admin, &change, now, UnchangedStamp::Keep)
     }
 
     /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this
@@ -166,29 +181,28 @@ impl Lists {
         change: &Change,
         now: u64,
     ) -> Result<ChangeOutcome, ChangeError> {
-        self.sign(admin, change, now, |draft| draft.restamp(change))
+        self.sign(admin, change, now, UnchangedStamp::Renew)
     }
 
     /// Returns the list to which a change is applied.
     fn base_for(&self, change: &Change, admin: &Admin) -> Result<MemberList, ChangeError> {
-        let current = self.merged.as_deref();
-        let awaits_list = self.admin_key() != current.map(|list| list.admin_key);
-        match current {
-            Some(list) if !awaits_list || *change == Change::NewKey => Ok(list.clone()),
-            _ if awaits_list => Err(ChangeError::NoList),
-            None if matches!(change, Change::Lock { .. }) => Ok(admin.empty_list()),
-            Some(_) | None => Err(ChangeError::NotLocked),
+        match (self.merged.as_deref(), self.admin_key()) {
+            (Some(list), trusted) if trusted == Some(list.admin_key) => Ok(list.clone()),
+            // The list has a key that is no longer trusted. Only a new key may continue it.
+            (Some(list), _) if *change == Change::NewKey => Ok(list.clone()),
+            (Some(_), _) | (None, Some(_)) => Err(ChangeError::NoList),
+            (None, None) if matches!(change, Change::Lock { .. }) => Ok(admin.empty_list()),
+            (None, None) => Err(ChangeError::NotLocked),
         }
     }
 
-    /// Applies a change and then `amend` to the merged lists. If the result is new, signs it and replaces all
-    /// lists with it.
+    /// Applies a change to the merged lists. If the result is new, signs it and replaces all lists with it.
     fn sign(
         &mut self,
         admin: &Admin,
         change: &Change,
         now: u64,
-        amend: impl FnOnce(&mut Draft<'_>),
+        unchanged: UnchangedStamp,
     ) -> Result<ChangeOutcome, ChangeError> {
         let mut draft = Draft::new(self.base_for(change, admin)?, admin, now);
         let mut journal = self.stored.journal.clone();
@@ -197,8 +211,11 @@ impl Lists {
 
         let before = draft.list().settings.clone();
         draft.apply(change.clone())?;
-        amend(&mut draft);
+        if unchanged == UnchangedStamp::Renew {
+            draft.restamp(change);
+        }
 
+        // The merge of several lists is new even without a change, because nobody has signed it.
         let only_list = if self.signed().len() == 1 { self.merged.as_deref() } else { None };
         let (list, outcome) = draft.finish(only_list)?;
         if outcome.is_new {

@@ -86,4 +86,4 @@ pub use notice::Notice;
 pub use reason::{ConnectionLoss, Reason, ReasonKind};
 pub use target::{Target, TargetError};
 pub use target_resolver::LookupError;
-pub use topology::{AdmittedKeys, Topology};
+pub use topology::{AdmittedKeys, Exclusion, Topology};

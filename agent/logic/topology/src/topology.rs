@@ -27,7 +27,7 @@ use rand::{Rng, SeedableRng};
 use weave_proto::peer::{Advertisement, Hello, Message, Refusal, RefusalCode};
 use weave_proto::{PeerKey, PeerName};
 
-pub use self::members::AdmittedKeys;
+pub use self::members::{AdmittedKeys, Exclusion};
 use crate::change_reports::ChangeReports;
 use crate::connector::Connector;
 use crate::gossip::{self, Gossip};

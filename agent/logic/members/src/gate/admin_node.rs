@@ -53,6 +53,7 @@ pub(super) struct AdminState {
     next_prune: Instant,
     /// While a proposal is being stored, no other change may use its stamps.
     has_proposal: bool,
+    /// The number of requests and merges that this agent has signed.
     pub(super) decisions: u64,
 }
 
@@ -85,7 +86,7 @@ impl Gate {
     /// Sets the admin key that this node has.
     pub fn set_admin_signer(&mut self, signer: Option<Arc<dyn Signer>>) {
         self.admin.identity = self.admin_with(signer);
-        self.needs_update = true;
+        self.updates.request();
     }
 
     fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
@@ -194,7 +195,8 @@ impl Gate {
 
     /// Puts the stored proposal in force. `None` drops the proposal, if there is one.
     pub fn conclude(&mut self, stored: Option<Proposal>) {
-        if std::mem::take(&mut self.admin.has_proposal) {
+        if self.admin.has_proposal {
+            self.admin.has_proposal = false;
             // After a failed write, this also makes the status report the disk.
             self.note_changed_lists();
         }
@@ -233,6 +235,7 @@ impl Gate {
             Ok(RequestState::Pending) => {
                 self.admin.requests.insert(request.key(), QueuedRequest { from, request });
             }
+            // A node that still compares its lists may lack the one that allows the request.
             Err(denial) if self.comparing_until.is_none() => {
                 self.route(from, AdmissionMessage::Denied { key: request.key(), denial });
             }
@@ -242,7 +245,9 @@ impl Gate {
 
     /// Decides the waiting requests, signs the merge of several lists, and ends expired invitations.
     pub(super) fn act_as_admin(&mut self, mesh: &dyn MeshState, now: Instant) {
-        if self.comparing_until.is_some() || self.admin.identity.is_none() || self.admin.has_proposal {
+        let may_sign =
+            self.admin.identity.is_some() && self.comparing_until.is_none() && !self.admin.has_proposal;
+        if !may_sign {
             return;
         }
 
@@ -258,7 +263,11 @@ impl Gate {
     /// admit that key.
     fn admit_own_successor(&mut self, now: Instant) {
         let Some(request) = &self.own_request else { return };
-        if !self.is_admitted() && self.admin_node() == Some(self.me.signer.name_of(&request.signature.key)) {
+        if self.is_admitted() {
+            return;
+        }
+        let predecessor = self.me.signer.name_of(&request.signature.key);
+        if self.admin_node() == Some(predecessor) {
             self.decide(self.me.name, request.clone(), now);
             self.own_request = None;
         }
@@ -271,7 +280,7 @@ impl Gate {
         }
         match self.admin.batches.take(1, now) {
             Ok(()) => self.decide_batch(mesh, now),
-            Err(wait) => self.update_at(now + wait),
+            Err(wait) => self.updates.request_at(now + wait),
         }
     }
 
@@ -280,7 +289,7 @@ impl Gate {
         let Some(list) = self.lists.current() else { return };
         let Some(expiry) = list.invitations.iter().map(|open| open.expires_at).min() else { return };
         let left = expiry.saturating_sub(self.admin.unix_seconds(now));
-        self.update_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
+        self.updates.request_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
     }
 
     /// Forgets old revoked peers that own no addresses, so that the list does not grow with the age of the
@@ -295,7 +304,7 @@ impl Gate {
                 tracing::debug!(%error, "cannot forget revoked peers");
             }
         }
-        self.update_at(self.admin.next_prune);
+        self.updates.request_at(self.admin.next_prune);
     }
 
     fn decide_batch(&mut self, mesh: &dyn MeshState, now: Instant) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use weave_proto::peer::members::{Change, MemberList, MemberRequest, PolicyBundle};
+use weave_proto::peer::members::{Change, Denial, MemberList, MemberRequest, PolicyBundle};
 use weave_proto::peer::{AdmissionMessage, MembersMessage, Refusal, Signer};
 use weave_proto::{Nickname, PeerKey, PeerName};
 
@@ -98,6 +98,15 @@ pub trait MeshState {
     fn owners(&self) -> BTreeSet<PeerName>;
 }
 
+/// Why the connection of an unlisted key is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dismissal {
+    /// The list or the admin node denies the key.
+    Denied(Denial),
+    /// Nothing is decided yet. The text says what is missing.
+    Undecided(&'static str),
+}
+
 /// What the caller must do, in this order.
 #[derive(Debug)]
 pub enum GateOutput {
@@ -112,5 +121,5 @@ pub enum GateOutput {
     /// Send a message to another peer through the mesh.
     Route(PeerName, AdmissionMessage),
     /// Close the connection of an unlisted key.
-    Refuse(ConnectionId, Refusal),
+    Refuse(ConnectionId, Dismissal),
 }

@@ -6,13 +6,14 @@
 //! A member may lack the newest list, even while it reaches the admin node. So only the admin node decides
 //! that an invitation or a former key is unknown.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weave_proto::PeerKey;
-use weave_proto::peer::members::{Denial, MemberAction, MemberRequest};
-use weave_proto::peer::{AdmissionMessage, Refusal, RefusalCode};
+use weave_proto::peer::members::{Denial, MemberAction, MemberList, MemberRequest};
+use weave_proto::peer::{AdmissionMessage, Signer};
+use weave_proto::{PeerKey, PeerName};
 
-use super::{Connection, ConnectionId, Gate, GateOutput};
+use super::{Connection, ConnectionId, Dismissal, Gate, GateOutput};
 use crate::requests::{check_request, denial_for};
 
 /// How long an applicant waits that shows neither a valid request nor a new list. It covers a few slow round
@@ -33,7 +34,25 @@ const MAX_APPLICANTS: usize = 128;
 enum Verdict {
     Unchecked,
     Valid,
+    /// The list lacks the invitation or the former key. A newer list could reverse this.
+    Unknown(Denial),
     Denied(Denial),
+}
+
+impl From<Denial> for Verdict {
+    fn from(denial: Denial) -> Self {
+        if matches!(denial, Denial::InvitationUnknown | Denial::NotMember) {
+            Self::Unknown(denial)
+        } else {
+            Self::Denied(denial)
+        }
+    }
+}
+
+/// How an applicant's wait ends if nothing changes.
+struct Deadline {
+    at: Instant,
+    dismissal: Dismissal,
 }
 
 /// The place of an applicant in the queue. Those that sort first are closed first.
@@ -51,6 +70,7 @@ pub(super) struct Applicant {
     request: Option<MemberRequest>,
     next_check: Instant,
     verdict: Verdict,
+    /// The admin node has sent a denial. This stays true if a later check gives another verdict.
     is_denied_by_admin: bool,
 }
 
@@ -65,14 +85,48 @@ impl Applicant {
         }
     }
 
-    /// Returns the denial, unless a newer list could reverse it.
-    fn final_denial(&self) -> Option<Denial> {
+    /// Returns when to check the request again. `None` without a request.
+    const fn next_check(&self) -> Option<Instant> {
+        if self.request.is_some() { Some(self.next_check) } else { None }
+    }
+
+    /// Checks the request against a list.
+    fn check(&mut self, list: &MemberList, signer: &dyn Signer, now: Instant) {
+        let Some(request) = &self.request else { return };
+        self.verdict = match check_request(list, request, signer) {
+            Ok(_) => Verdict::Valid,
+            Err(denial) => denial.into(),
+        };
+        self.next_check = now + REQUEST_INTERVAL;
+    }
+
+    /// Returns the request if the admin node may still grant it.
+    const fn grantable_request(&self) -> Option<&MemberRequest> {
         match self.verdict {
-            Verdict::Unchecked
-            | Verdict::Valid
-            | Verdict::Denied(Denial::InvitationUnknown | Denial::NotMember) => None,
-            Verdict::Denied(denial) => Some(denial),
+            Verdict::Valid => self.request.as_ref(),
+            Verdict::Unknown(_) if !self.is_denied_by_admin => self.request.as_ref(),
+            Verdict::Unchecked | Verdict::Unknown(_) | Verdict::Denied(_) => None,
         }
+    }
+
+    /// `list` is `None` while this node may lack the current one.
+    fn deadline(&self, name: PeerName, list: Option<&MemberList>) -> Deadline {
+        let Some(list) = list else {
+            let dismissal = Dismissal::Undecided("the peer has not yet received the member list");
+            return Deadline { at: self.since + LIST_TIMEOUT, dismissal };
+        };
+        let (timeout, dismissal) = match self.verdict {
+            Verdict::Unchecked => (IDLE_TIMEOUT, Dismissal::Denied(denial_for(list, name))),
+            Verdict::Denied(denial) => (Duration::ZERO, Dismissal::Denied(denial)),
+            Verdict::Unknown(denial) if self.is_denied_by_admin => (IDLE_TIMEOUT, Dismissal::Denied(denial)),
+            Verdict::Valid | Verdict::Unknown(_) => (
+                DECISION_TIMEOUT,
+                Dismissal::Undecided(
+                    "the admin node has not answered; check that its agent runs and is connected",
+                ),
+            ),
+        };
+        Deadline { at: self.since + timeout, dismissal }
     }
 }
 
@@ -89,7 +143,7 @@ impl Gate {
     pub(super) fn on_denied(&mut self, key: &PeerKey, denial: Denial) {
         let connections = self.connections.values_mut().filter(|connection| connection.key == *key);
         for applicant in connections.filter_map(|connection| connection.applicant.as_mut()) {
-            applicant.verdict = Verdict::Denied(denial);
+            applicant.verdict = denial.into();
             applicant.is_denied_by_admin = true;
         }
     }
@@ -97,32 +151,43 @@ impl Gate {
     /// Ends the wait of the applicants that are admitted now, forwards requests, and refuses those whose time
     /// is over.
     pub(super) fn review_applicants(&mut self, now: Instant) {
-        let mut waiting = Vec::new();
-        for (&id, connection) in &mut self.connections {
-            let Some(applicant) = &connection.applicant else { continue };
-            if self.lists.admits(connection.name, &connection.key) {
-                connection.applicant = None;
-                self.needs_update = true;
-            } else {
-                let has_valid_request = applicant.verdict == Verdict::Valid;
-                waiting.push(QueuePosition { has_valid_request, since: applicant.since, id });
-            }
-        }
+        self.admit_listed_applicants();
 
-        waiting.sort_unstable();
+        let mut waiting = self.queue_of_applicants();
         let surplus = waiting.len().saturating_sub(MAX_APPLICANTS);
         for QueuePosition { id, .. } in waiting.drain(..surplus) {
-            self.refuse(id, pending("too many nodes wait for admission"));
+            self.refuse(id, Dismissal::Undecided("too many nodes wait for admission"));
         }
 
         for QueuePosition { id, .. } in waiting {
             self.forward_request(id, now);
-            match self.planned_refusal(id) {
-                Some((at, refusal)) if at <= now => self.refuse(id, refusal),
-                Some((at, _)) => self.update_at(at),
+            match self.deadline_of(id) {
+                Some(Deadline { at, dismissal }) if at <= now => self.refuse(id, dismissal),
+                Some(Deadline { at, .. }) => self.updates.request_at(at),
                 None => {}
             }
         }
+    }
+
+    fn admit_listed_applicants(&mut self) {
+        for connection in self.connections.values_mut() {
+            if connection.applicant.is_some() && self.lists.admits(connection.name, &connection.key) {
+                connection.applicant = None;
+                self.updates.request();
+            }
+        }
+    }
+
+    /// Returns all applicants, those to close first at the front.
+    fn queue_of_applicants(&self) -> Vec<QueuePosition> {
+        let mut queue = Vec::new();
+        for (&id, connection) in &self.connections {
+            let Some(applicant) = &connection.applicant else { continue };
+            let has_valid_request = applicant.verdict == Verdict::Valid;
+            queue.push(QueuePosition { has_valid_request, since: applicant.since, id });
+        }
+        queue.sort_unstable();
+        queue
     }
 
     /// Checks an applicant's request if that is due, and sends it to the admin node if that may grant it.
@@ -130,61 +195,34 @@ impl Gate {
         let Some(Connection { applicant: Some(applicant), .. }) = self.connections.get_mut(&id) else {
             return;
         };
-        let Some(request) = &applicant.request else { return };
+        let Some(next_check) = applicant.next_check() else { return };
         let Some(list) = self.lists.current() else { return };
-        if now < applicant.next_check {
-            let at = applicant.next_check;
-            self.update_at(at);
+        if now < next_check {
+            self.updates.request_at(next_check);
             return;
         }
-        if applicant.final_denial().is_some() {
+        if let Verdict::Denied(_) = applicant.verdict {
             return;
         }
 
-        applicant.verdict = match check_request(list, request, &*self.me.signer) {
-            Ok(_) => Verdict::Valid,
-            Err(denial) => Verdict::Denied(denial),
-        };
-        applicant.next_check = now + REQUEST_INTERVAL;
-        let is_undecided = applicant.final_denial().is_none() && !applicant.is_denied_by_admin;
-        let may_be_granted = applicant.verdict == Verdict::Valid || is_undecided;
-
-        let admin_node = list.admin_node.value;
-        let message = AdmissionMessage::Request(request.clone());
-        self.update_at(now + REQUEST_INTERVAL);
-        if may_be_granted {
-            self.route(admin_node, message);
+        applicant.check(list, &*self.me.signer, now);
+        self.updates.request_at(applicant.next_check);
+        if let Some(request) = applicant.grantable_request().cloned() {
+            let admin_node = list.admin_node.value;
+            self.route(admin_node, AdmissionMessage::Request(request));
         }
     }
 
-    /// Returns when and why an applicant is refused if nothing changes.
-    fn planned_refusal(&self, id: ConnectionId) -> Option<(Instant, Refusal)> {
+    fn deadline_of(&self, id: ConnectionId) -> Option<Deadline> {
         let connection = self.connections.get(&id)?;
         let applicant = connection.applicant.as_ref()?;
         let has_current_list = self.is_admitted() && !connection.transfer.awaits_list();
-        let list = if has_current_list { self.lists.current() } else { None };
-
-        let (timeout, refusal) = match (list, applicant.verdict) {
-            (None, _) => (LIST_TIMEOUT, pending("the peer has not yet received the member list")),
-            (Some(list), Verdict::Unchecked) => (IDLE_TIMEOUT, denial_for(list, connection.name).into()),
-            (_, Verdict::Denied(denial)) if applicant.final_denial().is_some() => {
-                (Duration::ZERO, denial.into())
-            }
-            (_, Verdict::Denied(denial)) if applicant.is_denied_by_admin => (IDLE_TIMEOUT, denial.into()),
-            (_, Verdict::Valid | Verdict::Denied(_)) => (
-                DECISION_TIMEOUT,
-                pending("the admin node has not answered; check that its agent runs and is connected"),
-            ),
-        };
-        Some((applicant.since + timeout, refusal))
+        let list = if has_current_list { self.lists.current().map(Arc::as_ref) } else { None };
+        Some(applicant.deadline(connection.name, list))
     }
 
-    fn refuse(&mut self, id: ConnectionId, refusal: Refusal) {
+    fn refuse(&mut self, id: ConnectionId, dismissal: Dismissal) {
         self.connections.remove(&id);
-        self.outputs.push_back(GateOutput::Refuse(id, refusal));
+        self.outputs.push_back(GateOutput::Refuse(id, dismissal));
     }
-}
-
-fn pending(text: &str) -> Refusal {
-    Refusal { code: RefusalCode::AdmissionPending, text: text.to_owned() }
 }

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use weave_proto::codec::{decode_list, encode_list, list_difference};
 use weave_proto::peer::MembersMessage;
 use weave_proto::peer::member_exchange::{ContentId, Inventory, MAX_OFFERED_LISTS};
-use weave_proto::peer::members::{PolicyBundle, PolicyHash};
+use weave_proto::peer::members::{PolicyBundle, PolicyHash, SignedList};
 use weave_proto::{Backoff, PeerKey, PeerName, RateLimit, TokenBucket};
 
-use super::{Connection, ConnectionId, Gate, GateOutput};
+use super::schedule::UpdateSchedule;
+use super::{Connection, ConnectionId, Gate, GateOutput, StoredPolicies};
 use crate::error::ListError;
 use crate::lists::{Lists, MAX_LISTS, policy_hash};
 
@@ -74,20 +75,38 @@ impl Exchange {
             return self.last_answer.clone();
         }
 
+        // A neighbour that gets no answer asks another one. So a list that is gone or cannot be encoded needs
+        // no reply.
         let difference = list_difference(base_bytes.unwrap_or_default(), self.bytes(wanted)?).ok()?;
         self.last_answer = Some(MembersMessage::List { id: wanted, base, difference });
         self.last_answer.clone()
     }
 
-    /// Notes a request for this content. If another neighbour's answer may still come, returns the time to
-    /// try again instead.
-    fn begin_request(&mut self, id: ContentId, now: Instant) -> Result<(), Instant> {
+    /// Returns whether this content may be requested now, and if so, delays the next request. While another
+    /// neighbour's answer may still come, schedules a retry instead.
+    fn take_turn(&mut self, id: ContentId, updates: &mut UpdateSchedule, now: Instant) -> bool {
         let timer = self.requests.entry(id).or_insert(RequestTimer { next: now, delays: REQUEST_DELAYS });
         if now < timer.next {
-            return Err(timer.next);
+            updates.request_at(timer.next);
+            return false;
         }
         timer.next = now + timer.delays.next_delay();
-        Ok(())
+        true
+    }
+}
+
+/// A request to a neighbour.
+#[derive(Debug, Clone, Copy)]
+enum Fetch {
+    List { wanted: ContentId, base: Option<ContentId> },
+    Policies(ContentId),
+}
+
+impl Fetch {
+    const fn content(self) -> ContentId {
+        match self {
+            Self::List { wanted, .. } | Self::Policies(wanted) => wanted,
+        }
     }
 }
 
@@ -132,17 +151,31 @@ impl Transfer {
         was_awaited || self.requested.contains(&list)
     }
 
-    /// Returns the list to request next. `None` while an answer is awaited.
-    fn next_list(&self, exchange: &Exchange) -> Option<ContentId> {
+    /// Returns the request for the next list. `None` while an answer is awaited.
+    fn next_list(&self, exchange: &Exchange, base: Option<ContentId>) -> Option<Fetch> {
         if self.awaits_list {
             return None;
         }
-        self.missing_lists(exchange).find(|list| !self.requested.contains(list))
+        let wanted = self.missing_lists(exchange).find(|list| !self.requested.contains(list))?;
+        Some(Fetch::List { wanted, base })
     }
 
-    /// Returns whether the neighbour offers this bundle, and has not been asked for it.
-    fn can_request_policies(&self, wanted: ContentId) -> bool {
-        self.offered.policies == Some(wanted) && !self.requested.contains(&wanted)
+    /// Returns the request for this bundle, if the neighbour offers it and has not been asked for it.
+    fn next_policies(&self, wanted: ContentId) -> Option<Fetch> {
+        let can_request = self.offered.policies == Some(wanted) && !self.requested.contains(&wanted);
+        can_request.then_some(Fetch::Policies(wanted))
+    }
+
+    /// Notes a request, and returns its message.
+    fn begin(&mut self, fetch: Fetch) -> MembersMessage {
+        self.requested.insert(fetch.content());
+        match fetch {
+            Fetch::List { wanted, base } => {
+                self.awaits_list = true;
+                MembersMessage::ListRequest { wanted, base }
+            }
+            Fetch::Policies(_) => MembersMessage::PoliciesRequest,
+        }
     }
 
     fn missing_lists(&self, exchange: &Exchange) -> impl Iterator<Item = ContentId> {
@@ -159,7 +192,9 @@ impl Gate {
     pub fn repeat_inventory(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             let last_sent = std::mem::take(&mut connection.transfer.last_sent);
-            self.needs_update |= last_sent != Inventory::default();
+            if last_sent != Inventory::default() {
+                self.updates.request();
+            }
         }
     }
 
@@ -197,7 +232,7 @@ impl Gate {
     pub(super) fn send_inventories(&mut self) {
         let inventory = Inventory {
             lists: self.lists.signed().iter().map(ContentId::from).collect(),
-            policies: self.policies.as_ref().map(|(hash, _)| hash.into()),
+            policies: self.policies.as_ref().map(|stored| ContentId::from(&stored.hash)),
         };
         for (&id, connection) in &mut self.connections {
             let is_outdated = connection.reads_lists && connection.transfer.last_sent != inventory;
@@ -227,47 +262,31 @@ impl Gate {
         let policies = self.missing_policies().as_ref().map(ContentId::from);
         let own_list = self.lists.signed().last().map(ContentId::from);
         let mut missing = BTreeSet::from_iter(policies);
-        let mut retries = Vec::new();
 
         for (&id, connection) in &mut self.connections {
             let transfer = &mut connection.transfer;
-            let is_admitted = connection.applicant.is_none();
             missing.extend(transfer.missing_lists(&self.exchange));
-            let next_list = transfer.next_list(&self.exchange);
-            let next_policies =
-                policies.filter(|&wanted| is_admitted && transfer.can_request_policies(wanted));
-
-            if let Some(wanted) = next_list {
-                match self.exchange.begin_request(wanted, now) {
-                    Ok(()) => {
-                        transfer.requested.insert(wanted);
-                        transfer.awaits_list = true;
-                        let base = if is_admitted { own_list } else { None };
-                        self.outputs
-                            .push_back(GateOutput::Send(id, MembersMessage::ListRequest { wanted, base }));
-                    }
-                    Err(retry) => retries.push(retry),
-                }
-            }
-            if let Some(wanted) = next_policies {
-                match self.exchange.begin_request(wanted, now) {
-                    Ok(()) => {
-                        transfer.requested.insert(wanted);
-                        self.outputs.push_back(GateOutput::Send(id, MembersMessage::PoliciesRequest));
-                    }
-                    Err(retry) => retries.push(retry),
+            // An unlisted key learns nothing of this agent's lists, and is not asked for policies.
+            let fetches = match connection.applicant {
+                Some(_) => [transfer.next_list(&self.exchange, None), None],
+                None => [
+                    transfer.next_list(&self.exchange, own_list),
+                    policies.and_then(|wanted| transfer.next_policies(wanted)),
+                ],
+            };
+            for fetch in fetches.into_iter().flatten() {
+                let is_due = self.exchange.take_turn(fetch.content(), &mut self.updates, now);
+                if is_due {
+                    self.outputs.push_back(GateOutput::Send(id, transfer.begin(fetch)));
                 }
             }
         }
-
         self.exchange.requests.retain(|id, _| missing.contains(id));
-        for at in retries {
-            self.update_at(at);
-        }
     }
 
+    /// Returns the bundle that the current list names, if this agent lacks it.
     fn missing_policies(&self) -> Option<PolicyHash> {
-        self.named_policies().filter(|named| self.policies.as_ref().is_none_or(|(hash, _)| hash != named))
+        if self.policies_in_force().is_some() { None } else { self.named_policies() }
     }
 
     /// Counts an answer on a connection. Returns false if its key is unlisted, or has asked too often.
@@ -296,7 +315,7 @@ impl Gate {
         if !self.try_count_answer(id, now) {
             return;
         }
-        if let Some((_, bundle)) = &self.policies {
+        if let Some(StoredPolicies { bundle, .. }) = &self.policies {
             self.outputs
                 .push_back(GateOutput::Send(id, MembersMessage::Policies(PolicyBundle::clone(bundle))));
         }
@@ -325,9 +344,10 @@ impl Gate {
 
         let is_revoked =
             connection.applicant.is_some() && is_revoked_by_trusted_key(&self.lists, connection.name);
-        let received = match decode_list(base_bytes.unwrap_or_default(), difference) {
-            Ok(signed) if !is_revoked && ContentId::from(&signed) == list => self.lists.receive(signed),
-            Ok(_) | Err(_) => Err(ListError::Invalid),
+        let received = match decode_announced(list, base_bytes.unwrap_or_default(), difference) {
+            Ok(_) if is_revoked => Err(ListError::Invalid),
+            Ok(signed) => self.lists.receive(signed),
+            Err(error) => Err(error),
         };
 
         match received {
@@ -335,6 +355,7 @@ impl Gate {
             Ok(false) => self.exchange.note_known(list),
             Err(error) => {
                 tracing::debug!(peer = %connection.name, %error, "ignoring a member list");
+                // A list that exceeds the number of forks may be welcome after the next merge.
                 if error != ListError::TooMany {
                     transfer.rejected.insert(list);
                 }
@@ -346,6 +367,15 @@ impl Gate {
         if let Some(hash) = self.missing_policies().filter(|hash| *hash == policy_hash(&bundle)) {
             self.store_policies(hash, bundle.into());
         }
+    }
+}
+
+/// Decodes the list that a neighbour has sent as `announced`. A malformed list and another one are treated
+/// alike, because no honest neighbour sends either.
+fn decode_announced(announced: ContentId, base: &[u8], difference: &[u8]) -> Result<SignedList, ListError> {
+    match decode_list(base, difference) {
+        Ok(signed) if ContentId::from(&signed) == announced => Ok(signed),
+        Ok(_) | Err(_) => Err(ListError::Invalid),
     }
 }
 

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weave_ipam::{Ipam, Membership};
-use weave_members::{ChangeError, GateOutput, LocalPeer, MembersCommand, MembersView, MeshState, Proposal};
+use weave_members::{
+    ChangeError, Dismissal, GateOutput, LocalPeer, MembersCommand, MembersView, MeshState, Proposal,
+};
 use weave_proto::PeerName;
 use weave_proto::peer::members::{Change, ChangeOutcome, MemberRequest};
 use weave_proto::peer::{Message, RoutedBody, Signer};
-use weave_topology::{AdmittedKeys, LinkId, Topology};
+use weave_topology::{AdmittedKeys, Exclusion, LinkId, Topology};
 
 use super::Router;
 use crate::{Output, StoreOp};
@@ -41,6 +43,13 @@ pub(super) fn local_peer(config: &weave_topology::Config) -> LocalPeer {
     let nickname = config.nickname.clone();
     let signer = Arc::clone(&config.signer);
     LocalPeer { name: config.name, key: config.key, nickname, signer }
+}
+
+const fn exclusion(dismissal: Dismissal) -> Exclusion {
+    match dismissal {
+        Dismissal::Denied(denial) => Exclusion::Denied(denial),
+        Dismissal::Undecided(text) => Exclusion::Undecided(text),
+    }
 }
 
 impl Router {
@@ -112,7 +121,9 @@ impl Router {
                 GateOutput::Route(to, message) => {
                     self.topology.send_routed(to, RoutedBody::Admission(message))
                 }
-                GateOutput::Refuse(id, refusal) => self.topology.refuse_held(LinkId(id.0), refusal, now),
+                GateOutput::Refuse(id, dismissal) => {
+                    self.topology.refuse_held(LinkId(id.0), exclusion(dismissal), now);
+                }
             }
         }
         has_outputs

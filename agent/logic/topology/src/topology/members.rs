@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use weave_proto::codec::Kind;
 use weave_proto::peer::members::{Denial, MemberList};
-use weave_proto::peer::{Hello, MAX_PEERS, Message, Refusal};
+use weave_proto::peer::{Hello, MAX_PEERS, Message, Refusal, RefusalCode};
 use weave_proto::{PeerKey, PeerName};
 
 use super::Topology;
@@ -27,6 +27,25 @@ pub enum AdmittedKeys {
     None,
     /// The members of this list.
     Listed(Arc<MemberList>),
+}
+
+/// Why the connection of an unlisted key is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exclusion {
+    /// The member list or the admin node denies the key.
+    Denied(Denial),
+    /// Nothing is decided yet. The text says what is missing.
+    Undecided(&'static str),
+}
+
+impl Exclusion {
+    /// Returns the refusal to send. Its text addresses the operator of the other node.
+    fn refusal(self) -> Refusal {
+        match self {
+            Self::Denied(denial) => denial.into(),
+            Self::Undecided(text) => Refusal { code: RefusalCode::AdmissionPending, text: text.to_owned() },
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -83,10 +102,9 @@ impl Members {
 
     /// Keeps a message of a held connection, if a link begins with such a message.
     pub(super) fn keep(&mut self, link: LinkId, message: Message) {
-        let is_opening = matches!(&message, Message::Topology(advertisements) if advertisements.len() == 1)
-            || matches!(&message, Message::Digest(digest) if digest.advertisements.len() <= MAX_REPORTED)
-            || matches!(&message, Message::Offer(_) | Message::VxlanSource(_));
-        if is_opening && let Some(held) = self.held.get_mut(&link) {
+        if is_opening_message(&message)
+            && let Some(held) = self.held.get_mut(&link)
+        {
             held.received.insert(Kind::of(&message), message);
         }
     }
@@ -96,6 +114,17 @@ impl Members {
             self.early.clear();
         }
         self.early.insert(name, link);
+    }
+}
+
+/// Returns whether a link begins with such a message. Larger ones would let a stranger fill the memory.
+fn is_opening_message(message: &Message) -> bool {
+    if let Message::Topology(advertisements) = message {
+        advertisements.len() == 1
+    } else if let Message::Digest(digest) = message {
+        digest.advertisements.len() <= MAX_REPORTED
+    } else {
+        matches!(message, Message::Offer(_) | Message::VxlanSource(_))
     }
 }
 
@@ -134,9 +163,9 @@ impl Topology {
     }
 
     /// Closes a held connection.
-    pub fn refuse_held(&mut self, link: LinkId, refusal: Refusal, now: Instant) {
+    pub fn refuse_held(&mut self, link: LinkId, exclusion: Exclusion, now: Instant) {
         let Some(up) = self.members.take_held(link) else { return };
-        self.refuse_unlisted(&up, refusal, now);
+        self.refuse_unlisted(&up, exclusion, now);
         self.finish_update(now);
     }
 
@@ -152,23 +181,23 @@ impl Topology {
         }
     }
 
-    fn refuse_unlisted(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
-        self.note_refused_link(up, &self.for_own_operator(&up.hello, &refusal), now);
-        self.outputs.push_back(Output::Close { link: up.link, refusal });
+    fn refuse_unlisted(&mut self, up: &LinkUp, exclusion: Exclusion, now: Instant) {
+        self.note_refused_link(up, &self.for_own_operator(&up.hello, exclusion), now);
+        self.outputs.push_back(Output::Close { link: up.link, refusal: exclusion.refusal() });
     }
 
     /// Closes all connections of a peer that is no longer admitted, and forgets it.
     fn cut_off(&mut self, peer: PeerName, now: Instant) {
         let is_revoked = self.members.list().is_some_and(|list| list.is_revoked(peer));
-        let refusal = Refusal::from(if is_revoked { Denial::Revoked } else { Denial::NotMember });
+        let exclusion = Exclusion::Denied(if is_revoked { Denial::Revoked } else { Denial::NotMember });
 
         for link in self.links.remove_all(peer) {
-            self.close(&link, refusal.clone());
-            let reason = Reason::from(&self.for_own_operator(&link.hello, &refusal));
+            self.close(&link, exclusion.refusal());
+            let reason = Reason::from(&self.for_own_operator(&link.hello, exclusion));
             self.on_link_ended(&link, &reason, now);
         }
         for up in self.contenders.remove_all(peer) {
-            self.refuse_unlisted(&up, refusal.clone(), now);
+            self.refuse_unlisted(&up, exclusion, now);
         }
 
         self.peers.forget(peer);
@@ -177,18 +206,17 @@ impl Topology {
         self.outputs.push_back(Output::KeyForgotten(peer));
     }
 
-    /// Returns a refusal as this node's status shows it. The text that is sent addresses the operator of the
-    /// other node.
-    fn for_own_operator(&self, hello: &Hello, refusal: &Refusal) -> Refusal {
+    /// Returns the refusal as this node's status shows it.
+    fn for_own_operator(&self, hello: &Hello, exclusion: Exclusion) -> Refusal {
         // A revoked node that learns of its removal from the ring returns under a new name, which no list
         // has.
-        let succeeds_revoked = *refusal == Refusal::from(Denial::Revoked);
+        let succeeds_revoked = exclusion == Exclusion::Denied(Denial::Revoked);
         let state = match self.members.list() {
             Some(list) if list.is_revoked(hello.name) || succeeds_revoked => "was revoked",
             Some(_) => "is not a member of this locked mesh",
             None => "has sent no member list with the admin key that this node trusts",
         };
-        Refusal { code: refusal.code, text: format!("peer {}({}) {state}", hello.name, hello.nickname) }
+        Refusal { text: format!("peer {}({}) {state}", hello.name, hello.nickname), ..exclusion.refusal() }
     }
 
     /// Handles the held connections of admitted keys like new ones.
