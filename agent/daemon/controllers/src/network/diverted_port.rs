@@ -49,6 +49,7 @@ fn has_legacy_nat() -> bool {
 
 /// Asks the tools with which an operator writes such rules. A node without one has no rules of it.
 fn find_rule(port: u16, names: &Names) -> Option<String> {
+    // After an error, only the rules for all destinations are found.
     let own_addresses = own::addresses(names).unwrap_or_default();
     let mut commands = vec![["iptables-save", "-t", "nat"], ["nft", "--terse", "list ruleset"]];
     if has_legacy_nat() {

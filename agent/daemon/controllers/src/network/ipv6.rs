@@ -6,9 +6,12 @@
 //! of network policies apply to it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use weave_kernel::KernelError;
+use weave_node::net::overlap::Overlap;
 use weave_node::net::{NodeHealth, ipv6, overlap};
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::NodeSpec;
@@ -23,34 +26,107 @@ use super::ipv6_history::Ipv6History;
 pub struct Ipv6Gate {
     sysctl_root: PathBuf,
     notes: Notes,
+    admission: Admission,
     /// The range that has passed the check for overlapping routes. It is not checked again, so pods keep it
     /// if such a route appears.
     free_range: Option<Ipv6Range>,
     policy_range: PolicyRange,
     /// The last check of the kernel's settings. `None` until a range is wanted.
     kernel_check: Option<KernelCheck>,
-    /// A range is wanted, but pods do not get it.
-    is_refused: bool,
-    /// The last run had another range, and the node's network has not been applied completely since.
-    has_earlier_range: bool,
     history: Ipv6History,
-    /// Whether a route of another program overlaps each of the other ranges. Each is checked once.
-    overlaps: BTreeMap<Cidr, bool>,
+    /// How packets to each range of the history are routed, other than this node's own.
+    other_ranges: BTreeMap<Cidr, OtherRange>,
 }
 
-/// What the network policies know about the IPv6 range.
-#[derive(PartialEq, Eq)]
+/// The decision about the range of the last spec.
+enum Admission {
+    Unwanted,
+    Granted(Ipv6Range),
+    Refused {
+        reason: Refusal,
+        /// The range, if it gets an `unreachable` route. Otherwise the node's own packets to pods take its
+        /// default route, unencrypted.
+        unreachable: Option<Ipv6Range>,
+    },
+}
+
+/// Why pods do not get the wanted range.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("pods of this node have no IPv6, because network policies cannot cover them: {0}")]
+    Policies(io::Error),
+    #[error("pods of this node have no IPv6, because {0}")]
+    Overlap(Overlap),
+    #[error("pods of this node have no IPv6, because the agent {0}")]
+    UnlistedRoutes(KernelError),
+    /// The result of [`ipv6::obstacle`].
+    #[error("pods of this node have no IPv6, because {0}")]
+    Kernel(String),
+}
+
+/// The result of the search for routes of other programs that overlap the wanted range.
+enum RouteCheck {
+    Free,
+    /// The kernel has IPv6 disabled, so it has no such routes and accepts none.
+    Skipped,
+    Failed(Refusal),
+}
+
+/// How packets to a peer's other range, or to an earlier one, are routed. It is decided once per range,
+/// because each decision lists all routes of the node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OtherRange {
+    Unreachable,
+    /// A route of another program overlaps the range. A peer's wrong prefix must not block that network.
+    InUse,
+}
+
+impl OtherRange {
+    fn decide(names: &Names, range: Cidr) -> Self {
+        match overlap::find(names, range) {
+            Ok(Some(_)) => Self::InUse,
+            Ok(None) => Self::Unreachable,
+            // Only a known overlap spares a range, because packets to it leave unencrypted.
+            Err(_) => Self::Unreachable,
+        }
+    }
+}
+
+/// The range that the network policies have accepted. `None` means that pods have no IPv6.
 enum PolicyRange {
     /// They have accepted nothing since the agent started.
     Unsent,
-    /// They have accepted this range, or that pods have none.
-    Accepted(Option<Ipv6Range>),
+    /// They had another range before, and the node's network has not been applied completely since.
+    Replacing(Option<Ipv6Range>),
+    Settled(Option<Ipv6Range>),
 }
 
+impl PolicyRange {
+    /// Passes the range to the network policies, unless they have it already.
+    async fn send(&mut self, range: Option<Ipv6Range>, policies: &PolicyHandle) -> io::Result<()> {
+        if matches!(*self, Self::Replacing(accepted) | Self::Settled(accepted) if accepted == range) {
+            return Ok(());
+        }
+        let had_other_range = policies.set_ipv6(range).await?;
+        *self = if had_other_range { Self::Replacing(range) } else { Self::Settled(range) };
+        Ok(())
+    }
+}
+
+/// Whether the kernel's settings allow IPv6 with an MTU.
 struct KernelCheck {
     mtu: u32,
-    /// Why the kernel does not allow IPv6 with that MTU.
     obstacle: Option<String>,
+}
+
+impl KernelCheck {
+    fn run(sysctl_root: &Path, mtu: u32) -> Self {
+        Self { mtu, obstacle: ipv6::obstacle(sysctl_root, mtu) }
+    }
+
+    fn is_outdated(&self, sysctl_root: &Path) -> bool {
+        Self::run(sysctl_root, self.mtu).obstacle != self.obstacle
+    }
 }
 
 impl Ipv6Gate {
@@ -59,12 +135,11 @@ impl Ipv6Gate {
             sysctl_root,
             history: Ipv6History::load(IPV6_RANGES.at(data_dir).reporting_to(&notes)),
             notes,
+            admission: Admission::Unwanted,
             free_range: None,
             policy_range: PolicyRange::Unsent,
             kernel_check: None,
-            is_refused: false,
-            has_earlier_range: false,
-            overlaps: BTreeMap::new(),
+            other_ranges: BTreeMap::new(),
         }
     }
 
@@ -75,26 +150,69 @@ impl Ipv6Gate {
         wanted: Option<Ipv6Range>,
         policies: &PolicyHandle,
     ) {
-        let mut refusal = wanted.and_then(|range| self.check(spec.options.names, range, spec.mtu));
-        if let Err(error) = self.inform_policies(wanted, policies).await
-            && wanted.is_some()
-        {
-            refusal = Some(format!("network policies cannot cover them: {error}"));
-        }
+        self.admission = match wanted {
+            Some(range) => self.decide(spec.options.names, spec.mtu, range, policies).await,
+            None => {
+                // Pods get no IPv6 either way, and the next spec retries.
+                let _ = self.policy_range.send(None, policies).await;
+                Admission::Unwanted
+            }
+        };
 
-        self.is_refused = refusal.is_some();
-        spec.options.ipv6 = if self.is_refused { None } else { wanted };
-
-        // A refused range gets an `unreachable` route. Otherwise the node's own packets to pods would take
-        // its default route, unencrypted. The range must have passed the check for overlaps, or that route
-        // would block another network.
-        let blocks_range = self.is_refused && self.free_range == wanted && self.accepts_routes();
-        let blocked = if blocks_range { wanted } else { None };
-        spec.options.unreachable_ipv6 = blocked.map(Cidr::from).into_iter().collect();
-
-        let warning = refusal.map(|reason| format!("pods of this node have no IPv6, because {reason}"));
+        let (granted, unreachable, warning) = match &self.admission {
+            Admission::Unwanted => (None, None, None),
+            Admission::Granted(range) => (Some(*range), None, None),
+            Admission::Refused { reason, unreachable } => (None, *unreachable, Some(reason.to_string())),
+        };
+        spec.options.ipv6 = granted;
+        spec.options.unreachable_ipv6 = unreachable.map(Cidr::from).into_iter().collect();
         self.notes.set(ProblemKind::NoIpv6, warning);
         self.notes.show(ProblemKind::Ipv6Mtu, narrow_paths(spec));
+    }
+
+    /// Checks the kernel, the routes and the policies. Each check runs even if an earlier one has failed, so
+    /// the policies always learn the range.
+    async fn decide(
+        &mut self,
+        names: &Names,
+        mtu: u32,
+        range: Ipv6Range,
+        policies: &PolicyHandle,
+    ) -> Admission {
+        let kernel = KernelCheck::run(&self.sysctl_root, mtu);
+        let obstacle = kernel.obstacle.clone();
+        self.kernel_check = Some(kernel);
+
+        let routes = self.check_routes(names, range);
+        // An `unreachable` route for any other range could block another network.
+        let free = if matches!(routes, RouteCheck::Free) { Some(range) } else { None };
+        self.free_range = free.or(self.free_range);
+
+        let covered = self.policy_range.send(Some(range), policies).await;
+        let reason = if let Err(error) = covered {
+            Refusal::Policies(error)
+        } else if let RouteCheck::Failed(refusal) = routes {
+            refusal
+        } else if let Some(obstacle) = obstacle {
+            Refusal::Kernel(obstacle)
+        } else {
+            return Admission::Granted(range);
+        };
+        Admission::Refused { reason, unreachable: free }
+    }
+
+    fn check_routes(&self, names: &Names, range: Ipv6Range) -> RouteCheck {
+        if !self.accepts_routes() {
+            return RouteCheck::Skipped;
+        }
+        if self.free_range == Some(range) {
+            return RouteCheck::Free;
+        }
+        match overlap::find_if_unused(names, range.cidr()) {
+            Ok(None) => RouteCheck::Free,
+            Ok(Some(overlap)) => RouteCheck::Failed(Refusal::Overlap(overlap)),
+            Err(error) => RouteCheck::Failed(Refusal::UnlistedRoutes(error)),
+        }
     }
 
     /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the
@@ -110,43 +228,36 @@ impl Ipv6Gate {
         self.history.save();
 
         let mut others = self.history.ranges();
-        // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for an
-        // earlier range.
-        others.retain(|range| own.map_or_else(|| of_peers.contains(range), |own| own != *range));
-        self.overlaps.retain(|range, _| others.contains(range));
+        match own {
+            Some(own) => others.retain(|range| *range != own),
+            // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for
+            // an earlier range.
+            None => others.retain(|range| of_peers.contains(range)),
+        }
+        self.other_ranges.retain(|range, _| others.contains(range));
+        if others.is_empty() || !self.accepts_routes() {
+            return;
+        }
+
+        let names = spec.options.names;
         for range in others {
-            // A peer's wrong prefix must not block a network of this node.
-            if self.accepts_routes() && !self.overlaps_route(spec.options.names, range) {
+            let routing = *self.other_ranges.entry(range).or_insert_with(|| OtherRange::decide(names, range));
+            if routing == OtherRange::Unreachable {
                 spec.options.unreachable_ipv6.insert(range);
             }
         }
     }
 
-    /// Returns whether a route of another program overlaps a range, from the cache if possible. If the routes
-    /// cannot be listed, the range is blocked, because packets to it could otherwise leave unencrypted.
-    fn overlaps_route(&mut self, names: &Names, range: Cidr) -> bool {
-        *self.overlaps.entry(range).or_insert_with(|| matches!(overlap::find(names, range), Ok(Some(_))))
-    }
-
-    /// Passes the range, or that there is none, to the network policies, unless they have it already.
-    async fn inform_policies(
-        &mut self,
-        range: Option<Ipv6Range>,
-        policies: &PolicyHandle,
-    ) -> std::io::Result<()> {
-        if self.policy_range != PolicyRange::Accepted(range) {
-            self.has_earlier_range = policies.set_ipv6(range).await?;
-            self.policy_range = PolicyRange::Accepted(range);
-        }
-        Ok(())
-    }
-
     /// Warns while the kernel refuses to give up an earlier prefix. `health` must be that of the newest spec.
     pub fn report(&mut self, health: &NodeHealth) {
-        if health.is_applied {
-            self.has_earlier_range = false;
-        }
-        let problem = if self.has_earlier_range { health.problems.first() } else { None };
+        let problem = match self.policy_range {
+            PolicyRange::Replacing(range) if health.is_applied => {
+                self.policy_range = PolicyRange::Settled(range);
+                None
+            }
+            PolicyRange::Replacing(_) => health.problems.first(),
+            PolicyRange::Unsent | PolicyRange::Settled(_) => None,
+        };
         let warning = problem.map(|problem| {
             format!("IPv6 packets of pods may be dropped, because the node cannot give up its earlier prefix: {problem}")
         });
@@ -155,25 +266,9 @@ impl Ipv6Gate {
 
     /// Returns whether [`Self::admit`] may decide differently now.
     pub(crate) fn is_outdated(&self) -> bool {
-        let has_changed = |last: &KernelCheck| ipv6::obstacle(&self.sysctl_root, last.mtu) != last.obstacle;
-        self.is_refused
+        matches!(self.admission, Admission::Refused { .. })
             || self.history.is_outdated(Instant::now())
-            || self.kernel_check.as_ref().is_some_and(has_changed)
-    }
-
-    /// Returns why pods cannot have this range: a route that overlaps it, or a setting of the kernel.
-    /// Remembers both checks.
-    fn check(&mut self, names: &Names, range: Ipv6Range, mtu: u32) -> Option<String> {
-        let kernel_obstacle = ipv6::obstacle(&self.sysctl_root, mtu);
-        self.kernel_check = Some(KernelCheck { mtu, obstacle: kernel_obstacle.clone() });
-        if self.accepts_routes() && self.free_range != Some(range) {
-            match overlap::find_if_unused(names, range.cidr()) {
-                Ok(None) => self.free_range = Some(range),
-                Ok(Some(overlap)) => return Some(overlap.to_string()),
-                Err(error) => return Some(format!("the agent {error}")),
-            }
-        }
-        kernel_obstacle
+            || self.kernel_check.as_ref().is_some_and(|check| check.is_outdated(&self.sysctl_root))
     }
 
     /// Returns whether the kernel has IPv6 enabled, whatever the pods' MTU is. Then it can hold an IPv6

@@ -113,8 +113,7 @@ impl NodeSync {
                 }
                 Ok(()) = self.hidden.changed() => self.apply().await,
                 Ok(()) = containers.changed() => {
-                    let snapshot = self.snapshots.borrow().clone();
-                    if snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations {
+                    if self.has_outdated_translations() {
                         self.apply().await;
                     }
                     continue;
@@ -157,7 +156,11 @@ impl NodeSync {
     /// Returns the pods that have sent the most since the last call, each with its bits per second.
     async fn top_senders(&self, send_rates: &mut SendRates) -> BTreeMap<String, u64> {
         let rates = send_rates.measure(self.options.names, Instant::now());
-        let pods = if rates.is_empty() { Vec::new() } else { self.node.pods().await.unwrap_or_default() };
+        if rates.is_empty() {
+            return BTreeMap::new();
+        }
+        // The list is only a hint, and the next interval measures again.
+        let Ok(pods) = self.node.pods().await else { return BTreeMap::new() };
         pods.iter()
             .filter_map(|pod| rates.get(&pod.host_interface).map(|&rate| (pod_label(pod), rate)))
             .collect()
@@ -198,6 +201,11 @@ impl NodeSync {
         if let Err(error) = self.node.wait_applied().await {
             tracing::warn!(%error, "packets of some pods are lost until the agent runs again");
         }
+    }
+
+    fn has_outdated_translations(&self) -> bool {
+        let snapshot = self.snapshots.borrow().clone();
+        snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations
     }
 
     /// Returns [`HostOptions::translations`]. A snapshot lacks the newest containers, and the identities lack
@@ -253,7 +261,7 @@ impl NodeSync {
         self.notes.set(ProblemKind::Ipv6Only, refusal);
     }
 
-    /// Publishes the node's status if it has changed.
+    /// Reads the reconciler's state, and publishes the node's status if it has changed.
     async fn report(&mut self, counters: &mut Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
         counters.drops.update(self.node.counters().await);
@@ -262,23 +270,40 @@ impl NodeSync {
         self.ipv6.report(&health);
         self.report_refusals(&health);
 
-        let bridge = self.node.bridge();
-        let mut warnings = health.foreign_firewall;
-        warnings.extend(health.foreign_routes);
+        let status = self.node_status(health, counters);
+        if *self.status.borrow() != status {
+            self.status.send_replace(status);
+            // If the queue is full, its inputs cause an update anyway.
+            let _ = self.inputs.try_send(Input::Refresh);
+        }
+    }
+
+    /// Returns the warnings about other programs, the flow cache, the store and the counters.
+    fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
+        let mut warnings = health.foreign_firewall.clone();
+        warnings.extend(health.foreign_routes.iter().cloned());
         warnings.extend(self.flow_cache.warning());
-        warnings.extend(self.presence.check().err().map(|store_is_gone| store_is_gone.to_string()));
+        if let Err(store_is_gone) = self.presence.check() {
+            warnings.push(store_is_gone.to_string());
+        }
         warnings.extend(counters.warning());
+        warnings
+    }
+
+    fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
+        let bridge = self.node.bridge();
+        let mut warnings = self.warnings(&health, counters);
         let policies = self.policies.status();
+        let has_lost_tables = health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME);
         // Network policies have their own warning, with the same advice.
-        if policies.is_none() && health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME)
-        {
+        if has_lost_tables && policies.is_none() {
             warnings.push(FLUSH_WARNING.to_owned());
         }
 
         let dropped_pods = &counters.dropped_pods.value;
         let drops =
             counters.drops.value.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
-        let status = NodeStatus {
+        NodeStatus {
             bridge: self.options.names.bridge.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
@@ -302,19 +327,16 @@ impl NodeSync {
                 .collect(),
             top_senders: counters.top_senders.clone(),
             vxlan_peers: counters.received.value.clone(),
-        };
-
-        if *self.status.borrow() != status {
-            self.status.send_replace(status);
-            // If the queue is full, its inputs cause an update anyway.
-            let _ = self.inputs.try_send(Input::Refresh);
         }
     }
 }
 
 /// Names a pod whose packets are dropped, and the address that it has claimed.
 fn dropped_label((pod, claimed): &(PodPort, Option<IpAddr>)) -> String {
-    pod_label(pod) + &claimed.map(|address| format!(" announced {address}")).unwrap_or_default()
+    match claimed {
+        Some(address) => format!("{} announced {address}", pod_label(pod)),
+        None => pod_label(pod),
+    }
 }
 
 /// Returns the name and the address of a pod. Other containers are named by their port.
