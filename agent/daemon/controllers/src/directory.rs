@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::AddressAllocator as _;
 use weave_dns::{Domain, NameError, NameRegistry, Server, ServiceRegistry, is_announcement};
-use weave_event_loop::Input;
+use weave_event_loop::{Input, internal};
 use weave_node::multicast::Members;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -47,6 +47,21 @@ pub struct DnsParts {
     pub names: NameRegistry,
     pub services: ServiceRegistry,
     pub server: Arc<Server>,
+}
+
+impl DnsParts {
+    /// Returns the domain and the address of the server, without names.
+    fn settings(&self) -> DnsStatus {
+        DnsStatus {
+            domain: Some(self.domain.to_string()),
+            address: self.server.address(),
+            ..DnsStatus::default()
+        }
+    }
+
+    async fn save_names(&self) -> Result<(), Failure> {
+        self.names.save().await.map_err(internal)
+    }
 }
 
 impl DirectoryAdapter {
@@ -85,27 +100,31 @@ impl DirectoryAdapter {
 
     /// Carries out the operator's request about DNS names.
     pub async fn dns(&self, request: DnsRequest, addresses: &AllocatorAdapter) -> Result<DnsStatus, Failure> {
-        let mut status = DnsStatus::default();
-        let Some(DnsParts { domain, names, server, .. }) = &self.dns else {
-            if matches!(request, DnsRequest::Add(_) | DnsRequest::Remove(_)) {
-                let message = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
-                return Err(Failure::new(FailureCode::Refused, message));
-            }
-            return Ok(status);
+        let Some(dns) = &self.dns else {
+            return match request {
+                DnsRequest::Settings | DnsRequest::List => Ok(DnsStatus::default()),
+                DnsRequest::Add(_) | DnsRequest::Remove(_) => {
+                    let message = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
+                    Err(Failure::new(FailureCode::Refused, message))
+                }
+            };
         };
 
-        status.domain = Some(domain.to_string());
-        status.address = server.address();
+        let settings = dns.settings();
         match request {
-            DnsRequest::Settings => return Ok(status),
-            DnsRequest::List => return Ok(DnsStatus { names: all_names(server), ..status }),
-            DnsRequest::Add(selection) => add_names(names, selection, addresses).await?,
+            DnsRequest::Settings => Ok(settings),
+            DnsRequest::List => Ok(DnsStatus { names: all_names(&dns.server), ..settings }),
+            DnsRequest::Add(selection) => {
+                add_names(&dns.names, selection, addresses).await?;
+                dns.save_names().await?;
+                Ok(settings)
+            }
             DnsRequest::Remove(selection) => {
-                status.unchanged = !names.remove(&selection).map_err(|error| invalid(&error))?
+                let has_removed = dns.names.remove(&selection).map_err(|error| invalid(&error))?;
+                dns.save_names().await?;
+                Ok(DnsStatus { unchanged: !has_removed, ..settings })
             }
         }
-        names.save().await.map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
-        Ok(status)
     }
 
     /// Returns the multicast groups, each with its pods on this node and the other nodes that have members.
@@ -118,22 +137,36 @@ impl DirectoryAdapter {
         };
 
         let status = complete_status(&addresses.status).await;
-        let nicknames: BTreeMap<_, _> =
-            status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
-
-        let mut groups = BTreeMap::new();
-        let empty = |group| GroupStatus { group, pods: Vec::new(), nodes: Vec::new() };
-        for (&group, ports) in members.borrow().iter().flatten() {
-            let pods: BTreeSet<_> = ports.iter().map(|port| member_label(&status, port)).collect();
-            groups.insert(group, GroupStatus { pods: pods.into_iter().collect(), ..empty(group) });
-        }
-        for (&peer, listed) in self.directory.borrow().iter().filter(|(peer, _)| **peer != status.name) {
-            for &group in listed.listing.entries.groups.iter().flatten() {
-                let nickname = nicknames.get(&peer).map(|&nickname| nickname.clone());
-                groups.entry(group).or_insert_with(|| empty(group)).nodes.push(MemberNode { peer, nickname });
-            }
-        }
+        let mut groups = local_groups(members.borrow().as_ref(), &status);
+        add_member_nodes(&mut groups, &self.directory.borrow(), &status);
         Ok(groups.into_values().collect())
+    }
+}
+
+/// Returns the groups that have members on this node. `members` is `None` until the kernel's groups are read.
+fn local_groups(members: Option<&Members>, status: &Status) -> BTreeMap<IpAddr, GroupStatus> {
+    let mut groups = BTreeMap::new();
+    for (&group, ports) in members.into_iter().flatten() {
+        let pods: BTreeSet<_> = ports.iter().map(|port| member_label(status, port)).collect();
+        groups.insert(group, GroupStatus { group, pods: pods.into_iter().collect(), nodes: Vec::new() });
+    }
+    groups
+}
+
+/// Adds each other node to the groups that it lists.
+fn add_member_nodes(groups: &mut BTreeMap<IpAddr, GroupStatus>, directory: &Directory, status: &Status) {
+    let nicknames: BTreeMap<_, _> =
+        status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
+    for (&peer, listed) in directory.iter().filter(|(peer, _)| **peer != status.name) {
+        for &group in listed.listing.entries.groups.iter().flatten() {
+            let nickname = nicknames.get(&peer).map(|&nickname| nickname.clone());
+            let entry = groups.entry(group).or_insert_with(|| GroupStatus {
+                group,
+                pods: Vec::new(),
+                nodes: Vec::new(),
+            });
+            entry.nodes.push(MemberNode { peer, nickname });
+        }
     }
 }
 
@@ -182,8 +215,13 @@ async fn add_names(
         }
     }
     names.add(&selection).map_err(|error| invalid(&error))?;
-    // The container may have ended meanwhile.
-    own_address(addresses, &key).await.map(drop).inspect_err(|_| names.remove_container(&key))
+
+    // The container may have ended meanwhile. Then nothing else would remove its new names.
+    if let Err(failure) = own_address(addresses, &key).await {
+        names.remove_container(&key);
+        return Err(failure);
+    }
+    Ok(())
 }
 
 /// Returns the address that this node has allocated to a container's interface.
@@ -191,7 +229,7 @@ async fn own_address(addresses: &AllocatorAdapter, key: &AttachmentKey) -> Resul
     match addresses.lookup(key.clone()).await {
         Ok(Some(allocation)) => Ok(allocation.address),
         Ok(None) => Err(Failure::new(FailureCode::NotFound, "the container has no address of this node")),
-        Err(error) => Err(Failure::new(FailureCode::Internal, error.to_string())),
+        Err(error) => Err(internal(error)),
     }
 }
 
