@@ -7,9 +7,11 @@ use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
 use weave_peer::signed_query::{self, AnswerKey};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
+use weave_proto::peer::members::MemberList;
 use weave_proto::peer::query::SignedQuery;
 use weave_proto::{PeerKey, PeerName};
 use weave_router::QueryResult;
+use weave_settings::table::FLOW_READERS;
 use weave_state_files::identity::Identity;
 
 /// Returns true if the answer can show with whom a node or its containers communicate.
@@ -27,11 +29,12 @@ enum FlowReaders {
 }
 
 impl FlowReaders {
-    /// Skips an item that is no peer name. It admits no node.
-    fn parse(setting: &str) -> Self {
-        match setting {
-            "all" => Self::All,
-            names => Self::Listed(names.split(',').filter_map(|name| name.parse().ok()).collect()),
+    fn from_list(list: &MemberList) -> Self {
+        match list.settings.value.get(FLOW_READERS.name).map(String::as_str) {
+            None => Self::Listed(Vec::new()),
+            Some("all") => Self::All,
+            // An item that is no peer name admits no node.
+            Some(names) => Self::Listed(names.split(',').filter_map(|name| name.parse().ok()).collect()),
         }
     }
 }
@@ -96,23 +99,13 @@ impl LogAccess {
             return Err(Failure::new(FailureCode::Denied, message));
         }
 
-        let setting =
-            list.settings.value.get(weave_settings::table::FLOW_READERS.name).map_or("", String::as_str);
-        let FlowReaders::Listed(mut readers) = FlowReaders::parse(setting) else { return Ok(()) };
-        if from == list.admin_node.value || readers.contains(&from) {
-            return Ok(());
+        match FlowReaders::from_list(&list) {
+            FlowReaders::All => Ok(()),
+            FlowReaders::Listed(readers) if from == list.admin_node.value || readers.contains(&from) => {
+                Ok(())
+            }
+            FlowReaders::Listed(readers) => Err(not_a_reader(&list, &readers, from)),
         }
-
-        // The advice keeps the present readers.
-        readers.push(from);
-        let host_name = |peer: &PeerName| Some(list.member(*peer)?.nickname.as_str());
-        let message = format!(
-            "in a locked mesh, only the admin node and the flow-readers see other nodes' connections and settings. To allow it, run \
-             `weave set flow-readers={}` on {}",
-            Vec::from_iter(readers.iter().filter_map(host_name)).join(","),
-            host_name(&list.admin_node.value).unwrap_or("the admin node")
-        );
-        Err(Failure::new(FailureCode::Denied, message))
     }
 
     /// Returns the sealed answer as a text in JSON.
@@ -121,6 +114,19 @@ impl LogAccess {
             .ok_or_else(|| Failure::new(FailureCode::Invalid, "the query's key for the answer is invalid"))?;
         Ok(format!("\"{sealed}\""))
     }
+}
+
+/// Returns the denial for a member that is no reader. Its advice keeps the present `readers`.
+fn not_a_reader(list: &MemberList, readers: &[PeerName], denied: PeerName) -> Failure {
+    let host_name = |peer: PeerName| Some(list.member(peer)?.nickname.as_str());
+    let names: Vec<_> = readers.iter().copied().chain([denied]).filter_map(host_name).collect();
+    let message = format!(
+        "in a locked mesh, only the admin node and the flow-readers see other nodes' connections and settings. To allow it, run \
+         `weave set flow-readers={}` on {}",
+        names.join(","),
+        host_name(list.admin_node.value).unwrap_or("the admin node")
+    );
+    Failure::new(FailureCode::Denied, message)
 }
 
 #[cfg(test)]

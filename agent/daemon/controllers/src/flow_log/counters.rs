@@ -38,16 +38,42 @@ pub(super) struct CounterReader {
     netfilter: Option<Netlink>,
     /// When the last reading began.
     last_read: Option<Instant>,
-    /// The handles of the tables that had counters then.
-    handles: BTreeMap<&'static str, Vec<u8>>,
-    /// The tables of the last run, until the first reading.
-    inherited: BTreeMap<&'static str, InheritedTable>,
+    /// The firewall's table, and that of the network policies.
+    tables: [CountingTable; 2],
+}
+
+/// A table of nftables that counts connections.
+#[derive(Debug)]
+struct CountingTable {
+    name: &'static str,
+    /// What happens to the connections that it counts.
+    verdict: Verdict,
+    /// The table that the last reading has found. `None` if that had no counters.
+    last_read: Option<TableInstance>,
+    /// The table of the last run, until the first reading.
+    inherited: Option<InheritedTable>,
+}
+
+/// Tells a table from an earlier one with the same name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum TableInstance {
+    Missing,
+    /// The kernel's `NFTA_TABLE_HANDLE`.
+    Handle(Vec<u8>),
+}
+
+impl TableInstance {
+    fn read(netfilter: &Netlink, table: &str) -> Result<Self, KernelError> {
+        let listed = list(netfilter, kind::TABLE, TableFamily::Inet, &[table])?;
+        let handle = listed.first().and_then(|table| table.value(NFTA_TABLE_HANDLE));
+        Ok(handle.map_or(Self::Missing, |handle| Self::Handle(handle.to_vec())))
+    }
 }
 
 /// A table as the agent has found it at its start. A new version or other options make the agent replace it.
 #[derive(Debug)]
 struct InheritedTable {
-    handle: Vec<u8>,
+    instance: TableInstance,
     counters: Vec<FlowCounter>,
     read_at_ms: u64,
 }
@@ -61,7 +87,7 @@ impl InheritedTable {
                 for_each_counter(&netfilter, table, set, family, |counter| counters.push(counter))?;
             }
         }
-        Ok(Self { handle: table_handle(&netfilter, table)?, counters, read_at_ms: now_ms() })
+        Ok(Self { instance: TableInstance::read(&netfilter, table)?, counters, read_at_ms: now_ms() })
     }
 }
 
@@ -89,14 +115,10 @@ impl Findings {
 
 impl CounterReader {
     pub(super) fn new(policies: PolicyHandle, snapshots: watch::Receiver<Option<NodeSnapshot>>) -> Self {
+        // After a failure, the first reading opens the socket again, and reports the error.
         let netfilter = Netlink::open_netfilter().ok();
-        // If the kernel refuses this reading, it also refuses the first round's, which reports that.
-        let mut inherited = BTreeMap::new();
-        for table in [TABLE, POLICY_TABLE] {
-            if let Ok(found) = InheritedTable::read(table) {
-                inherited.insert(table, found);
-            }
-        }
+        let tables =
+            [CountingTable::new(TABLE, Verdict::Allowed), CountingTable::new(POLICY_TABLE, Verdict::Denied)];
         Self {
             baseline: None,
             findings: Findings::default(),
@@ -104,8 +126,7 @@ impl CounterReader {
             snapshots,
             netfilter,
             last_read: None,
-            handles: BTreeMap::new(),
-            inherited,
+            tables,
         }
     }
 
@@ -141,83 +162,128 @@ impl CounterReader {
         let families = IpFamily::enabled(has_ipv6);
         let pause = self.last_read.replace(Instant::now()).map_or(Duration::MAX, |last| last.elapsed());
 
-        self.read_table(&netfilter, TABLE, families)?;
-        self.read_table(&netfilter, POLICY_TABLE, families)?;
         if let Some(baseline) = &mut self.baseline {
-            baseline.end_reading();
+            let mut tally = Tally { baseline, findings: &mut self.findings, policies: &self.policies };
+            for table in &mut self.tables {
+                table.read(&netfilter, families, &mut tally)?;
+            }
+            tally.baseline.end_reading();
         }
-
         for &family in families {
-            for_each_counter(&netfilter, POLICY_TABLE, CounterSet::Untracked, family, |counter| {
-                if let Some(source) = counter.source
-                    && let Some(time_ms) = time_if_new(&counter, pause)
-                {
-                    self.findings.untracked.insert(source, time_ms);
-                }
-            })?;
-            for_each_counter(&netfilter, TABLE, CounterSet::LateReplies, family, |counter| {
-                if let Some(time_ms) = time_if_new(&counter, pause) {
-                    self.findings.push(Sighting::late_reply(&counter, time_ms), &self.policies);
-                }
-            })?;
+            self.read_recent_packets(&netfilter, family, pause)?;
         }
         self.netfilter = Some(netfilter);
         Ok(())
     }
 
-    fn read_table(
+    /// Reads the untracked packets and the late replies that have arrived during the `pause`.
+    fn read_recent_packets(
         &mut self,
         netfilter: &Netlink,
-        table: &'static str,
-        families: &[IpFamily],
+        family: IpFamily,
+        pause: Duration,
     ) -> Result<(), KernelError> {
-        let Self { baseline: Some(baseline), findings, policies, handles, inherited, .. } = self else {
-            return Ok(());
-        };
-        let verdict = if table == POLICY_TABLE { Verdict::Denied } else { Verdict::Allowed };
-        let handle = table_handle(netfilter, table)?;
-
-        // A table that the agent has replaced at its start is gone, but its counters were read before.
-        if let Some(replaced) = inherited.remove(table).filter(|found| found.handle != handle) {
-            for counter in &replaced.counters {
-                if let Some(sighting) = baseline.update(counter, verdict, replaced.read_at_ms) {
-                    findings.push(sighting, policies);
-                }
+        for_each_counter(netfilter, POLICY_TABLE, CounterSet::Untracked, family, |counter| {
+            if let Some(source) = counter.source
+                && let Some(time_ms) = time_if_new(&counter, pause)
+            {
+                self.findings.untracked.insert(source, time_ms);
             }
-            baseline.forget_table(verdict);
+        })?;
+        for_each_counter(netfilter, TABLE, CounterSet::LateReplies, family, |counter| {
+            if let Some(time_ms) = time_if_new(&counter, pause) {
+                self.findings.push(Sighting::late_reply(&counter, time_ms), &self.policies);
+            }
+        })
+    }
+}
+
+/// Turns counters into findings during one reading.
+struct Tally<'a> {
+    baseline: &'a mut Baseline,
+    findings: &'a mut Findings,
+    policies: &'a PolicyHandle,
+}
+
+impl Tally<'_> {
+    /// Adds the connections that a counter has gained since the baseline.
+    fn add(&mut self, counter: &FlowCounter, verdict: Verdict, read_at_ms: u64) {
+        if let Some(sighting) = self.baseline.update(counter, verdict, read_at_ms) {
+            self.findings.push(sighting, self.policies);
         }
-        // A table that was replaced since the last reading has lost what it counted meanwhile.
-        let last_handle = handles.remove(table);
-        if last_handle.is_some_and(|last| last != handle) {
-            baseline.forget_table(verdict);
-            findings.losses.insert(Loss::Counters);
-        }
+    }
+}
+
+impl CountingTable {
+    fn new(name: &'static str, verdict: Verdict) -> Self {
+        // If the kernel refuses this reading, it also refuses the first round's, which reports that.
+        Self { name, verdict, last_read: None, inherited: InheritedTable::read(name).ok() }
+    }
+
+    fn read(
+        &mut self,
+        netfilter: &Netlink,
+        families: &[IpFamily],
+        tally: &mut Tally<'_>,
+    ) -> Result<(), KernelError> {
+        let instance = TableInstance::read(netfilter, self.name)?;
+        self.handle_replacement(&instance, tally);
 
         for set in CounterSet::ALL {
             for &family in families {
                 let mut counters = 0;
-                for_each_counter(netfilter, table, set, family, |counter| {
+                for_each_counter(netfilter, self.name, set, family, |counter| {
                     counters += 1;
-                    if let Some(sighting) = baseline.update(&counter, verdict, now_ms()) {
-                        findings.push(sighting, policies);
-                    }
+                    tally.add(&counter, self.verdict, now_ms());
                 })?;
                 if counters > 0 {
-                    handles.insert(table, handle.clone());
+                    self.last_read = Some(instance.clone());
                 }
+
                 if set == CounterSet::Keys && counters >= CROWDED_KEYS {
-                    // All pods can add keys again. The connections since the reading are lost.
-                    clear_set(netfilter, table, &set.name(family))?;
-                    baseline.forget_keys(family, verdict);
-                    findings.losses.insert(Loss::Overflow);
+                    self.clear_keys(netfilter, family, tally)?;
                 }
-                if matches!(set, CounterSet::SourceExcess | CounterSet::DestinationExcess)
-                    && counters >= MAX_SHARES
-                {
-                    findings.losses.insert(Loss::Overflow);
+                let holds_shares = matches!(set, CounterSet::SourceExcess | CounterSet::DestinationExcess);
+                if holds_shares && counters >= MAX_SHARES {
+                    tally.findings.losses.insert(Loss::Overflow);
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Restarts the baseline if the `present` table has replaced an earlier one.
+    fn handle_replacement(&mut self, present: &TableInstance, tally: &mut Tally<'_>) {
+        let inherited = self.inherited.take();
+        let last_read = self.last_read.take();
+
+        // A table that the agent has replaced at its start is gone, but its counters were read before.
+        if let Some(inherited) = inherited
+            && inherited.instance != *present
+        {
+            for counter in &inherited.counters {
+                tally.add(counter, self.verdict, inherited.read_at_ms);
+            }
+            tally.baseline.forget_table(self.verdict);
+        }
+        // A table that was replaced since the last reading has lost what it counted meanwhile.
+        if last_read.is_some_and(|last| last != *present) {
+            tally.baseline.forget_table(self.verdict);
+            tally.findings.losses.insert(Loss::Counters);
+        }
+    }
+
+    /// Empties a crowded set of keys, so that all pods can add keys again. The connections since the reading
+    /// are lost.
+    fn clear_keys(
+        &self,
+        netfilter: &Netlink,
+        family: IpFamily,
+        tally: &mut Tally<'_>,
+    ) -> Result<(), KernelError> {
+        clear_set(netfilter, self.name, &CounterSet::Keys.name(family))?;
+        tally.baseline.forget_keys(family, self.verdict);
+        tally.findings.losses.insert(Loss::Overflow);
         Ok(())
     }
 }
@@ -231,17 +297,11 @@ fn time_if_new(counter: &FlowCounter, pause: Duration) -> Option<u64> {
     Some(now_ms().saturating_sub(idle_ms))
 }
 
-/// Returns whether the kernel has the table that counts allowed connections.
+/// Returns whether the kernel has the table that counts allowed connections. One that cannot be read counts
+/// as missing, because its counters are lost, too. Each round reports that error.
 pub(super) fn has_table() -> bool {
-    Netlink::open_netfilter()
-        .and_then(|netfilter| table_handle(&netfilter, TABLE))
-        .is_ok_and(|handle| !handle.is_empty())
-}
-
-/// Returns the number of a table. It is empty if the kernel has no such table.
-fn table_handle(netfilter: &Netlink, table: &str) -> Result<Vec<u8>, KernelError> {
-    let listed = list(netfilter, kind::TABLE, TableFamily::Inet, &[table])?;
-    Ok(listed.first().and_then(|table| table.value(NFTA_TABLE_HANDLE)).unwrap_or_default().to_vec())
+    let instance = Netlink::open_netfilter().and_then(|netfilter| TableInstance::read(&netfilter, TABLE));
+    matches!(instance, Ok(TableInstance::Handle(_)))
 }
 
 fn for_each_counter(

@@ -24,8 +24,7 @@ use crate::identity::{Identities, to_pod};
 pub struct LocalEnds {
     node_name: String,
     allocations: watch::Receiver<Vec<Allocation>>,
-    /// `None` in Kubernetes.
-    dns_names: Option<NameRegistry>,
+    platform: Platform,
     identities: Identities,
     /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that
     /// form.
@@ -34,14 +33,28 @@ pub struct LocalEnds {
     known: Arc<Mutex<HolderState>>,
 }
 
+/// What runs on this node.
+#[derive(Debug, Clone)]
+enum Platform {
+    Kubernetes,
+    /// Containers of Docker or podman, with their DNS names.
+    Containers(NameRegistry),
+}
+
+/// One holder of an address.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct HolderKey {
+    address: IpAddr,
+    id: String,
+}
+
 #[derive(Debug, Default)]
 struct HolderState {
     holders: Holders,
     /// The pods whose addresses are from another IPAM plugin. The allocator does not know them.
     external: Vec<AllocationStatus>,
-    /// The holders with provisional names, by address and ID. The proper name of a short job may be known
-    /// only after its end.
-    unnamed: BTreeMap<(IpAddr, String), AllocationStatus>,
+    /// The holders with provisional names. The proper name of a short job may be known only after its end.
+    unnamed: BTreeMap<HolderKey, AllocationStatus>,
 }
 
 impl LocalEnds {
@@ -56,7 +69,7 @@ impl LocalEnds {
         Self {
             node_name,
             allocations,
-            dns_names,
+            platform: dns_names.map_or(Platform::Kubernetes, Platform::Containers),
             identities,
             merges_replicas: false,
             data_dir,
@@ -71,7 +84,10 @@ impl LocalEnds {
         let mut own_pods = self.identities.own_pods().subscribe();
         let mut containers = self.identities.local();
         let mut departed = self.identities.departed();
-        let mut names = self.dns_names.as_ref().map(NameRegistry::subscribe);
+        let mut names = match &self.platform {
+            Platform::Containers(names) => Some(names.subscribe()),
+            Platform::Kubernetes => None,
+        };
         loop {
             self.update();
             tokio::select! {
@@ -112,17 +128,20 @@ impl LocalEnds {
 
     /// Notes the new holder of an address. Returns when the one before it has left.
     pub(super) fn note_arrival(&self, address: IpAddr) -> Option<u64> {
-        let id = self
-            .allocations
-            .borrow()
-            .iter()
-            .find(|allocation| allocation.address == address)
-            .map(|allocation| allocation.key.container.clone());
         // One update notes all pods that start together.
-        if !id.is_some_and(|id| self.known().holders.is_held_by(address, &id)) {
+        let is_noted =
+            self.allocated_to(address).is_some_and(|id| self.known().holders.is_held_by(address, &id));
+        if !is_noted {
             self.refresh(address);
         }
         self.known().holders.last_departure_ms(address)
+    }
+
+    /// Returns the ID of the container to which the allocator has given an address.
+    fn allocated_to(&self, address: IpAddr) -> Option<String> {
+        let allocations = self.allocations.borrow();
+        let allocation = allocations.iter().find(|allocation| allocation.address == address)?;
+        Some(allocation.key.container.clone())
     }
 
     /// Notes the present holder of an address, with its present name.
@@ -141,44 +160,58 @@ impl LocalEnds {
     }
 
     const fn is_in_kubernetes(&self) -> bool {
-        self.dns_names.is_none()
+        matches!(self.platform, Platform::Kubernetes)
     }
 
     fn known(&self) -> MutexGuard<'_, HolderState> {
         lock(&self.known)
     }
 
+    /// Notes the present holders of all addresses, and the names of former ones that have become known.
     fn update(&self) {
         // The lock comes first, so that no update overwrites a newer one.
         let mut known = self.known();
-        let mut allocations = known.external.clone();
-        for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
-            allocations.push(to_status(key, *address, port.as_ref()));
-        }
-        if let Some(names) = &self.dns_names {
-            names.describe(&mut allocations);
-        }
+        let HolderState { holders, external, unnamed } = &mut *known;
+        let allocations = self.described_allocations(external);
 
-        let HolderState { holders, unnamed, .. } = &mut *known;
         let held: BTreeSet<_> = holders.addresses().collect();
+        let mut earlier = std::mem::take(unnamed);
         let mut occupants = BTreeMap::new();
-        let mut departed = std::mem::take(unnamed);
         for allocation in allocations {
-            let occupant = self.occupant(&allocation, held.contains(&allocation.address));
-            let key = (allocation.address, occupant.id.clone());
-            // A container loses its DNS names before its address.
-            let allocation =
-                departed.remove(&key).filter(|earlier| !earlier.names.is_empty()).unwrap_or(allocation);
             let address = allocation.address;
+            let occupant = self.occupant(&allocation, held.contains(&address));
+            let key = HolderKey { address, id: occupant.id.clone() };
+            let described = match earlier.remove(&key) {
+                // A container loses its DNS names before its address.
+                Some(before) if !before.names.is_empty() => before,
+                Some(_) | None => allocation,
+            };
             if occupant.is_provisional {
-                unnamed.insert(key, allocation);
+                unnamed.insert(key, described);
             }
             occupants.insert(address, occupant);
         }
-
         holders.update(occupants, now_ms());
-        departed.retain(|_, former| holders.rename_former(former.address, self.occupant(former, true)));
-        unnamed.append(&mut departed);
+
+        // The remaining ones have left before their names were known.
+        for (key, former) in earlier {
+            let awaits_name = holders.rename_former(former.address, self.occupant(&former, true));
+            if awaits_name {
+                unnamed.insert(key, former);
+            }
+        }
+    }
+
+    /// Returns the addresses of the `external` pods and those of the allocator, each with its DNS names.
+    fn described_allocations(&self, external: &[AllocationStatus]) -> Vec<AllocationStatus> {
+        let mut allocations = external.to_vec();
+        for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
+            allocations.push(to_status(key, *address, port.as_ref()));
+        }
+        if let Platform::Containers(names) = &self.platform {
+            names.describe(&mut allocations);
+        }
+        allocations
     }
 
     /// Returns what has an address. `was_held` is true if the address had a holder at the last update.
@@ -230,7 +263,8 @@ impl LocalEnds {
         let expects_identity = !self.is_in_kubernetes() && allocation.host_interface.is_some();
         let is_pending = container.map_or(expects_identity, |container| container.is_pending);
         // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
-        let is_provisional = is_pending || (name.is_none() && (is_endpoint(allocation) || was_held));
+        let expects_name = name.is_none() && (is_endpoint(allocation) || was_held);
+        let is_provisional = is_pending || expects_name;
         let end = End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None };
         Occupant { id, end: Arc::new(end), is_provisional }
     }

@@ -115,7 +115,7 @@ impl FlowLogHandle {
     pub async fn flows(&self, filter: FlowFilter) -> Result<NodeFlows, Failure> {
         let stopping = || Failure::new(FailureCode::Internal, "its agent is stopping");
         let (reply, answer) = oneshot::channel();
-        self.running()?.queries.send((filter, reply)).await.map_err(|_| stopping())?;
+        self.running()?.queries.send(task::Query { filter, reply }).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())
     }
 

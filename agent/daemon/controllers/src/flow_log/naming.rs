@@ -68,6 +68,24 @@ struct Pending {
     deadline_ms: u64,
 }
 
+/// What another agent is asked for.
+enum Question {
+    /// Who has these addresses of its ranges.
+    Holders(Vec<IpAddr>),
+    /// The addresses of its node outside the overlay.
+    NodeAddresses,
+}
+
+impl Question {
+    /// Returns the addresses of the query. On the wire, a query without any asks for those of the node.
+    fn addresses(&self) -> &[IpAddr] {
+        match self {
+            Self::Holders(addresses) => addresses,
+            Self::NodeAddresses => &[],
+        }
+    }
+}
+
 /// What is needed to tell the kinds of addresses apart.
 struct Network<'a> {
     snapshot: &'a NodeSnapshot,
@@ -126,33 +144,34 @@ impl Namer {
     pub(super) async fn ask_other_nodes(&mut self, snapshot: &NodeSnapshot) {
         self.remote.forget_outdated(clock::now_ms());
         let trust_ms = snapshot.table.routes.len().saturating_sub(SMALL_MESH) as u64 * TRUST_PER_PEER_MS;
-        let mut queries = self.queries(snapshot);
+        let mut queries = self.holder_questions(snapshot);
         if self.has_outside_address(snapshot) {
             let due = self.node_addresses.take_due(snapshot, clock::now_ms());
-            queries.extend(due.into_iter().map(|peer| (peer, Vec::new())));
+            queries.extend(due.into_iter().map(|peer| (peer, Question::NodeAddresses)));
         }
 
         let event_loop = &self.event_loop;
-        let asks = queries.into_iter().map(|(peer, addresses)| async move {
-            let answer = ask_holders(event_loop, peer, &addresses).await;
-            (peer, addresses, answer)
+        let asks = queries.into_iter().map(|(peer, question)| async move {
+            let answer = ask_holders(event_loop, peer, question.addresses()).await;
+            (peer, question, answer)
         });
         let asks: Vec<_> = asks.collect();
         let mut answers =
             pin!(stream::iter(asks).buffer_unordered(MAX_PARALLEL_QUERIES).take_until(sleep(ASK_TIMEOUT)));
         while !self.remote.is_full()
-            && let Some((peer, addresses, answer)) = answers.next().await
+            && let Some((peer, question, answer)) = answers.next().await
         {
+            // Without an answer, the sightings stay pending, and a later round asks again.
             let Some(answer) = answer else { continue };
-            if addresses.is_empty() {
+            if matches!(question, Question::NodeAddresses) {
                 self.node_addresses.insert(peer, &answer.node_addresses, clock::now_ms());
             }
-            self.remote.insert(&addresses, answer, trust_ms, clock::now_ms());
+            self.remote.insert(question.addresses(), answer, trust_ms, clock::now_ms());
         }
     }
 
     /// Returns the peers to ask, each with its addresses whose holders are not known.
-    fn queries(&self, snapshot: &NodeSnapshot) -> Vec<(PeerName, Vec<IpAddr>)> {
+    fn holder_questions(&self, snapshot: &NodeSnapshot) -> Vec<(PeerName, Question)> {
         let mut wanted = BTreeSet::new();
         for Sighting { key, observation } in self.pending() {
             for address in known_addresses(key) {
@@ -170,7 +189,9 @@ impl Namer {
         for route in &snapshot.table.routes {
             let in_ranges = route.ranges.iter().flat_map(|range| wanted.range(range.first()..=range.last()));
             let addresses: Vec<_> = in_ranges.copied().collect();
-            queries.extend(addresses.chunks(MAX_ADDRESSES).map(|chunk| (route.peer, chunk.to_vec())));
+            for chunk in addresses.chunks(MAX_ADDRESSES) {
+                queries.push((route.peer, Question::Holders(chunk.to_vec())));
+            }
         }
         queries.truncate(MAX_QUERIES);
         queries
@@ -236,7 +257,7 @@ impl Namer {
     /// tracking them.
     fn may_be_left_over(&self, network: &Network<'_>, Sighting { key, observation }: Sighting) -> bool {
         let has_changed = |address| {
-            let name = |time_ms| self.name(network, to_ipv4(network.snapshot.ipv6, address), time_ms);
+            let name = |time_ms| self.holder_at(network, to_ipv4(network.snapshot.ipv6, address), time_ms);
             name(observation.time_ms) != name(observation.time_ms.saturating_sub(OPEN_PRECISION_MS))
         };
         !observation.is_new() && known_addresses(key).any(has_changed)
@@ -246,7 +267,7 @@ impl Namer {
     fn flow_key(&self, network: &Network<'_>, pending: &Pending, may_wait: bool) -> Option<FlowKey> {
         let Pending { sighting, domains, .. } = pending;
         let SightingKey { source, destination, protocol, port, is_denied } = sighting.key;
-        let end = |address| self.end(network, address, sighting.observation.time_ms, may_wait);
+        let end = |address| self.flow_end(network, address, sighting.observation.time_ms, may_wait);
 
         let mut destination_end = end(destination)?;
         if let End::Outside { address, .. } = *destination_end {
@@ -257,7 +278,7 @@ impl Namer {
     }
 
     /// Returns one end of a flow. `None` if it should wait for a name.
-    fn end(
+    fn flow_end(
         &self,
         network: &Network<'_>,
         address: Option<IpAddr>,
@@ -266,7 +287,7 @@ impl Namer {
     ) -> Option<Arc<End>> {
         let Some(address) = address else { return Some(Arc::new(End::Many)) };
         let address = to_ipv4(network.snapshot.ipv6, address);
-        match self.name(network, address, time_ms) {
+        match self.holder_at(network, address, time_ms) {
             Naming::Known(end) => Some(end),
             Naming::Pending if may_wait => None,
             Naming::Pending | Naming::Nobody => {
@@ -294,7 +315,7 @@ impl Namer {
     }
 
     /// Returns who had an address at `time_ms`. An address of the overlay must be that of IPv4.
-    fn name(&self, network: &Network<'_>, address: IpAddr, time_ms: u64) -> Naming {
+    fn holder_at(&self, network: &Network<'_>, address: IpAddr, time_ms: u64) -> Naming {
         let snapshot = network.snapshot;
         let local = self.local.name(address, time_ms);
         if local != Naming::Nobody || snapshot.own_ranges.iter().any(|range| range.contains(address)) {
@@ -315,7 +336,8 @@ impl Namer {
         let explain = move |compiler: &Compiler| -> Vec<_> {
             flows.iter().map(|(sighting, flow)| explain_denial(compiler, sighting.key, flow)).collect()
         };
-        let reasons = self.policies.read(explain).await.unwrap_or_default();
+        // Without a policy engine, the flows name no policy.
+        let Some(reasons) = self.policies.read(explain).await else { return };
         for ((_, key), reason) in named.iter_mut().zip(reasons) {
             if reason.is_some() {
                 key.denied_by = reason;

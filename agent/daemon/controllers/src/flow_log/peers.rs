@@ -115,6 +115,7 @@ pub(super) async fn ask_holders(
 ) -> Option<HoldersAnswer> {
     let query = Query::Holders { addresses: addresses.to_vec() };
     match event_loop.ask(peer, &query, ASK_TIMEOUT).await {
+        // A retry would get the same unreadable answer, or the same refusal.
         Ok(text) => Some(serde_json::from_str(&text).unwrap_or_else(|_| HoldersAnswer::nobody(addresses))),
         Err(failure) if failure.code == FailureCode::Unsupported => Some(HoldersAnswer::nobody(addresses)),
         Err(failure) => {

@@ -47,7 +47,40 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_QUERIES: usize = 16;
 
 /// A query for this node's flows.
-pub(super) type Query = (FlowFilter, oneshot::Sender<NodeFlows>);
+#[derive(Debug)]
+pub(super) struct Query {
+    pub(super) filter: FlowFilter,
+    pub(super) reply: oneshot::Sender<NodeFlows>,
+}
+
+/// A round whose readings are done.
+struct Round {
+    /// `None` until the router has published the node's state. Nothing is read then.
+    snapshot: Option<NodeSnapshot>,
+    /// The queries that wait for the end of the round.
+    queries: Vec<Query>,
+}
+
+/// When the open connections are listed, and how the last listing has ended.
+#[derive(Debug)]
+struct OpenSchedule {
+    due: Instant,
+    /// When the last successful listing began.
+    last_success: Option<Instant>,
+    last_error: Option<io::Error>,
+}
+
+impl OpenSchedule {
+    /// Returns for how long a UDP connection may have been idle, and still be new to the log.
+    fn max_idle(&self) -> Duration {
+        self.last_success.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let error = self.last_error.as_ref()?;
+        Some(format!("the flow log misses connections: cannot list the open ones: {error}"))
+    }
+}
 
 /// Keeps the flow log.
 #[derive(Debug)]
@@ -65,11 +98,7 @@ pub struct FlowLogger {
     queries: mpsc::Receiver<Query>,
     query_sender: mpsc::Sender<Query>,
     status: watch::Sender<FlowLogStatus>,
-    /// When the open connections were last read. `None` before the first time.
-    last_open: Option<Instant>,
-    open_due: Instant,
-    /// Why that reading has failed.
-    open_error: Option<String>,
+    open_schedule: OpenSchedule,
     save_due: Instant,
 }
 
@@ -98,9 +127,7 @@ impl FlowLogger {
             queries,
             query_sender,
             status: watch::Sender::default(),
-            last_open: None,
-            open_due: now,
-            open_error: None,
+            open_schedule: OpenSchedule { due: now, last_success: None, last_error: None },
             save_due: now,
         }
     }
@@ -128,8 +155,8 @@ impl FlowLogger {
 
         let mut last_round = Instant::now();
         loop {
-            let (snapshot, queries) = tokio::select! {
-                begun = self.begin_round(&mut last_round) => begun,
+            let Round { snapshot, queries } = tokio::select! {
+                round = self.begin_round(&mut last_round) => round,
                 () = wait_for_shutdown(&mut shutdown) => return block_in_place(|| self.save()),
             };
             if let Some(snapshot) = snapshot {
@@ -139,6 +166,7 @@ impl FlowLogger {
         }
     }
 
+    /// Loads the saved log, and notes what was lost since it was saved.
     fn load(&mut self) {
         let has_file = self.file.0.exists();
         let mut counters = self.counters.blocking_lock();
@@ -161,9 +189,8 @@ impl FlowLogger {
         self.publish();
     }
 
-    /// Waits until a round is due, reads the kernel, and asks other nodes for names. Returns the node's state
-    /// if it is known, and the queries that wait for this round. May be cancelled.
-    async fn begin_round(&mut self, last_round: &mut Instant) -> (Option<NodeSnapshot>, Vec<Query>) {
+    /// Waits until a round is due, reads the kernel, and asks other nodes for names. May be cancelled.
+    async fn begin_round(&mut self, last_round: &mut Instant) -> Round {
         let mut queries = Vec::new();
         tokio::select! {
             () = sleep_until(*last_round + ROUND_INTERVAL) => {}
@@ -180,7 +207,7 @@ impl FlowLogger {
             block_in_place(|| self.read_kernel(snapshot));
             self.namer.ask_other_nodes(snapshot).await;
         }
-        (snapshot, queries)
+        Round { snapshot, queries }
     }
 
     /// Passes the kernel's new and open connections to the namer.
@@ -190,31 +217,35 @@ impl FlowLogger {
         // A connection that has just begun is both open and in a counter, and must count once. The log
         // ignores an open connection whose flow it has. So the open ones are listed before the counters are
         // read, but are passed on after them.
-        let is_open_due = self.open_due <= Instant::now();
-        let open = if is_open_due { self.read_open(snapshot) } else { Vec::new() };
+        let is_sweep_due = self.open_schedule.due <= Instant::now();
+        let open = if is_sweep_due { self.sweep(snapshot) } else { Vec::new() };
         let mut counters = self.counters.blocking_lock();
         let counted = counters.read();
         counters.extend(open);
         let findings = std::mem::take(&mut counters.findings);
         drop(counters);
         self.handle_findings(findings);
+        self.refresh_own_addresses(snapshot);
 
-        // The node may have got an address a moment ago. The next listing of open connections reports an
-        // error.
-        if self.namer.has_outside_address(snapshot)
-            && let Ok(addresses) = own::all_addresses(snapshot.ipv6.is_some())
-        {
+        let warning = match counted {
+            Ok(()) => {
+                self.log.note_reading(clock::now());
+                self.open_schedule.warning()
+            }
+            Err(error) => Some(format!("the flow log misses connections: {error}")),
+        };
+        self.notes.set(ProblemKind::FlowCounters, warning);
+    }
+
+    /// Reads the node's addresses again if a pending sighting may have one that is new.
+    fn refresh_own_addresses(&mut self, snapshot: &NodeSnapshot) {
+        if !self.namer.has_outside_address(snapshot) {
+            return;
+        }
+        // The next listing of open connections reports an error.
+        if let Ok(addresses) = own::all_addresses(snapshot.ipv6.is_some()) {
             self.namer.own_addresses = addresses;
         }
-
-        if counted.is_ok() {
-            self.log.note_reading(clock::now());
-        }
-        let error = counted.err().map(|error| error.to_string()).or_else(|| self.open_error.clone());
-        self.notes.set(
-            ProblemKind::FlowCounters,
-            error.map(|error| format!("the flow log misses connections: {error}")),
-        );
     }
 
     fn handle_findings(&mut self, Findings { sightings, losses, untracked, handovers }: Findings) {
@@ -238,27 +269,35 @@ impl FlowLogger {
         }
     }
 
-    /// Returns the open connections. Also does the other work that is needed once a minute.
-    fn read_open(&mut self, snapshot: &NodeSnapshot) -> Vec<Sighting> {
+    /// Does the work that is too costly for each round: expires old flows, and returns the open connections.
+    fn sweep(&mut self, snapshot: &NodeSnapshot) -> Vec<Sighting> {
         let begun = Instant::now();
         self.log.expire(clock::now());
-        let read = self.list_open(snapshot);
-        self.open_due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
+        let listed = self.list_open(snapshot);
 
-        // The next listing makes up for a single failure.
-        if read.is_err() && self.open_error.is_some() {
-            self.log.note_loss(Loss::Counters, None, clock::now());
+        let schedule = &mut self.open_schedule;
+        schedule.due = begun + OPEN_INTERVAL.max(begun.elapsed() * OPEN_COST_FACTOR);
+        match listed {
+            Ok(open) => {
+                schedule.last_success = Some(begun);
+                schedule.last_error = None;
+                open.into_sightings().collect()
+            }
+            Err(error) => {
+                // The next listing makes up for a single failure.
+                if schedule.last_error.is_some() {
+                    self.log.note_loss(Loss::Counters, None, clock::now());
+                }
+                schedule.last_error = Some(error);
+                Vec::new()
+            }
         }
-        self.open_error = read.as_ref().err().map(|error| format!("cannot list the open ones: {error}"));
-        let Ok(open) = read else { return Vec::new() };
-        self.last_open = Some(begun);
-        open.into_sightings().collect()
     }
 
     /// Reads the node's addresses, and lists the open connections that this node counts.
     fn list_open(&mut self, snapshot: &NodeSnapshot) -> io::Result<OpenConnections> {
         self.namer.own_addresses = own::all_addresses(snapshot.ipv6.is_some()).map_err(io::Error::other)?;
-        let max_idle = self.last_open.map_or(MAX_FIRST_IDLE, |last| last.elapsed() + ROUND_INTERVAL);
+        let max_idle = self.open_schedule.max_idle();
         let in_overlay = self.namer.local.addresses();
         let of_devices = &self.namer.own_addresses;
         self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
@@ -286,7 +325,7 @@ impl FlowLogger {
     fn end_round(&mut self, queries: Vec<Query>) {
         self.note_nodes();
         let pending = self.namer.pending().map(|sighting| sighting.observation.connections).sum();
-        for (filter, reply) in queries {
+        for Query { filter, reply } in queries {
             let mut flows = self.log.select(&filter, clock::now()).on_clock(unix_time());
             flows.pending = pending;
             // The operator may no longer wait.
@@ -328,6 +367,7 @@ impl FlowLogger {
 
         let pending: Vec<_> = self.namer.pending().collect();
         let saved = self.file.save(&self.log, baseline, pending, &clock::read_all());
+        // The file itself shows a failure in the status.
         if let Ok(length) = saved {
             let mebibytes = u32::try_from(length.div_ceil(MEBIBYTE)).unwrap_or(u32::MAX);
             self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
