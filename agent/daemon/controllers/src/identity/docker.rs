@@ -8,32 +8,29 @@
 //! events while it has endpoints.
 
 mod containers;
+mod engine;
+mod observed;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
-use http::StatusCode;
-use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt, Lines};
-use tokio::net::UnixStream;
+use anyhow::{Context as _, Error, Result};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
-use weave_http_client::{API_TIMEOUT, BodyReader};
 use weave_proto::local::cni::ContainerDescription;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::containers::{client_networks, names};
+use self::engine::{Events, inspect, list_containers, open_events};
+use self::observed::ObservedContainers;
 pub use super::api::ListedContainer;
-use super::api::{ContainerDetails, Event, NetworkSharer, parse};
+use super::api::{Event, NetworkSharer};
 use super::compose;
-use super::differences::{self, ContainerNetworks};
-use super::local_answers::{self, ResolverClient, ResolverOptions};
 use super::published_ports;
 use super::registry::Identities;
 
@@ -45,27 +42,50 @@ const MAX_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_GROWTH_DIVISOR: u32 = 8;
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The path of the events `start`, `rename`, `die`, `disconnect` and `health_status`.
-const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22,%22health_status%22%5D%7D";
 
-/// Docker's answer for [`EVENTS`], with one event per line.
-type Events = Lines<BodyReader>;
+/// The path of the list of running containers.
+const RUNNING: &str = "/containers/json";
 
-/// The name of each of weave's endpoints by its ID. `None` until Docker has reported it.
-type EndpointNames = BTreeMap<String, Option<String>>;
+/// The endpoints of weave that an update has not named yet, by ID. Each has the name from an earlier update,
+/// if any.
+struct EndpointNames(BTreeMap<String, Option<String>>);
 
-/// What Docker has last reported, for the warning about differences from one host.
-#[derive(Default)]
-struct ObservedContainers {
-    networks: Vec<ContainerNetworks>,
-    clients: Vec<ResolverClient>,
-    /// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
-    dns_warnings: BTreeMap<String, Option<String>>,
-    /// The options of containers in weave, by ID. Each needs a request, too.
-    options: BTreeMap<String, ResolverOptions>,
+impl EndpointNames {
+    async fn read<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>) -> Result<Self> {
+        cni.endpoint_names().await.map(Self).map_err(Error::msg)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn ids(&self) -> Vec<String> {
+        self.0.keys().cloned().collect()
+    }
+
+    fn naming(&self) -> Naming {
+        if self.0.values().all(Option::is_some) { Naming::Complete } else { Naming::Incomplete }
+    }
+
+    /// Returns whether an endpoint is weave's, and Docker has not reported its name.
+    fn is_unnamed(&self, endpoint_id: &str) -> bool {
+        self.0.get(endpoint_id).is_some_and(Option::is_none)
+    }
+
+    /// Returns whether a listed container has an endpoint of weave whose name is missing or outdated.
+    fn needs_update(&self, listed: &ListedContainer) -> bool {
+        let mut names = listed.network_settings.endpoint_ids().filter_map(|id| self.0.get(id));
+        names.any(|name| name.as_ref().is_none_or(|name| !listed.is_named_only(name)))
+    }
+
+    /// Removes an endpoint that is about to be named. Returns false if it is not weave's, or is removed already.
+    fn take(&mut self, endpoint_id: &str) -> bool {
+        self.0.remove(endpoint_id).is_some()
+    }
 }
 
 /// Whether Docker has reported the names of all of weave's endpoints.
+#[derive(PartialEq, Eq)]
 enum Naming {
     Complete,
     Incomplete,
@@ -102,34 +122,41 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let mut policies = self.identities.policy_namespaces.subscribe();
         let mut attached = self.identities.local();
         loop {
-            let named = self.name_endpoints(engine, &mut events, &mut observed).await;
-            self.identities.set_failing(Runtime::Docker, named.is_err());
-            let warning = named.as_ref().err().map(|error| {
-                format!(
-                    "containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api",
-                    engine.display()
-                )
-            });
-            self.notes.set(ProblemKind::DockerNames, warning);
+            let updated = self.update(engine, &mut events, &mut observed).await;
+            self.report_failure(engine, updated.as_ref().err());
 
             let change = async {
                 tokio::select! {
                     () = self.joined.notified() => {}
                     Ok(()) = policies.changed() => {}
-                    Ok(()) = attached.changed(), if observed.dns_warnings.values().any(Option::is_some) => {}
+                    Ok(()) = attached.changed(), if observed.has_dns_warning() => {}
                     () = self.wait_for_event(&mut events) => {}
                     () = self.report_differences(&observed) => {}
                 }
             };
-            if matches!(named, Ok(Naming::Complete)) {
-                change.await;
-                interval = MIN_INTERVAL;
-            } else if timeout(interval, change).await.is_ok() {
-                interval = MIN_INTERVAL;
-            } else {
-                interval = (interval + interval / INTERVAL_GROWTH_DIVISOR).min(MAX_INTERVAL);
-            }
+            interval = match updated {
+                Ok(Naming::Complete) => {
+                    change.await;
+                    MIN_INTERVAL
+                }
+                Ok(Naming::Incomplete) | Err(_) => match timeout(interval, change).await {
+                    Ok(()) => MIN_INTERVAL,
+                    Err(_) => (interval + interval / INTERVAL_GROWTH_DIVISOR).min(MAX_INTERVAL),
+                },
+            };
         }
+    }
+
+    /// Raises or clears the warning that Docker cannot be asked.
+    fn report_failure(&self, engine: &Path, error: Option<&Error>) {
+        self.identities.set_failing(Runtime::Docker, error.is_some());
+        let warning = error.map(|error| {
+            format!(
+                "containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api",
+                engine.display()
+            )
+        });
+        self.notes.set(ProblemKind::DockerNames, warning);
     }
 
     /// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is
@@ -148,7 +175,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             if self.needs_update_after(&event.action) {
                 return;
             }
-            if self.cni.endpoint_names().await.unwrap_or_default().is_empty() {
+            // After an error, the stream must not delay Docker's shutdown either.
+            let has_endpoints = EndpointNames::read(&self.cni).await.is_ok_and(|names| !names.is_empty());
+            if !has_endpoints {
                 *events = None;
             }
         }
@@ -168,15 +197,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
     /// Names the endpoints whose name is missing or outdated, and refreshes what else follows from Docker's
     /// list.
-    async fn name_endpoints(
+    async fn update(
         &self,
         engine: &Path,
         events: &mut Option<Events>,
         observed: &mut ObservedContainers,
     ) -> Result<Naming> {
-        // These are weave's endpoints, each with its name if it has one. An endpoint leaves the map when it
-        // is updated below.
-        let mut known = self.cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?;
+        let mut known = EndpointNames::read(&self.cni).await?;
         if known.is_empty() {
             self.forget_containers();
             *observed = ObservedContainers::default();
@@ -186,21 +213,22 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         if events.is_none() {
             *events = open_events(engine).await;
         }
-        let list: Vec<ListedContainer> = match get(engine, "/containers/json").await {
+        let list = match list_containers(engine, RUNNING).await {
+            Ok(list) => list,
             // Without the list, only a rename could be missed. That is not worth a warning.
-            Err(_) if have_names(&known) => return Ok(Naming::Complete),
-            list => list?,
+            Err(_) if known.naming() == Naming::Complete => return Ok(Naming::Complete),
+            Err(error) => return Err(error),
         };
 
         let list = list.as_slice();
         self.record_published_ports(list);
         // The networks come before the labels, which release a new container's first query.
         self.report_to_dns(list);
-        let endpoint_ids: Vec<_> = known.keys().cloned().collect();
+        let endpoint_ids = known.ids();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
 
         for listed in list {
-            if has_outdated_name(listed, &known) {
+            if known.needs_update(listed) {
                 self.name_container(engine, listed, &mut known).await?;
             }
         }
@@ -212,8 +240,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 list.iter().find_map(|listed| self.sharing_warning(listed, list)),
             );
         }
-        self.observe(engine, list, observed).await;
-        Ok(if have_names(&known) { Naming::Complete } else { Naming::Incomplete })
+        observed.update(engine, list, &self.identities, self.dns_services.is_some()).await;
+        Ok(known.naming())
     }
 
     /// Ends the warnings and the health reports that only containers in weave can cause.
@@ -246,7 +274,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         // Ask for the container's details, because the list has no aliases.
         let container = inspect(engine, id).await?;
         for (endpoint_id, endpoint) in container.network_settings.by_id() {
-            if known.remove(endpoint_id).is_none() {
+            let is_due = known.take(endpoint_id);
+            if !is_due {
                 continue;
             }
             let addresses = Vec::from_iter(endpoint.ipv4.into_iter().chain(endpoint.ipv6));
@@ -254,7 +283,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             // The labels come first, because network policies isolate the container until then.
             let described = self.cni.describe_endpoint(endpoint_id, container.description()).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
-            described.and(named).map_err(|error| anyhow!("{error}"))?;
+            described.and(named).map_err(Error::msg)?;
         }
         Ok(())
     }
@@ -270,65 +299,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.identities.published_ports.send_replace(by_id);
     }
 
-    /// Notes the networks of the listed containers, and asks once for the details of those that need them.
-    async fn observe(&self, engine: &Path, list: &[ListedContainer], observed: &mut ObservedContainers) {
-        let mut earlier = std::mem::take(observed);
-        for listed in list {
-            let id = listed.id.as_deref().unwrap_or_default();
-            let mut networks = ContainerNetworks::from_docker(listed);
-            if self.is_compose_service_outside_weave(listed, &networks) {
-                // A container that hangs is not asked for again, because the names of new ones would wait
-                // each time.
-                networks.dns_warning = match earlier.dns_warnings.remove(id) {
-                    Some(warning) => warning,
-                    None => {
-                        differences::unreachable_dns_warning(&inspect(engine, id).await.unwrap_or_default())
-                    }
-                };
-                observed.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
-            }
-
-            if self.dns_services.is_some()
-                && let Some(address) = listed.network_settings.weave_addresses().next()
-            {
-                let options = match earlier.options.remove(id) {
-                    Some(options) => options,
-                    None => ResolverOptions::new(&inspect(engine, id).await.unwrap_or_default()),
-                };
-                observed.options.insert(id.to_owned(), options.clone());
-                observed.clients.push(ResolverClient {
-                    address,
-                    networks: networks.of_weave.clone(),
-                    options,
-                });
-            }
-            observed.networks.push(networks);
-        }
-    }
-
-    /// Returns whether Compose has started the container, and it has addresses only in other networks.
-    fn is_compose_service_outside_weave(
-        &self,
-        listed: &ListedContainer,
-        networks: &ContainerNetworks,
-    ) -> bool {
-        let id = listed.id.as_deref().unwrap_or_default();
-        let has_address =
-            listed.network_settings.by_id().any(|(_, endpoint)| endpoint.ipv4_prefix_len != Some(0));
-        // `weave attach` adds an interface that Docker does not know.
-        let is_in_weave = !networks.of_weave.is_empty()
-            || self.identities.local.borrow().keys().any(|key| key.container == id);
-        has_address && !is_in_weave && compose::service(listed).is_some()
-    }
-
     /// Keeps the warning about differences up to date while containers of other nodes start and end. Never
     /// returns.
     async fn report_differences(&self, observed: &ObservedContainers) {
         let mut table = self.identities.table();
         loop {
-            let hidden = local_answers::warnings(&observed.clients, &table.borrow_and_update());
-            let warning =
-                differences::warning(&observed.networks, &self.identities.policy_namespaces.borrow(), hidden);
+            let hidden = observed.hidden_containers(&table.borrow_and_update());
+            let warning = observed.warning(&self.identities.policy_namespaces.borrow(), hidden);
             self.notes.set(ProblemKind::DockerDifferences, warning);
             // This cannot fail, because `self` has the sender.
             let _ = table.changed().await;
@@ -345,16 +322,14 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let mut has_own_dns = self.identities.has_own_dns.borrow().clone();
         has_own_dns.retain(|id, _| endpoint_ids.contains(id));
         for listed in list {
-            let own = listed
-                .network_settings
-                .endpoint_ids()
-                .map(str::to_owned)
-                .find(|id| endpoint_ids.contains(id));
-            if let Some(endpoint_id) = own.filter(|id| !has_own_dns.contains_key(id))
+            let of_weave =
+                listed.network_settings.endpoint_ids().find(|id| endpoint_ids.iter().any(|own| own == id));
+            if let Some(endpoint_id) = of_weave
+                && !has_own_dns.contains_key(endpoint_id)
                 && let Some(id) = listed.id.as_deref()
             {
                 let container = inspect(engine, id).await?;
-                has_own_dns.insert(endpoint_id, !container.dns_servers().is_empty());
+                has_own_dns.insert(endpoint_id.to_owned(), !container.dns_servers().is_empty());
             }
         }
         self.identities.has_own_dns.send_replace(has_own_dns);
@@ -365,7 +340,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// starts the first.
     async fn add_services_of_project(&self, engine: &Path, listed: &ListedContainer) -> Result<()> {
         if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
-            let members: Vec<ListedContainer> = get(engine, &path).await?;
+            let members = list_containers(engine, &path).await?;
             for (name, namespace) in members.iter().filter_map(compose::service) {
                 services.add(name, &namespace);
             }
@@ -395,46 +370,15 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     engine: &Path,
     endpoint_id: &str,
 ) -> Result<()> {
-    if cni.endpoint_names().await.map_err(|error| anyhow!("{error}"))?.get(endpoint_id) != Some(&None) {
+    if !EndpointNames::read(cni).await?.is_unnamed(endpoint_id) {
         return Ok(());
     }
-    let list: Vec<ListedContainer> = timeout(LEAVE_TIMEOUT, get(engine, "/containers/json")).await??;
+    let list = timeout(LEAVE_TIMEOUT, list_containers(engine, RUNNING)).await??;
     let listed = list
         .into_iter()
         .find(|listed| listed.network_settings.endpoint_ids().any(|id| id == endpoint_id))
         .context("Docker does not list it")?;
     let name = listed.own_names().next().map(str::to_owned);
     let description = ContainerDescription { name, labels: listed.labels };
-    cni.describe_endpoint(endpoint_id, description).await.map_err(|error| anyhow!("{error}"))
-}
-
-fn have_names(endpoints: &EndpointNames) -> bool {
-    endpoints.values().all(Option::is_some)
-}
-
-/// Returns whether a listed container has an endpoint of weave whose name is missing or outdated.
-fn has_outdated_name(listed: &ListedContainer, known: &EndpointNames) -> bool {
-    listed.network_settings.endpoint_ids().any(|endpoint_id| match known.get(endpoint_id) {
-        Some(Some(name)) => !listed.is_named_only(name),
-        Some(None) => true,
-        None => false,
-    })
-}
-
-/// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old
-/// names.
-async fn open_events(engine: &Path) -> Option<Events> {
-    let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
-    let (status, body) = timeout(API_TIMEOUT, request).await.ok()?.ok()?;
-    if status == StatusCode::OK { Some(body.lines()) } else { None }
-}
-
-/// Returns the details of a container. They are empty if it is gone.
-async fn inspect(engine: &Path, id: &str) -> Result<ContainerDetails> {
-    get(engine, &format!("/containers/{id}/json")).await
-}
-
-/// Returns the object at a path of the API, or the default if it is gone.
-async fn get<T: DeserializeOwned + Default>(engine: &Path, path: &str) -> Result<T> {
-    weave_http_client::get_json(engine, path).await.map(parse).context("cannot ask Docker for them")
+    cni.describe_endpoint(endpoint_id, description).await.map_err(Error::msg)
 }

@@ -8,29 +8,31 @@
 //! namespace, the pod gets that of a member. No plugin is called when a member joins a running pod, so an
 //! agent with policies checks regularly.
 
+mod sharers;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Error, Result};
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
 use weave_proto::peer::directory::Directory;
-use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::{ContainerDetails, Event, ListedContainer, NetworkSharer, parse};
+use self::sharers::{SharerCache, adopt_namespace};
+use super::api::{ContainerDetails, Event, ListedContainer, parse};
 use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
-use super::rules::{LocalContainer, named_namespace};
+use super::rules::LocalContainer;
 
 /// How the paths of podman's own API begin. That of Docker knows no pods.
 const LIBPOD: &str = "/v4.0.0/libpod";
@@ -43,15 +45,14 @@ const POD_INTERVAL: Duration = Duration::from_secs(3);
 /// The time between two requests that are not urgent. Each can make systemd start podman's service.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The result of [`NetworkSharer::new`] by the container's ID. It does not change, and needs a request.
-type SharerCache = BTreeMap<String, Option<NetworkSharer>>;
+/// The attributes of an event that are no labels of its container, other than the name.
+const EVENT_PROPERTIES: [&str; 3] = ["image", "containerExitCode", "podId"];
 
-/// When the containers that share a network are checked again, unless the attached ones change.
-enum NextCheck {
-    /// After [`POD_INTERVAL`], because a pod is attached or a warning may end.
-    Soon,
-    /// After [`IDLE_INTERVAL`].
-    Idle,
+/// A described container. It differs after `podman network connect`, so its networks are read again.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectedContainer {
+    id: String,
+    interfaces: usize,
 }
 
 /// The task that asks podman.
@@ -82,28 +83,9 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     async fn report_differences(&self) {
         let mut changes = self.identities.local();
         let mut policies = self.identities.policy_namespaces.subscribe();
-        let mut known = BTreeMap::<(String, usize), ContainerNetworks>::new();
+        let mut known = BTreeMap::new();
         loop {
-            // With the number of its interfaces in the key, a container is read again after `podman network
-            // connect`.
-            let mut interfaces = BTreeMap::<_, usize>::new();
-            for LocalContainer { attached, .. } in self.containers() {
-                if attached.description.is_some() {
-                    *interfaces.entry(attached.key.container).or_default() += 1;
-                }
-            }
-
-            let mut earlier = std::mem::take(&mut known);
-            for key in interfaces {
-                let networks = match earlier.remove(&key) {
-                    Some(networks) => Some(networks),
-                    None => self.networks_of(&key.0).await.ok(),
-                };
-                if let Some(networks) = networks {
-                    known.insert(key, networks);
-                }
-            }
-
+            known = self.read_networks(known).await;
             let warning = differences::warning(known.values(), &policies.borrow_and_update(), Vec::new());
             self.notes.set(ProblemKind::PodmanDifferences, warning);
             // These cannot fail, because `self` has the senders.
@@ -112,6 +94,33 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 _ = policies.changed() => {}
             }
         }
+    }
+
+    /// Returns the networks of the described containers. Asks podman only for those that `earlier` lacks.
+    async fn read_networks(
+        &self,
+        mut earlier: BTreeMap<ConnectedContainer, ContainerNetworks>,
+    ) -> BTreeMap<ConnectedContainer, ContainerNetworks> {
+        let mut interfaces_by_id = BTreeMap::<_, usize>::new();
+        for LocalContainer { attached, .. } in self.containers() {
+            if attached.description.is_some() {
+                *interfaces_by_id.entry(attached.key.container).or_default() += 1;
+            }
+        }
+
+        let mut known = BTreeMap::new();
+        for (id, interfaces) in interfaces_by_id {
+            let container = ConnectedContainer { id, interfaces };
+            let networks = match earlier.remove(&container) {
+                Some(networks) => Ok(networks),
+                None => self.networks_of(&container.id).await,
+            };
+            // The warning is only advice. After an error, the next change reads the container again.
+            if let Ok(networks) = networks {
+                known.insert(container, networks);
+            }
+        }
+        known
     }
 
     async fn networks_of(&self, id: &str) -> Result<ContainerNetworks> {
@@ -141,37 +150,21 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         local.values().filter(|container| container.attached.runtime() == Runtime::Podman).cloned().collect()
     }
 
+    /// Describes each container that has no description, and retries after an error.
     async fn describe_new_containers(&self) {
         let mut changes = self.identities.local();
         let mut dns_warnings = BTreeMap::new();
         loop {
-            let mut waiting = self.containers();
-            dns_warnings.retain(|key, _| waiting.iter().any(|container| container.attached.key == *key));
-            waiting.retain(|container| container.attached.description.is_none());
-            let results =
-                join_all(waiting.iter().map(|container| self.describe(&container.attached.key))).await;
-            for (container, result) in waiting.iter().zip(&results) {
-                if let Ok(details) = result
-                    && let Some(warning) = ignored_dns_warning(details)
-                {
-                    dns_warnings.insert(container.attached.key.clone(), warning);
-                }
-            }
+            let error = self.describe_waiting(&mut dns_warnings).await.err();
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
-
-            // A container that has ended meanwhile is no reason for a warning.
-            let mut error = None;
-            for (container, result) in waiting.iter().zip(results) {
-                if result.is_err() && self.identities.local.borrow().contains_key(&container.attached.key) {
-                    error = result.err();
-                    break;
-                }
-            }
             self.identities.set_failing(Runtime::Podman, error.is_some());
 
-            let interval =
-                if self.has_policies() && error.is_some() { RETRY_INTERVAL } else { IDLE_INTERVAL };
+            // Only network policies need the labels urgently. They isolate a container until then.
+            let mut interval = IDLE_INTERVAL;
             if self.has_policies() {
+                if error.is_some() {
+                    interval = RETRY_INTERVAL;
+                }
                 let warning = error.map(|error| {
                     format!("network policies lack the labels of podman's containers: {error:#}; {REMEDY}")
                 });
@@ -179,6 +172,31 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             }
             let _timed_out = timeout(interval, changes.changed()).await;
         }
+    }
+
+    /// Describes all containers without a description, and updates the warnings about their option `--dns`.
+    /// Returns the first error.
+    async fn describe_waiting(&self, dns_warnings: &mut BTreeMap<AttachmentKey, String>) -> Result<()> {
+        let mut waiting = self.containers();
+        dns_warnings.retain(|key, _| waiting.iter().any(|container| container.attached.key == *key));
+        waiting.retain(|container| container.attached.description.is_none());
+        let results = join_all(waiting.iter().map(|container| self.describe(&container.attached.key))).await;
+
+        let mut outcome = Ok(());
+        for (container, result) in waiting.iter().zip(results) {
+            let key = &container.attached.key;
+            match result {
+                Ok(details) => {
+                    if let Some(warning) = ignored_dns_warning(&details) {
+                        dns_warnings.insert(key.clone(), warning);
+                    }
+                }
+                // A container that has ended meanwhile is no reason for a warning.
+                Err(_) if !self.identities.local.borrow().contains_key(key) => {}
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        outcome
     }
 
     async fn describe_departed_containers(&self) {
@@ -203,6 +221,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
     }
 
+    /// Returns the description of an ended container, from its details or else from its event. `None` if
+    /// podman reports neither. The container is not asked for again, because it has no more packets.
     async fn description_after_end(&self, id: &str) -> Option<ContainerDescription> {
         if let Ok(Some(details)) = self.inspect(id).await {
             return Some(details.description());
@@ -212,24 +232,26 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await.ok()?;
         let mut labels = parse::<Event>(event).actor.attributes;
         let name = labels.remove("name")?;
-        labels.retain(|key, _| !["image", "containerExitCode", "podId"].contains(&key.as_str()));
+        labels.retain(|key, _| !EVENT_PROPERTIES.contains(&key.as_str()));
         Some(ContainerDescription { name: Some(name), labels })
     }
 
     /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies
     /// needs no such socket.
     fn check_shared_services(&self) {
-        let mut service = None;
-        if self.identities.failing.borrow().contains(&Runtime::Podman) {
+        let is_failing = self.identities.failing.borrow().contains(&Runtime::Podman);
+        let service = if is_failing {
             let directory = self.directory.borrow().clone();
-            service = weave_dns::shared_service(&directory, &self.identities.table.borrow());
-        }
+            weave_dns::shared_service(&directory, &self.identities.table.borrow())
+        } else {
+            None
+        };
         let warning = service.map(|service| {
-                format!(
-                    "containers of podman can get the addresses of another namespace for the name {service}, because podman \
-                     does not report their labels; {REMEDY}"
-                )
-            });
+            format!(
+                "containers of podman can get the addresses of another namespace for the name {service}, because podman \
+                 does not report their labels; {REMEDY}"
+            )
+        });
         self.notes.set(ProblemKind::PodmanLabels, warning);
     }
 
@@ -240,99 +262,38 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = details.with_context(|| format!("podman does not know {}", key.container))?;
         let mut description = details.description();
         if details.is_infra {
-            let mut members = self.list().await?;
-            members.retain(|listed| listed.pod == details.pod);
-            let pod_name = members.first().map(|listed| listed.pod_name.as_str());
-            description.name =
-                pod_name.filter(|name| !name.is_empty()).map(str::to_owned).or(description.name);
-            let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
-            adopt_namespace(&mut description, key, &sharers);
+            self.describe_pod(key, &details, &mut description).await?;
         }
-        self.store(key, description).await.map(|()| details)
+        self.store(key, description).await?;
+        Ok(details)
+    }
+
+    /// Gives the description of an infra container the name of its pod, and the namespace of a member.
+    async fn describe_pod(
+        &self,
+        key: &AttachmentKey,
+        infra: &ContainerDetails,
+        description: &mut ContainerDescription,
+    ) -> Result<()> {
+        let mut members = self.list().await?;
+        members.retain(|listed| listed.pod == infra.pod);
+        if let Some(member) = members.first()
+            && !member.pod_name.is_empty()
+        {
+            description.name = Some(member.pod_name.clone());
+        }
+
+        let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
+        adopt_namespace(description, key, &sharers);
+        Ok(())
     }
 
     async fn store(&self, key: &AttachmentKey, description: ContainerDescription) -> Result<()> {
         match self.cni.describe(key, description).await {
-            Err(error) if error.code != ErrorCode::UnknownContainer => Err(anyhow!("{error}")),
+            Err(error) if error.code != ErrorCode::UnknownContainer => Err(Error::msg(error)),
             // The container may have ended meanwhile.
             Ok(()) | Err(_) => Ok(()),
         }
-    }
-
-    /// Looks for containers that have joined the network of another, regularly and after each change of the
-    /// attached ones.
-    async fn watch_sharers(&self) {
-        let mut cache = SharerCache::new();
-        let mut checked = Vec::new();
-        let mut due = Instant::now();
-        let mut has_failed = false;
-        loop {
-            sleep(POD_INTERVAL).await;
-            let mut owners = self.containers();
-            owners.retain(|container| container.identity.is_ok());
-            if owners == checked && Instant::now() < due {
-                continue;
-            }
-            let result = self.check_sharers(&owners, &mut cache).await;
-            due = Instant::now();
-            if matches!(result, Ok(NextCheck::Idle)) {
-                due += IDLE_INTERVAL;
-            }
-
-            // A single request can fail while podman removes a container.
-            if has_failed && let Err(error) = &result {
-                let warning =
-                    format!("cannot check the namespaces of containers in podman's pods: {error:#}");
-                self.notes.set(ProblemKind::PodmanSharedNetwork, Some(warning));
-            }
-            checked = owners;
-            has_failed = result.is_err();
-        }
-    }
-
-    /// Moves pods into the namespaces of their members, and warns of the other differences. Returns when the
-    /// next check is due.
-    async fn check_sharers(&self, owners: &[LocalContainer], cache: &mut SharerCache) -> Result<NextCheck> {
-        let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
-        list.retain(|listed| listed.state != "exited");
-        let sharers = self.sharers(&list, cache).await?;
-
-        let mut has_pods = false;
-        let mut warning = None;
-        for LocalContainer { attached, identity, .. } in owners {
-            let id = attached.key.container.as_str();
-            let is_pod = list.iter().any(|listed| listed.has_id(id) && listed.is_infra);
-            has_pods |= is_pod;
-            let mut description = attached.description.clone().unwrap_or_default();
-            if is_pod && adopt_namespace(&mut description, &attached.key, &sharers) {
-                self.store(&attached.key, description).await?;
-            } else if let Ok(owner) = identity {
-                let mut own = sharers.iter().filter(|sharer| sharer.owner == id);
-                warning =
-                    warning.or_else(|| own.find_map(|sharer| sharer.warning(&owner.namespace, &owner.name)));
-            }
-        }
-
-        let next_check = if has_pods || warning.is_some() { NextCheck::Soon } else { NextCheck::Idle };
-        self.notes.set(ProblemKind::PodmanSharedNetwork, warning);
-        Ok(next_check)
-    }
-
-    /// Returns the sharers among the listed containers.
-    async fn sharers(&self, list: &[ListedContainer], cache: &mut SharerCache) -> Result<Vec<NetworkSharer>> {
-        let mut earlier = std::mem::take(cache);
-        for listed in list.iter().filter(|listed| named_namespace(&listed.labels).is_some()) {
-            let id = listed.id.as_deref().unwrap_or_default();
-            let sharer = match earlier.remove(id) {
-                Some(known) => known,
-                None => {
-                    let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
-                    host_config.and_then(|config| NetworkSharer::new(listed, &config))
-                }
-            };
-            cache.insert(id.to_owned(), sharer);
-        }
-        Ok(cache.values().flatten().cloned().collect())
     }
 
     /// Returns all containers, also those that have not started yet.
@@ -366,15 +327,4 @@ fn ignored_dns_warning(details: &ContainerDetails) -> Option<String> {
         "podman ignores `--dns {server}` of the container {name}, because its network names the agent's DNS server; use a \
          network from `podman network create --driver weave --disable-dns`"
     ))
-}
-
-/// Gives a pod without a namespace that of a member. Returns whether it has got one.
-fn adopt_namespace(pod: &mut ContainerDescription, infra: &AttachmentKey, sharers: &[NetworkSharer]) -> bool {
-    if named_namespace(&pod.labels).is_some() {
-        return false;
-    }
-
-    let Some(member) = sharers.iter().find(|sharer| sharer.owner == infra.container) else { return false };
-    pod.labels.insert(NAMESPACE_LABEL.to_owned(), member.namespace.clone());
-    true
 }

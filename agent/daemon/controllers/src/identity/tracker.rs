@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Error, Result};
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -33,6 +33,23 @@ const MAX_DEPARTED: usize = 64;
 /// When each unreported container stops being pending.
 type Deadlines = BTreeMap<AttachmentKey, Instant>;
 
+/// What the last update of this node's containers leaves for the next.
+#[derive(Default)]
+struct LocalState {
+    deadlines: Deadlines,
+    /// When the first container that is pending stops being so.
+    next_deadline: Option<Instant>,
+    /// The listing that the router has. `None` before the first update.
+    listed: Option<NodeLabels>,
+}
+
+/// Whose containers may have changed.
+#[derive(PartialEq, Eq)]
+enum Change {
+    Local,
+    Remote,
+}
+
 /// Derives the identities of this node's containers, and merges them with those that the peers list.
 pub struct IdentityTracker<A, P> {
     pub identities: Identities,
@@ -54,47 +71,52 @@ pub struct IdentityTracker<A, P> {
 impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
     /// Runs until the agent stops.
     pub async fn run(mut self) -> Result<()> {
-        let mut deadlines = Deadlines::new();
         let mut failing = self.identities.failing.subscribe();
-        let mut has_local_change = true;
-        let mut next_deadline = None;
-        let mut listed = None;
+        let mut state = LocalState::default();
+        let mut change = Change::Local;
         loop {
-            if has_local_change {
-                let mut local = self.read_containers().await?;
-                for container in local.values() {
-                    self.add_dependencies(container);
-                }
-                next_deadline = self.mark_pending(&mut local, &mut deadlines);
-                let listing = self.listing(&local);
-                if listed.as_ref() != Some(&listing) {
-                    self.event_loop.set_labels(listing.clone()).await?;
-                    listed = Some(listing);
-                }
-                self.note_departed(&local);
-                replace_if_changed(&self.identities.local, local);
+            if change == Change::Local {
+                self.update_local(&mut state).await?;
             }
             self.publish_table().await?;
             self.requests.confirm();
 
             // In a busy mesh, the last two are always ready. A waiting container comes first. Each round
             // reads the peers' labels.
-            has_local_change = tokio::select! {
+            change = tokio::select! {
                 biased;
-                Some(()) = self.requests.accept() => true,
-                Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => true,
-                Ok(()) = failing.changed() => true,
-                Ok(()) = self.policy_hash.changed() => true,
+                Some(()) = self.requests.accept() => Change::Local,
+                Some(()) = OptionFuture::from(state.next_deadline.map(sleep_until)) => Change::Local,
+                Ok(()) = failing.changed() => Change::Local,
+                Ok(()) = self.policy_hash.changed() => Change::Local,
                 // A container loses its address if another peer takes over the ranges of this one.
-                changed = self.snapshots.changed() => changed.map(|()| true)?,
-                changed = self.label_changes.changed() => changed.map(|()| false)?,
+                changed = self.snapshots.changed() => changed.map(|()| Change::Local)?,
+                changed = self.label_changes.changed() => changed.map(|()| Change::Remote)?,
             };
         }
     }
 
+    /// Derives the identities of this node's containers, and publishes them to the router and to the agent.
+    async fn update_local(&self, state: &mut LocalState) -> Result<()> {
+        let mut local = self.read_containers().await?;
+        for container in local.values() {
+            self.add_dependencies(container);
+        }
+        state.next_deadline = self.mark_pending(&mut local, &mut state.deadlines);
+
+        let listing = self.listing(&local);
+        if state.listed.as_ref() != Some(&listing) {
+            self.event_loop.set_labels(listing.clone()).await?;
+            state.listed = Some(listing);
+        }
+        self.note_departed(&local);
+        replace_if_changed(&self.identities.local, local);
+        Ok(())
+    }
+
     async fn read_containers(&self) -> Result<LocalContainers> {
         let mut containers = LocalContainers::new();
-        for mut attached in self.cni.containers().await.map_err(|error| anyhow!("{error}"))? {
+        for mut attached in self.cni.containers().await.map_err(Error::msg)? {
             if attached.description.is_none() {
                 attached.description = self.description_without_file(&attached);
             }
@@ -103,6 +125,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         Ok(containers)
     }
 
+    /// Returns what other sources know about a container whose description is not on the disk.
     fn description_without_file(&self, container: &AttachedContainer) -> Option<ContainerDescription> {
         // A DEL removes the file before the address. The container keeps its identity until then.
         if let Some(known) = self.identities.local.borrow().get(&container.key)
@@ -110,7 +133,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         {
             return known.attached.description.clone();
         }
-        if container.runtime() != Runtime::Other || container.port.pod.is_some() || is_recovered(container) {
+        let is_attached_by_hand =
+            container.runtime() == Runtime::Other && container.port.pod.is_none() && !is_recovered(container);
+        if !is_attached_by_hand {
             return None;
         }
         // Without --policy-dir, version 0.2.0 has stored the name of a container without labels only for DNS.
@@ -119,6 +144,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         Some(ContainerDescription { name: Some(entry.name), ..ContainerDescription::default() })
     }
 
+    /// Keeps the containers of podman that have ended before their description arrived.
     fn note_departed(&self, local: &LocalContainers) {
         let mut gone = Vec::new();
         for (key, container) in self.identities.local.borrow().iter() {

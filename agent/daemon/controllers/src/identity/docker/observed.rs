@@ -1,0 +1,98 @@
+//! Keeps what Docker has last reported about its containers, for the warning about differences from one host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use weave_proto::identity::IdentityTable;
+
+use super::engine::inspect;
+use crate::identity::api::{ContainerDetails, ListedContainer};
+use crate::identity::compose;
+use crate::identity::differences::{self, ContainerNetworks};
+use crate::identity::local_answers::{self, ResolverClient, ResolverOptions};
+use crate::identity::registry::Identities;
+
+#[derive(Default)]
+pub(super) struct ObservedContainers {
+    networks: Vec<ContainerNetworks>,
+    clients: Vec<ResolverClient>,
+    /// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
+    dns_warnings: BTreeMap<String, Option<String>>,
+    /// The options of containers in weave, by ID. Each needs a request, too.
+    options: BTreeMap<String, ResolverOptions>,
+}
+
+impl ObservedContainers {
+    /// Notes the networks of the listed containers, and asks once for the details of those that need them.
+    /// `has_dns` is true if the agent runs a DNS server.
+    pub(super) async fn update(
+        &mut self,
+        engine: &Path,
+        list: &[ListedContainer],
+        identities: &Identities,
+        has_dns: bool,
+    ) {
+        let mut earlier = std::mem::take(self);
+        for listed in list {
+            let id = listed.id.as_deref().unwrap_or_default();
+            let mut networks = ContainerNetworks::from_docker(listed);
+
+            // `weave attach` adds an interface that Docker does not know.
+            let is_in_weave = !networks.of_weave.is_empty() || is_attached(identities, id);
+            if !is_in_weave && is_service_with_address(listed) {
+                networks.dns_warning = match earlier.dns_warnings.remove(id) {
+                    Some(warning) => warning,
+                    None => differences::unreachable_dns_warning(&details_or_empty(engine, id).await),
+                };
+                self.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
+            }
+
+            let address = listed.network_settings.weave_addresses().next();
+            if has_dns && let Some(address) = address {
+                let options = match earlier.options.remove(id) {
+                    Some(options) => options,
+                    None => ResolverOptions::new(&details_or_empty(engine, id).await),
+                };
+                self.options.insert(id.to_owned(), options.clone());
+                self.clients.push(ResolverClient { address, networks: networks.of_weave.clone(), options });
+            }
+            self.networks.push(networks);
+        }
+    }
+
+    /// Returns whether a container outside weave has a warning. It ends if that container is attached.
+    pub(super) fn has_dns_warning(&self) -> bool {
+        self.dns_warnings.values().any(Option::is_some)
+    }
+
+    /// Returns a warning for each container of another node that Docker's resolver hides.
+    pub(super) fn hidden_containers(&self, table: &IdentityTable) -> Vec<String> {
+        local_answers::warnings(&self.clients, table)
+    }
+
+    /// Returns the warning about all differences, including the `hidden` containers.
+    pub(super) fn warning(
+        &self,
+        policy_namespaces: &BTreeSet<String>,
+        hidden: Vec<String>,
+    ) -> Option<String> {
+        differences::warning(&self.networks, policy_namespaces, hidden)
+    }
+}
+
+fn is_attached(identities: &Identities, container_id: &str) -> bool {
+    identities.local.borrow().keys().any(|key| key.container == container_id)
+}
+
+/// Returns whether Compose has started the container, and it has an address in some network.
+fn is_service_with_address(listed: &ListedContainer) -> bool {
+    let has_address =
+        listed.network_settings.by_id().any(|(_, endpoint)| endpoint.ipv4_prefix_len != Some(0));
+    has_address && compose::service(listed).is_some()
+}
+
+/// Returns empty details, which lead to no warning, if Docker fails. A container that hangs is not asked for
+/// again, because the names of new ones would wait each time.
+async fn details_or_empty(engine: &Path, id: &str) -> ContainerDetails {
+    inspect(engine, id).await.unwrap_or_default()
+}

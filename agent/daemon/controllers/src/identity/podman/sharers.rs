@@ -1,0 +1,144 @@
+//! Follows the containers of podman that use the network of another, such as the members of a pod.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use tokio::time::Instant;
+use weave_cni_server::{AddressAllocator, PortManager};
+use weave_os::tick::sleep;
+use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
+use weave_proto::peer::labels::NAMESPACE_LABEL;
+use weave_reporting::notes::ProblemKind;
+
+use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch};
+use crate::identity::api::{ListedContainer, NetworkSharer};
+use crate::identity::rules::{LocalContainer, named_namespace};
+
+/// The result of [`NetworkSharer::new`] by the container's ID. It does not change, and needs a request.
+pub(super) type SharerCache = BTreeMap<String, Option<NetworkSharer>>;
+
+/// How a check has ended. Unless it is idle, the next one follows after [`POD_INTERVAL`].
+enum LastCheck {
+    /// A pod is attached, or a warning may end.
+    Busy,
+    /// The next check waits until the attached containers differ from `owners`, or until it is `due`.
+    Idle {
+        owners: Vec<LocalContainer>,
+        due: Instant,
+    },
+    Failed,
+}
+
+impl LastCheck {
+    fn still_holds_for(&self, present: &[LocalContainer]) -> bool {
+        match self {
+            Self::Idle { owners, due } => owners == present && Instant::now() < *due,
+            Self::Busy | Self::Failed => false,
+        }
+    }
+}
+
+impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
+    /// Looks for containers that have joined the network of another, regularly and after each change of the
+    /// attached ones.
+    pub(super) async fn watch_sharers(&self) {
+        let mut cache = SharerCache::new();
+        let mut last = LastCheck::Busy;
+        loop {
+            sleep(POD_INTERVAL).await;
+            let mut owners = self.containers();
+            owners.retain(|container| container.identity.is_ok());
+            if last.still_holds_for(&owners) {
+                continue;
+            }
+
+            last = match self.check_sharers(owners, &mut cache).await {
+                Ok(check) => check,
+                Err(error) => {
+                    // A single request can fail while podman removes a container.
+                    if matches!(last, LastCheck::Failed) {
+                        let warning =
+                            format!("cannot check the namespaces of containers in podman's pods: {error:#}");
+                        self.notes.set(ProblemKind::PodmanSharedNetwork, Some(warning));
+                    }
+                    LastCheck::Failed
+                }
+            };
+        }
+    }
+
+    /// Moves pods into the namespaces of their members, and warns of the other differences.
+    async fn check_sharers(&self, owners: Vec<LocalContainer>, cache: &mut SharerCache) -> Result<LastCheck> {
+        let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
+        list.retain(|listed| listed.state != "exited");
+        let sharers = self.sharers(&list, cache).await?;
+
+        let mut has_pods = false;
+        let mut warning = None;
+        for owner in &owners {
+            let attached = &owner.attached;
+            let is_pod = list.iter().any(|listed| listed.has_id(&attached.key.container) && listed.is_infra);
+            if is_pod {
+                has_pods = true;
+                let mut description = attached.description.clone().unwrap_or_default();
+                let has_moved = adopt_namespace(&mut description, &attached.key, &sharers);
+                if has_moved {
+                    self.store(&attached.key, description).await?;
+                    continue;
+                }
+            }
+            warning = warning.or_else(|| sharing_warning(owner, &sharers));
+        }
+
+        let is_busy = has_pods || warning.is_some();
+        self.notes.set(ProblemKind::PodmanSharedNetwork, warning);
+        Ok(if is_busy {
+            LastCheck::Busy
+        } else {
+            LastCheck::Idle { owners, due: Instant::now() + IDLE_INTERVAL }
+        })
+    }
+
+    /// Returns the sharers among the listed containers.
+    pub(super) async fn sharers(
+        &self,
+        list: &[ListedContainer],
+        cache: &mut SharerCache,
+    ) -> Result<Vec<NetworkSharer>> {
+        let mut earlier = std::mem::take(cache);
+        for listed in list.iter().filter(|listed| named_namespace(&listed.labels).is_some()) {
+            let id = listed.id.as_deref().unwrap_or_default();
+            let sharer = match earlier.remove(id) {
+                Some(known) => known,
+                None => {
+                    let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
+                    host_config.and_then(|config| NetworkSharer::new(listed, &config))
+                }
+            };
+            cache.insert(id.to_owned(), sharer);
+        }
+        Ok(cache.values().flatten().cloned().collect())
+    }
+}
+
+/// Returns a warning if a container of another namespace uses the network of `owner`.
+fn sharing_warning(owner: &LocalContainer, sharers: &[NetworkSharer]) -> Option<String> {
+    let identity = owner.identity.as_ref().ok()?;
+    let mut own = sharers.iter().filter(|sharer| sharer.owner == owner.attached.key.container);
+    own.find_map(|sharer| sharer.warning(&identity.namespace, &identity.name))
+}
+
+/// Gives a pod without a namespace that of a member. Returns whether it has got one.
+pub(super) fn adopt_namespace(
+    pod: &mut ContainerDescription,
+    infra: &AttachmentKey,
+    sharers: &[NetworkSharer],
+) -> bool {
+    if named_namespace(&pod.labels).is_some() {
+        return false;
+    }
+
+    let Some(member) = sharers.iter().find(|sharer| sharer.owner == infra.container) else { return false };
+    pod.labels.insert(NAMESPACE_LABEL.to_owned(), member.namespace.clone());
+    true
+}
