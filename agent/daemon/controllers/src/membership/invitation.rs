@@ -58,13 +58,7 @@ impl Inviter {
         }
 
         let secrets = self.present_secrets()?;
-        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted
-        // pair.
-        let mut values = self.settings.borrow().token_values();
-        if !secrets.is_public() && (self.encrypts || status.router.plaintext_peers.is_some()) {
-            values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
-        }
-        let options = token_options::line(&values);
+        let options = self.token_options(&secrets, &status);
 
         let mut words = vec!["weave launch".to_owned()];
         if self.is_cluster {
@@ -87,6 +81,19 @@ impl Inviter {
         Ok(words.join(" "))
     }
 
+    /// Returns the options that a new node needs, as a line of the command.
+    fn token_options(&self, secrets: &Secrets, status: &Status) -> String {
+        let mut values = self.settings.borrow().token_values();
+        // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted
+        // pair.
+        let any_node_encrypts = self.encrypts || status.router.plaintext_peers.is_some();
+        if any_node_encrypts && !secrets.is_public() {
+            values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
+        }
+        token_options::line(&values)
+    }
+
+    /// Returns the secrets of the file, which a rotation may have changed, or else those of the start.
     pub(super) fn present_secrets(&self) -> Result<Secrets> {
         match &self.secret_file {
             Some(path) => Ok(Secrets::from_file(path)?),
@@ -176,7 +183,7 @@ fn default_route_sources() -> Vec<IpAddr> {
 }
 
 /// Returns the source address of the route to `destination`. Connecting a UDP socket selects it, and sends
-/// nothing.
+/// nothing. Returns `None` on an error, which means that the node lacks that family or that route.
 fn route_source(unspecified: &str, destination: &str) -> Option<IpAddr> {
     let socket = UdpSocket::bind(unspecified).ok()?;
     socket.connect(destination).ok()?;

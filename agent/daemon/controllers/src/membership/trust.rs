@@ -32,7 +32,7 @@ use anyhow::{Result, bail, ensure};
 use weave_peer::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 use weave_settings::{IpallocInit, Settings, Target};
-use weave_state_files::data_dir::{OUTSIDE, SECRET};
+use weave_state_files::data_dir::{DataFile, OUTSIDE, SECRET};
 use weave_store::{Loaded, Store, StoreOp};
 use zeroize::Zeroizing;
 
@@ -106,13 +106,15 @@ pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Resul
     };
     if settings.has_secret_source() || settings.kubernetes.kubernetes {
         let founds = universe(loaded).is_none() && founds_alone(settings);
-        ensure!(!(founds && has_lost_state), STATE_LOST);
-        ensure!(!(founds && settings.kubernetes.is_outside()), NO_CLUSTER);
+        if founds {
+            ensure!(!has_lost_state, STATE_LOST);
+            ensure!(!settings.kubernetes.is_outside(), NO_CLUSTER);
+        }
         return Ok(plan);
     }
 
     let file = SECRET.at(&settings.paths.data_dir);
-    plan.action = decide(settings.identity.join.clone(), settings, loaded, file.exists(), has_lost_state)?;
+    plan.action = decide(settings, loaded, &file, has_lost_state)?;
     plan.secret_file = Some(file.path().to_owned());
     match &plan.action {
         Action::Join(token) => {
@@ -128,7 +130,8 @@ pub fn plan(settings: &Settings, loaded: &Loaded, has_lost_state: bool) -> Resul
     }
 
     // A node that knows of other peers waits for addresses from them, so that it never founds a second mesh.
-    if !plan.targets.is_empty() || !settings.mesh.peers.is_empty() || has_saved_peers(loaded) {
+    let knows_peers = !plan.targets.is_empty() || !settings.mesh.peers.is_empty() || has_saved_peers(loaded);
+    if knows_peers {
         plan.init = IpallocInit::Observer;
     }
     Ok(plan)
@@ -195,6 +198,7 @@ pub fn targets(settings: &Settings, loaded: &Loaded, further: Vec<Target>) -> Ve
 pub(crate) fn is_outside(own: &Settings, loaded: &Loaded) -> bool {
     let was_outside = OUTSIDE.at(&own.paths.data_dir).exists();
     let Some(token) = &own.identity.join else { return was_outside };
+    // A missing or unreadable file shows no earlier mesh. `plan` reports a file that the start needs.
     let saved = Secrets::from_file(SECRET.at(&own.paths.data_dir).path());
     let is_same_mesh = universe(loaded).is_some() || saved.is_ok_and(|saved| saved.overlaps(&token.secrets));
     token.is_outside || (was_outside && is_same_mesh)
@@ -202,44 +206,64 @@ pub(crate) fn is_outside(own: &Settings, loaded: &Loaded) -> bool {
 
 /// Applies the table above. Changes nothing.
 fn decide(
-    token: Option<JoinToken>,
     settings: &Settings,
     loaded: &Loaded,
-    has_saved_secret: bool,
+    secret_file: &DataFile,
     has_lost_state: bool,
 ) -> Result<Action> {
-    let universe = universe(loaded);
+    let has_saved_secret = secret_file.exists();
     let has_given_peers = !settings.mesh.peers.concat().is_empty();
-    let founds = token.is_none() && !has_saved_secret && !has_given_peers && !has_saved_peers(loaded);
-    if founds && has_lost_state {
-        bail!(STATE_LOST);
-    }
-    if universe.is_none() {
-        check_init(&settings.ipam.init, founds)?;
+    let token = settings.identity.join.as_ref();
+    let knows_no_mesh = token.is_none() && !has_saved_secret && !has_given_peers && !has_saved_peers(loaded);
+    if knows_no_mesh {
+        ensure!(!has_lost_state, STATE_LOST);
+        check_founding(settings, loaded)?;
+        return Ok(Action::Found);
     }
 
-    // Both joining and founding store a list of targets.
-    let is_store_new = universe.is_none() && loaded.targets.is_none();
-    Ok(match token {
-        Some(token) if universe.is_some_and(|own| own != token.universe) => bail!(OTHER_MESH),
-        Some(token) => Action::Join(token),
-        None if founds && settings.kubernetes.is_outside() => bail!(NO_CLUSTER),
-        None if founds && is_store_new && settings.identity.has_empty_token && !settings.identity.locked => {
-            bail!(EMPTY_TOKEN)
-        }
-        None if founds => Action::Found,
-        None if !has_saved_secret && universe.is_some() => {
-            bail!(
-                "{} is missing: copy it from another node, or start with the command of `weave token` or `weave invite`, \
-                   or with the --secret-file, --password or --open-to-anyone of the last start",
-                SECRET.at(&settings.paths.data_dir).path().display()
-            )
-        }
-        None if !has_saved_secret => bail!(NO_SECRET),
-        None if has_given_peers => Action::ConnectToGiven,
-        None if is_store_new => bail!(NO_ADDRESS),
-        None => Action::Resume,
-    })
+    let universe = universe(loaded);
+    if universe.is_none() {
+        check_init(&settings.ipam.init)?;
+    }
+    if let Some(token) = token {
+        ensure!(universe.is_none_or(|own| own == token.universe), OTHER_MESH);
+        return Ok(Action::Join(token.clone()));
+    }
+
+    if !has_saved_secret {
+        ensure!(universe.is_some(), NO_SECRET);
+        bail!(
+            "{} is missing: copy it from another node, or start with the command of `weave token` or `weave invite`, \
+             or with the --secret-file, --password or --open-to-anyone of the last start",
+            secret_file.path().display()
+        );
+    }
+    if has_given_peers {
+        return Ok(Action::ConnectToGiven);
+    }
+    ensure!(!is_store_new(loaded), NO_ADDRESS);
+    Ok(Action::Resume)
+}
+
+/// Refuses to found a mesh if the settings show that the operator wants to join one.
+fn check_founding(settings: &Settings, loaded: &Loaded) -> Result<()> {
+    if universe(loaded).is_none() {
+        ensure!(!matches!(settings.ipam.init, IpallocInit::Observer), NO_SECRET);
+        check_init(&settings.ipam.init)?;
+    }
+    ensure!(!settings.kubernetes.is_outside(), NO_CLUSTER);
+
+    // With `--locked`, the operator asks for a new mesh.
+    let expects_token = settings.identity.has_empty_token && !settings.identity.locked;
+    if expects_token && is_store_new(loaded) {
+        bail!(EMPTY_TOKEN);
+    }
+    Ok(())
+}
+
+/// Returns whether no start has joined or founded a mesh with this store. Both store a list of targets.
+fn is_store_new(loaded: &Loaded) -> bool {
+    universe(loaded).is_none() && loaded.targets.is_none()
 }
 
 pub(crate) fn has_saved_peers(loaded: &Loaded) -> bool {
@@ -266,12 +290,10 @@ fn other_secret_warning(path: &Path) -> String {
 }
 
 /// Refuses modes of the first split that need a common secret on several nodes.
-fn check_init(init: &IpallocInit, founds: bool) -> Result<()> {
+fn check_init(init: &IpallocInit) -> Result<()> {
     match init {
-        IpallocInit::Consensus(None) => Ok(()),
+        IpallocInit::Consensus(None) | IpallocInit::Observer => Ok(()),
         IpallocInit::Consensus(Some(founders)) if founders.get() == 1 => Ok(()),
-        IpallocInit::Observer if !founds => Ok(()),
-        IpallocInit::Observer => bail!(NO_SECRET),
         IpallocInit::Consensus(_) | IpallocInit::Seed(_) => bail!("--ipalloc-init {init} {FOUNDS_TOGETHER}"),
     }
 }

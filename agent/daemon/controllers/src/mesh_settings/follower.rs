@@ -14,6 +14,7 @@ use weave_os::random::random_bytes;
 use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
 use weave_reporting::notes::{Notes, ProblemKind};
+use weave_settings::resolve::Resolved;
 use weave_settings::shared::SharedSettings;
 use weave_settings::sources::{Invocation, MeshValues};
 use weave_status::applied::{Applied, AppliedHandle};
@@ -65,6 +66,24 @@ enum Progress {
     Restart(Restart),
 }
 
+/// What the settings of a member list mean for the running agent.
+enum SettingsStep {
+    /// The agent runs with these values already.
+    Publish,
+    Restart,
+    Keep(KeepReason),
+}
+
+/// Why the agent keeps its settings, although the list has others.
+#[derive(Debug, thiserror::Error)]
+enum KeepReason {
+    /// The error of the previous run, which had the new values.
+    #[error("the agent has failed with the new values: {0}")]
+    HasFailed(String),
+    #[error("the agent keeps its settings, because it could not start again: {0:#}")]
+    CannotStart(anyhow::Error),
+}
+
 impl ListFollower {
     /// Holds new containers at once if the mesh is locked. Returns the work, which ends when the agent must
     /// restart.
@@ -105,36 +124,54 @@ impl ListFollower {
     async fn follow(&mut self, list: &MemberList, view: &MembersView) -> Result<Progress> {
         let mesh = MeshValues::from_list(list, self.me);
         let wanted = self.start.with_mesh(mesh.clone())?;
-        let mut errors = wanted.refusals.clone();
-        let mut restart_error = None;
-
         self.start.forget_outdated_failure(&mesh.values);
-        if let Some(failure) = self.start.failure() {
-            errors.push(format!("the agent has failed with the new values: {}", failure.error));
-        } else if self.start.resolved.needs_restart_for(&wanted) {
-            let Err(error) = block_in_place(|| self.check_restart(&mesh)) else {
-                return Ok(Progress::Restart(self.wait_for_turn(list).await?));
-            };
-            // The store may have a newer list by now.
-            if self.members.has_changed()? {
-                return Ok(Progress::Retry);
+
+        let kept = match self.settings_step(&mesh, &wanted) {
+            SettingsStep::Restart => return Ok(Progress::Restart(self.wait_for_turn(list).await?)),
+            SettingsStep::Keep(reason) => Some(reason),
+            SettingsStep::Publish => {
+                block_in_place(|| self.published.publish(&wanted, &self.notes));
+                self.start.running = mesh.values;
+                None
             }
-            restart_error =
-                Some(format!("the agent keeps its settings, because it could not start again: {error:#}"));
-        } else {
-            block_in_place(|| self.published.publish(&wanted, &self.notes));
-            self.start.running = mesh.values;
+        };
+        let awaits_restart = matches!(kept, Some(KeepReason::CannotStart(_)));
+        // The check may have failed only because the store has a newer list by now.
+        if awaits_restart && self.members.has_changed()? {
+            return Ok(Progress::Retry);
         }
 
-        errors.extend(restart_error.clone());
+        let errors = self.settings_errors(&wanted, kept);
+        let progress = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
+        Ok(if awaits_restart { Progress::Retry } else { progress })
+    }
+
+    /// Decides how the agent gets the `wanted` settings. Changes nothing.
+    fn settings_step(&self, mesh: &MeshValues, wanted: &Resolved) -> SettingsStep {
+        if let Some(failure) = self.start.failure() {
+            return SettingsStep::Keep(KeepReason::HasFailed(failure.error.clone()));
+        }
+        if !self.start.resolved.needs_restart_for(wanted) {
+            return SettingsStep::Publish;
+        }
+        match block_in_place(|| self.check_restart(mesh)) {
+            Ok(()) => SettingsStep::Restart,
+            Err(error) => SettingsStep::Keep(KeepReason::CannotStart(error)),
+        }
+    }
+
+    /// Returns the ways in which this node departs from the `wanted` settings, for the operator.
+    fn settings_errors(&self, wanted: &Resolved, kept: Option<KeepReason>) -> Vec<String> {
+        let mut errors = wanted.refusals.clone();
+        if let Some(reason) = kept {
+            errors.push(reason.to_string());
+        }
         if SharedSettings::parse(&self.start.running).encrypts()
             && let Some(error) = &self.tunnel_error
         {
             errors.push(format!("encrypt=true: {error}"));
         }
-
-        let is_enforced = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
-        if is_enforced && restart_error.is_none() { Ok(Progress::Applied) } else { Ok(Progress::Retry) }
+        errors
     }
 
     /// Fails unless the next agent would start, and would have these values.
@@ -157,49 +194,57 @@ impl ListFollower {
     }
 
     /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns
-    /// false if the engine has not confirmed them.
+    /// [`Progress::Retry`] if the engine has not confirmed them.
     async fn follow_policies(
         &mut self,
         list: &MemberList,
         view: &MembersView,
         has_policies: bool,
         mut errors: Vec<String>,
-    ) -> bool {
+    ) -> Progress {
         if has_policies && view.policies.is_none() {
             self.await_policies(list);
-            return false;
+            return Progress::Retry;
         }
         let bundle = if has_policies { view.policies.clone() } else { None };
         if let Err(error) = block_in_place(|| self.policies.set(bundle)) {
             errors.push(error.to_string());
         }
 
-        let hold_reason = if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
+        self.applied.hold(self.hold_reason(list, view, has_policies));
+        self.update_warnings(&errors);
+
+        let mut progress = Progress::Applied;
+        if has_policies && let Some(engine) = &self.engine {
+            // The engine has its own warnings, so its error is only in the published result.
+            let updated = engine.update().await;
+            if let Err(error) = updated {
+                errors.push(error.to_string());
+                progress = Progress::Retry;
+            }
+        }
+        let result = if errors.is_empty() { Applied::Yes } else { Applied::Failed(errors.join("; ")) };
+        self.applied.publish(list, result);
+        progress
+    }
+
+    /// Returns why new containers must wait, although the list is applied.
+    fn hold_reason(&self, list: &MemberList, view: &MembersView, has_policies: bool) -> Option<&'static str> {
+        if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
             Some("the agent cannot enforce the policies of the mesh")
         } else if view.is_comparing && list.locked.value {
             Some("the agent asks its peers for the settings of the mesh")
         } else {
             None
-        };
-        self.applied.hold(hold_reason);
-        self.update_warnings(&errors);
-
-        // The engine has its own warnings.
-        let engine_error = match &self.engine {
-            Some(engine) if has_policies => engine.update().await.err().map(|error| error.to_string()),
-            Some(_) | None => None,
-        };
-        errors.extend(engine_error.clone());
-        let result = if errors.is_empty() { Applied::Yes } else { Applied::Failed(errors.join("; ")) };
-        self.applied.publish(list, result);
-        engine_error.is_none()
+        }
     }
 
     /// Holds new containers for a while, and then lets them start with the earlier policies.
     fn await_policies(&mut self, list: &MemberList) {
         const WAITING: &str = "the agent waits for a peer that has the new policies of the mesh";
         let has_joined_before = list.member(self.me).is_some_and(|own| own.stamp < list.policies.stamp);
-        if self.engine.is_none() || !self.policies.keep_earlier(has_joined_before) {
+        let enforces_earlier = self.engine.is_some() && self.policies.keep_earlier(has_joined_before);
+        if !enforces_earlier {
             return self.applied.hold(Some(WAITING));
         }
         let warning = format!(

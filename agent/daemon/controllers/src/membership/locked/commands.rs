@@ -14,6 +14,7 @@ use weave_os::text::trim;
 use weave_peer::InvitationKeys;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{LockCandidate, LockPreview, MembersAnswer, MembersRequest, SecretText};
+use weave_proto::local::status::MembershipStatus;
 use weave_proto::name::bytes_from_hex;
 use weave_proto::peer::Features;
 use weave_proto::peer::members::{Change, InvitationId, MemberAction};
@@ -35,6 +36,7 @@ use crate::membership::invitation::Inviter;
 /// How long a leaving member waits for a connected admin node. If the entry stays, nobody has its key any more.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Reads and changes the member list for the operator. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct MemberCommands {
     pub event_loop: EventLoopHandle,
@@ -53,51 +55,64 @@ pub struct MemberCommands {
 }
 
 impl MemberCommands {
+    /// Carries out a request. A change is on the disk when this returns.
     pub async fn run(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {
         // After a start, a peer may have a newer list than this node.
         let view = self.members.clone().wait_for(|view| !view.is_comparing).await.map_err(internal)?.clone();
+        if needs_admin_key(&request) && view.admin_key.is_none() {
+            return Err(refused(ChangeError::NotLocked));
+        }
+
+        let changed = |()| MembersAnswer::Changed(Box::new(self.status()));
         match request {
-            MembersRequest::Preview {} => return self.preview().await.map(MembersAnswer::Preview),
-            MembersRequest::ShowPolicies {} => {
-                return Ok(MembersAnswer::Policies(view.policies.as_deref().cloned()));
-            }
+            MembersRequest::Preview {} => self.preview().await.map(MembersAnswer::Preview),
+            MembersRequest::ShowPolicies {} => Ok(MembersAnswer::Policies(view.policies.as_deref().cloned())),
             MembersRequest::PreviousPolicies {} => {
                 let previous = block_in_place(|| Store::previous_policies(&self.settings.paths.data_dir));
-                return previous.map(MembersAnswer::Policies).map_err(internal);
+                previous.map(MembersAnswer::Policies).map_err(internal)
             }
-            MembersRequest::Restore { backup } => block_in_place(|| self.stage(&backup.0)),
-            MembersRequest::Lock { keys } => self.lock(&view, keys).await,
-            _ if view.admin_key.is_none() => Err(refused(ChangeError::NotLocked)),
+            MembersRequest::Restore { backup } => block_in_place(|| self.stage(&backup.0)).map(changed),
+            MembersRequest::Lock { keys } => self.lock(&view, keys).await.map(changed),
             MembersRequest::Invite { seconds, uses, addresses, mark } => {
                 let answer = self.invite(&view, seconds, uses, &addresses).await?;
-                return self.mark(answer, mark).await;
+                self.mark(answer, mark).await
             }
-            MembersRequest::Backup {} => return self.backup(&view).await,
-            MembersRequest::Unlock {} => self.change(Change::Unlock).await,
+            MembersRequest::Backup {} => self.backup(&view).await,
+            MembersRequest::Unlock {} => self.change(Change::Unlock).await.map(changed),
             MembersRequest::Cancel { invitation } => {
-                self.change(Change::Cancel(trim(&invitation).parse().map_err(invalid)?)).await
+                let id = trim(&invitation).parse().map_err(invalid)?;
+                self.change(Change::Cancel(id)).await.map(changed)
             }
             MembersRequest::Revoke { peers, keep_invitations } => {
-                self.change(Change::Revoke { peers, keep_invitation: keep_invitations }).await
+                self.change(Change::Revoke { peers, keep_invitation: keep_invitations }).await.map(changed)
             }
-            MembersRequest::Set { settings } => self.set(&view, settings).await,
-            MembersRequest::Policies { bundle: None } => self.change(Change::Policies(None)).await,
+            MembersRequest::Set { settings } => self.set(&view, settings).await.map(changed),
+            MembersRequest::Policies { bundle: None } => {
+                self.change(Change::Policies(None)).await.map(changed)
+            }
             MembersRequest::Policies { bundle: Some(bundle) } => {
-                self.commit(MembersCommand::Policies(bundle), None).await
+                self.commit(MembersCommand::Policies(bundle), None).await.map(changed)
             }
-            MembersRequest::Accept {} => {
-                self.commit(MembersCommand::Accept, None).await?;
-                let mut accepted = Vec::from_iter(view.losses);
-                if view.is_restored {
-                    accepted.push("the restored member list".to_owned());
-                }
-                return Ok(MembersAnswer::Accepted(accepted));
-            }
-            MembersRequest::TakeOver { key } => self.take_over(&view, &key.0).await,
-            MembersRequest::NewKey {} => self.change_with_key(new_key()?, Change::NewKey).await,
-            MembersRequest::Trust { key } => self.trust(&key).await,
-        }?;
-        Ok(MembersAnswer::Changed(Box::new(membership::status(&self.members.borrow()).unwrap_or_default())))
+            MembersRequest::Accept {} => self.accept(view).await.map(MembersAnswer::Accepted),
+            MembersRequest::TakeOver { key } => self.take_over(&view, &key.0).await.map(changed),
+            MembersRequest::NewKey {} => self.change_with_key(new_key()?, Change::NewKey).await.map(changed),
+            MembersRequest::Trust { key } => self.trust(&key).await.map(changed),
+        }
+    }
+
+    /// Returns the present member list. It is empty if the node has none.
+    fn status(&self) -> MembershipStatus {
+        membership::status(&self.members.borrow()).unwrap_or_default()
+    }
+
+    /// Accepts the lost changes and a restored list. Returns what was accepted.
+    async fn accept(&self, view: MembersView) -> Result<Vec<String>, Failure> {
+        self.commit(MembersCommand::Accept, None).await?;
+        let mut accepted = Vec::from_iter(view.losses);
+        if view.is_restored {
+            accepted.push("the restored member list".to_owned());
+        }
+        Ok(accepted)
     }
 
     /// Asks the admin node to drop this member from the list. Returns false if that node is connected, and has not done so in time.
@@ -109,11 +124,13 @@ impl MemberCommands {
         }
 
         let request = sign_request(MemberAction::Leave, &self.identity);
-        let is_connected = self.event_loop.change(move |router, now| {
+        let sent = self.event_loop.change(move |router, now| {
             router.leave_members(request, now);
             router.topology().is_reachable(list.admin_node.value)
         });
-        if matches!(is_connected.await, Ok(false)) {
+        // After an error, the request may have been sent all the same.
+        let is_connected = sent.await.unwrap_or(true);
+        if !is_connected {
             return true;
         }
 
@@ -135,10 +152,11 @@ impl MemberCommands {
         let commands = self.clone();
         // Unlike this future, a thread cannot be cancelled between the steps.
         let committed = spawn_blocking(move || {
-            let stored = commands.store_proposal(command, key, &file);
-            let result = stored.as_ref().map(|_| ()).map_err(Failure::clone);
-            let concluded =
-                commands.event_loop.change(|router, now| router.conclude_members(stored.ok(), now));
+            let (stored, result) = match commands.store_proposal(command, key, &file) {
+                Ok(proposal) => (Some(proposal), Ok(())),
+                Err(failure) => (None, Err(failure)),
+            };
+            let concluded = commands.event_loop.change(|router, now| router.conclude_members(stored, now));
             // A stored change holds, even if the disk is full by now or the agent stops.
             drop(Handle::current().block_on(concluded));
             result
@@ -162,16 +180,9 @@ impl MemberCommands {
         ops.extend(proposal.policies.clone().map(StoreOp::Policies));
         let store = self.store.upgrade().ok_or_else(|| unchanged("the agent is stopping"))?;
         let write = || store.commit_or_discard(ops).map_err(io::Error::other);
-        let Some(key) = key else { return write().map(|()| proposal).map_err(unchanged) };
-
-        // An unreadable file counts as the key of another mesh, so it is kept.
-        let had_trusted_key = file.read().ok().flatten().is_some_and(|former| Some(former.key()) == trusted);
-        let Some(former) = file.replace(&key, write).map_err(unchanged)? else { return Ok(proposal) };
-
-        // The operator has asked to replace this mesh's key, but no other one.
-        let is_kept = if had_trusted_key { std::fs::remove_file(&former).is_err() } else { true };
-        if is_kept {
-            tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
+        match key {
+            Some(key) => replace_key(file, &key, trusted, write)?,
+            None => write().map_err(unchanged)?,
         }
         Ok(proposal)
     }
@@ -182,6 +193,7 @@ impl MemberCommands {
         view: &MembersView,
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<(), Failure> {
+        // In a `Change`, an empty value removes its key.
         let changes =
             Values::from_iter(changes.into_iter().map(|(key, value)| (key, value.unwrap_or_default())));
 
@@ -256,8 +268,7 @@ impl MemberCommands {
         self.change(Change::Invite { key: signer.key(), lifetime_secs, uses }).await?;
 
         let id = InvitationId::from_key(&signer.key()).to_string();
-        let status = membership::status(&self.members.borrow()).unwrap_or_default();
-        let invitation = status.invitations.into_iter().find(|invitation| invitation.id == id);
+        let invitation = self.status().invitations.into_iter().find(|invitation| invitation.id == id);
         let invitation = invitation.ok_or_else(|| internal("the member list lacks the new invitation"))?;
         Ok(MembersAnswer::Invited { invitation, command: SecretText(command) })
     }
@@ -311,6 +322,37 @@ impl MemberCommands {
     }
 }
 
+/// Returns whether a request makes sense only in a mesh that is locked, or has been.
+const fn needs_admin_key(request: &MembersRequest) -> bool {
+    !matches!(
+        request,
+        MembersRequest::Preview {}
+            | MembersRequest::ShowPolicies {}
+            | MembersRequest::PreviousPolicies {}
+            | MembersRequest::Restore { .. }
+            | MembersRequest::Lock { .. }
+    )
+}
+
+/// Saves a new admin key together with the list that `write` stores. Deletes the former key only if it is the
+/// `trusted` one: the operator has asked to replace this mesh's key, but no other.
+fn replace_key(
+    file: &AdminKeyFile,
+    key: &Identity,
+    trusted: Option<PeerKey>,
+    write: impl FnOnce() -> io::Result<()>,
+) -> Result<(), Failure> {
+    // An unreadable file counts as the key of another mesh, so it is kept.
+    let had_trusted_key = matches!(file.read(), Ok(Some(former)) if Some(former.key()) == trusted);
+    let Some(former) = file.replace(key, write).map_err(unchanged)? else { return Ok(()) };
+
+    let is_deleted = had_trusted_key && std::fs::remove_file(&former).is_ok();
+    if !is_deleted {
+        tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
+    }
+    Ok(())
+}
+
 /// Returns the peers in reach and the owners of addresses.
 fn candidates(router: &Router) -> Vec<LockCandidate> {
     let mut peers = BTreeMap::new();
@@ -331,6 +373,7 @@ fn candidates(router: &Router) -> Vec<LockCandidate> {
     peers.into_values().collect()
 }
 
+/// Creates a key for an admin or an invitation. It belongs to no peer, so its UID has no meaning.
 fn new_key() -> Result<Identity, Failure> {
     Identity::generate(PeerUid(1)).map_err(internal)
 }

@@ -8,9 +8,9 @@ use anyhow::{Result, bail};
 use tokio::sync::Mutex;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_members::MembersView;
-use weave_proto::local::status::ConnectionState;
-use weave_proto::peer::RefusalCode;
+use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::members::{Member, MemberList};
+use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
@@ -50,31 +50,36 @@ pub struct MembershipMonitor {
     pub must_join: bool,
 }
 
+/// What the member list makes this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Admin,
+    Member,
+}
+
 impl MembershipMonitor {
     /// Runs until the agent ends. Returns an error if the mesh refuses a node that has started in order to
     /// join it.
     pub async fn run(mut self) -> Result<()> {
-        let mut was_admin_node = false;
+        let mut last_role = Role::Member;
         let mut refused_since = None;
         loop {
             let file = self.key_file.lock().await;
             let view = self.members.borrow_and_update().clone();
             if let Some(list) = &view.list {
-                let is_admin_node = list.admin_node.value == self.status.borrow().name;
-                if was_admin_node && !is_admin_node {
+                let role = self.role_in(list);
+                if last_role == Role::Admin && role == Role::Member {
                     self.delete_key(&file).await;
                 }
-                was_admin_node = is_admin_node;
+                last_role = role;
 
-                self.check_key(&file, &view, list, is_admin_node).await;
-                self.report_problems(&view, list, is_admin_node).await;
+                self.check_key(&file, &view, list, role).await;
+                self.report_problems(&view, list, role).await;
                 self.update_mark(list.locked.value);
             }
             drop(file);
 
-            let is_ignored = self.expects_lock && view.admin_key.is_none();
-            self.notes
-                .set(ProblemKind::NotLocked, if is_ignored { Some(NOT_LOCKED.to_owned()) } else { None });
+            self.report_ignored_lock(&view);
             self.check_admission(&view, &mut refused_since)?;
 
             let has_problem =
@@ -86,17 +91,24 @@ impl MembershipMonitor {
         }
     }
 
+    fn role_in(&self, list: &MemberList) -> Role {
+        if list.admin_node.value == self.status.borrow().name { Role::Admin } else { Role::Member }
+    }
+
+    /// Warns if the agent has `--locked`, but its mesh is not.
+    fn report_ignored_lock(&self, view: &MembersView) {
+        let is_ignored = self.expects_lock && view.admin_key.is_none();
+        let warning = if is_ignored { Some(NOT_LOCKED.to_owned()) } else { None };
+        self.notes.set(ProblemKind::NotLocked, warning);
+    }
+
     /// Reports whether the admin key is on the right node, and passes a key that has returned to the router.
-    async fn check_key(
-        &self,
-        file: &AdminKeyFile,
-        view: &MembersView,
-        list: &MemberList,
-        is_admin_node: bool,
-    ) {
-        let problem = key_problem(file, list, is_admin_node);
-        // The operator may have put the file back.
-        if is_admin_node && !view.is_admin && problem.is_none() {
+    async fn check_key(&self, file: &AdminKeyFile, view: &MembersView, list: &MemberList, role: Role) {
+        let problem = key_problem(file, list, role);
+        let router_lacks_key = role == Role::Admin && !view.is_admin;
+        if router_lacks_key && problem.is_none() {
+            // The operator may have put the file back. If a step fails, the router still lacks the key, and
+            // the next check tries again.
             let signer = file.read().ok().flatten().map(admin_key::signer);
             drop(self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await);
         }
@@ -104,7 +116,7 @@ impl MembershipMonitor {
     }
 
     /// Raises or clears the problems that follow from the list.
-    async fn report_problems(&self, view: &MembersView, list: &MemberList, is_admin_node: bool) {
+    async fn report_problems(&self, view: &MembersView, list: &MemberList, role: Role) {
         self.notes.set(ProblemKind::LostChanges, loss_problem(view));
 
         let progress = if view.is_restored { Some(self.restore_progress(list).await) } else { None };
@@ -112,12 +124,13 @@ impl MembershipMonitor {
 
         self.notes.set(ProblemKind::OtherAdminKey, trust_problem(view, list));
 
-        let revoked = if is_admin_node { revoked_in_settings(view) } else { None };
+        let revoked = if role == Role::Admin { revoked_in_settings(view) } else { None };
         self.notes.set(ProblemKind::SettingReferences, revoked);
     }
 
     /// Says which members have returned to a restored admin node.
     async fn restore_progress(&self, list: &MemberList) -> String {
+        // This fails only while the agent stops.
         let reachable = self.event_loop.read(Router::reachable_names).await.unwrap_or_default();
         let own_name = self.status.borrow().name;
         let others = list.members.iter().filter(|member| member.name != own_name);
@@ -130,36 +143,35 @@ impl MembershipMonitor {
         )
     }
 
-    /// Shows why no peer accepts this node. Returns an error if that is final for a node that has never
-    /// joined.
+    /// Shows why no peer accepts this node. Returns an error once a final refusal has lasted for
+    /// [`REFUSAL_TIMEOUT`].
     fn check_admission(&self, view: &MembersView, refused_since: &mut Option<Instant>) -> Result<()> {
         let status = self.status.borrow().clone();
-        // A node with a link is admitted. The line on failed connections names the peers that disagree.
-        let has_link =
-            status.router.connections.iter().any(|link| link.state == ConnectionState::Established);
-        let refusal = if has_link { None } else { view.refusal.as_ref() };
+        let refusal = effective_refusal(view, &status);
+        self.report_admission(view, refusal);
 
-        self.report_admission(view, refusal.map(|refusal| refusal.text.as_str()));
-
-        let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
-        let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
-        let Some(refusal) = refusal else { return Ok(()) };
-        let ends_join = self.must_join && !has_joined && refusal.code == RefusalCode::NotMember;
-        if !ends_join {
-            return Ok(());
-        }
-
-        let since = refused_since.get_or_insert_with(Instant::now);
-        if since.elapsed() >= REFUSAL_TIMEOUT {
-            bail!("{}", clean_lines(&refusal.text));
+        if let Some(refusal) = refusal
+            && self.ends_join(refusal, view, &status)
+        {
+            let since = refused_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= REFUSAL_TIMEOUT {
+                bail!("{}", clean_lines(&refusal.text));
+            }
         }
         Ok(())
     }
 
+    /// Returns whether a refusal is final, because the node has started only in order to join, and never has.
+    fn ends_join(&self, refusal: &Refusal, view: &MembersView, status: &Status) -> bool {
+        let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
+        let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
+        self.must_join && !has_joined && refusal.code == RefusalCode::NotMember
+    }
+
     /// Shows the text of a refusal, or else whether the node waits for its admission.
-    fn report_admission(&self, view: &MembersView, refusal: Option<&str>) {
-        if let Some(text) = refusal {
-            return self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(text)));
+    fn report_admission(&self, view: &MembersView, refusal: Option<&Refusal>) {
+        if let Some(refusal) = refusal {
+            return self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(&refusal.text)));
         }
 
         let is_waiting = view.list.is_none() && view.admin_key.is_some();
@@ -188,6 +200,13 @@ impl MembershipMonitor {
     }
 }
 
+/// Returns why no peer accepts this node. A node with a link is admitted, and the line on failed connections
+/// names the peers that disagree.
+fn effective_refusal<'a>(view: &'a MembersView, status: &Status) -> Option<&'a Refusal> {
+    let has_link = status.router.connections.iter().any(|link| link.state == ConnectionState::Established);
+    if has_link { None } else { view.refusal.as_ref() }
+}
+
 fn nicknames(members: &[&Member]) -> String {
     if members.is_empty() {
         return "none".to_owned();
@@ -196,8 +215,11 @@ fn nicknames(members: &[&Member]) -> String {
 }
 
 /// Returns a warning if the admin node lacks the admin key, or another node has it.
-fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> Option<String> {
-    if list.locked.value && list.is_revoked(list.admin_node.value) {
+fn key_problem(file: &AdminKeyFile, list: &MemberList, role: Role) -> Option<String> {
+    if !list.locked.value {
+        return None;
+    }
+    if list.is_revoked(list.admin_node.value) {
         return Some(format!(
             "the revoked node {} has used the admin key, and controls the mesh: follow \"The key is lost or stolen\" in \
              docs/tasks/locked-mesh.md",
@@ -205,21 +227,32 @@ fn key_problem(file: &AdminKeyFile, list: &MemberList, is_admin_node: bool) -> O
         ));
     }
 
-    let found = file.read();
-    let path = file.path().display();
-    let has_key = found.as_ref().is_ok_and(|key| key.as_ref().is_some_and(|key| key.key() == list.admin_key));
-    if has_key == is_admin_node || !list.locked.value {
+    match role {
+        Role::Admin => missing_key_problem(file, list),
+        Role::Member => second_key_problem(file, list),
+    }
+}
+
+/// Returns a warning if a node that is not the admin node has the admin key.
+fn second_key_problem(file: &AdminKeyFile, list: &MemberList) -> Option<String> {
+    // A file that this node cannot read gives it no control.
+    let Ok(Some(key)) = file.read() else { return None };
+    if key.key() != list.admin_key {
         return None;
     }
-    if has_key {
-        return Some(format!(
-            "two nodes can control the mesh: {} is the admin node, but this node also has the admin key; move {path} off this \
-             node, or run `weave admin take-over {path}`",
-            label(list, list.admin_node.value)
-        ));
-    }
+    let path = file.path().display();
+    Some(format!(
+        "two nodes can control the mesh: {} is the admin node, but this node also has the admin key; move {path} off this \
+         node, or run `weave admin take-over {path}`",
+        label(list, list.admin_node.value)
+    ))
+}
 
-    let reason = match found {
+/// Returns a warning if the admin node's file does not have the admin key.
+fn missing_key_problem(file: &AdminKeyFile, list: &MemberList) -> Option<String> {
+    let path = file.path().display();
+    let reason = match file.read() {
+        Ok(Some(key)) if key.key() == list.admin_key => return None,
         Ok(Some(_)) => format!("{path} has another key"),
         Ok(None) => format!("{path} is missing"),
         Err(error) => error.to_string(),
