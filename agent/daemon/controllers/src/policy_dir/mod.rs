@@ -50,7 +50,7 @@ use self::cluster::Objects;
 use self::content::FolderPolicies;
 pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
-use crate::identity::{Identities, UpdateRequests};
+use crate::identity::{Identities, LocalContainers, UpdateRequests};
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
 /// router sends this node's listing at most every 100 ms.
@@ -131,15 +131,17 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         self.run(folder, sources)
     }
 
+    /// Publishes the hash of the policies and their namespaces, if the policies have changed.
     fn publish_hash(&self, policies: Option<&FolderPolicies>) {
         let hash = policies.map(FolderPolicies::hash);
-        if *self.policy_hash.borrow() != hash {
+        let has_changed = *self.policy_hash.borrow() != hash;
+        if has_changed {
             let names = policies.into_iter().flat_map(|folder| folder.policies.keys());
             self.identities
                 .policy_namespaces
                 .send_replace(names.map(|name| String::from(&*name.namespace)).collect());
+            self.policy_hash.send_replace(hash);
         }
-        self.policy_hash.send_if_modified(|published| std::mem::replace(published, hash) != hash);
     }
 
     async fn run(self, folder: Option<Folder>, mut policies: PolicySources) -> Result<()> {
@@ -191,6 +193,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             self.label_changes.mark_unchanged();
             let MeshSnapshot { peers, identities, host_names } =
                 self.event_loop.read(MeshSnapshot::read).await?;
+            let delay = if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY };
 
             let mut objects = Objects::new(folder.unwrap_or_default(), self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
@@ -198,19 +201,10 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             }
             objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
-            for container in local.borrow_and_update().values() {
-                objects.add_local(container);
-            }
-            for (peer, container) in identities.remote() {
-                objects.add_pod(peer, container);
-            }
-            if objects.cluster.policies.is_empty() {
-                objects.pending.clear();
-            }
+            add_containers(&mut objects, &local.borrow_and_update(), &identities);
 
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
-            let delay = if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY };
             self.hold_packets(&hold, &objects.pending, delay);
             self.requests.answer(&result);
             if snapshot.is_some() {
@@ -242,5 +236,19 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         if !pending.is_empty() {
             self.notes.set(ProblemKind::FirstPackets, warning);
         }
+    }
+}
+
+/// Adds the containers of this node and those of the other nodes.
+fn add_containers(objects: &mut Objects, local: &LocalContainers, identities: &IdentityTable) {
+    for container in local.values() {
+        objects.add_local(container);
+    }
+    for (peer, container) in identities.remote() {
+        objects.add_pod(peer, container);
+    }
+    // Without policies, no packet needs to wait for labels.
+    if objects.cluster.policies.is_empty() {
+        objects.pending.clear();
     }
 }

@@ -47,6 +47,7 @@ pub(super) async fn watch(
         for _ in 0..CHECKS_PER_ROUND {
             weave_os::tick::sleep(CHECK_INTERVAL).await;
             let mut older = Vec::new();
+            // An engine that has stopped has no policies.
             if engine.read(selects_nodes).await.unwrap_or_default() {
                 older = find_older(event_loop, &mut current, &mut known_older).await;
             }
@@ -69,6 +70,7 @@ async fn find_older(
     current: &mut BTreeSet<PeerName>,
     known_older: &mut BTreeSet<PeerName>,
 ) -> Vec<String> {
+    // This fails only while the agent stops.
     let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
     peers.retain(|(peer, _)| !current.contains(peer));
     let mut answers = stream::iter(peers)

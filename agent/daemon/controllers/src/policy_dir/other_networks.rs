@@ -33,22 +33,24 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
         weave_os::tick::sleep(CHECK_INTERVAL).await;
         let containers = local_containers(identities);
         let restricted = engine.read(move |compiler| Restricted::find(compiler, &containers)).await;
-        let Restricted { closed, confined } = restricted.unwrap_or_default();
+        // An engine that has stopped restricts no container.
+        let Restricted { ingress, egress } = restricted.unwrap_or_default();
 
-        notes.set(ProblemKind::ExposedContainers, warning(cni, &closed, Direction::Ingress).await);
+        notes.set(ProblemKind::ExposedContainers, bypass_warning(cni, &ingress, Direction::Ingress).await);
 
-        let mut warnings = Vec::from_iter(warning(cni, &confined, Direction::Egress).await);
-        warnings.extend(dns_warning(identities, &confined));
+        let mut warnings = Vec::from_iter(bypass_warning(cni, &egress, Direction::Egress).await);
+        warnings.extend(dns_warning(identities, &egress));
         let text = if warnings.is_empty() { None } else { Some(warnings.join("; ")) };
         notes.set(ProblemKind::UnconfinedContainers, text);
     }
 }
 
-fn dns_warning(identities: &Identities, confined: &BTreeMap<String, Bypass>) -> Option<String> {
+/// Returns a warning if containers with policies for `egress` resolve names through the host.
+fn dns_warning(identities: &Identities, egress: &BTreeMap<String, Bypass>) -> Option<String> {
     let local = identities.local();
     let local = local.borrow();
     let through_host = local.values().filter(|container| identities.resolves_through_host(container));
-    let names = through_host.filter_map(|container| confined.get(&container.attached.port.host_interface));
+    let names = through_host.filter_map(|container| egress.get(&container.attached.port.host_interface));
     let names = first_of(&Vec::from_iter(names.map(|bypass| bypass.container.to_string())))?;
     Some(format!(
         "Docker may send the DNS queries of {names} from the host, where no network policy sees them; start these containers \
@@ -81,13 +83,27 @@ struct Bypass {
     ports: Vec<PublishedPort>,
 }
 
+impl Bypass {
+    /// Names the container with its `other_interfaces`, and its published ports.
+    fn describe(&self, other_interfaces: &[String]) -> String {
+        let container = &self.container;
+        let interfaces = other_interfaces.join(", ");
+        let ports =
+            self.ports.iter().map(|port| format!("{} {}:{}", port.protocol, port.on_node, port.in_container));
+        match first_of(&Vec::from_iter(ports)) {
+            Some(ports) => format!("{container} by {interfaces} (published: {ports})"),
+            None => format!("{container} by {interfaces}"),
+        }
+    }
+}
+
 /// Such containers by their host interfaces.
 #[derive(Default)]
 struct Restricted {
     /// Those with policies for ingress.
-    closed: BTreeMap<String, Bypass>,
+    ingress: BTreeMap<String, Bypass>,
     /// Those with policies for egress.
-    confined: BTreeMap<String, Bypass>,
+    egress: BTreeMap<String, Bypass>,
 }
 
 impl Restricted {
@@ -97,11 +113,11 @@ impl Restricted {
         for Container { host_interface, address, published_ports } in containers {
             let Some(pod) = compiler.endpoint(*address).pod else { continue };
             if let Some(bypass) = ingress_bypass(cluster, pod, published_ports) {
-                found.closed.insert(host_interface.clone(), bypass);
+                found.ingress.insert(host_interface.clone(), bypass);
             }
             if !cluster.policies_of(pod, Direction::Egress).is_empty() {
                 let bypass = Bypass { container: pod.object_name(), ports: Vec::new() };
-                found.confined.insert(host_interface.clone(), bypass);
+                found.egress.insert(host_interface.clone(), bypass);
             }
         }
         found
@@ -131,15 +147,16 @@ fn admits_anyone(policy: &Policy) -> bool {
     accepting.any(|rule| rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is_anyone)))
 }
 
-async fn warning<A: AddressAllocator, P: PortManager>(
+/// Returns a warning if any of the containers that are `restricted` in a direction has another interface.
+async fn bypass_warning<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
-    confined: &BTreeMap<String, Bypass>,
+    restricted: &BTreeMap<String, Bypass>,
     direction: Direction,
 ) -> Option<String> {
-    if confined.is_empty() {
+    if restricted.is_empty() {
         return None;
     }
-    let mut interfaces = match cni.other_interfaces(confined.keys().cloned().collect()).await {
+    let interfaces = match cni.other_interfaces(restricted.keys().cloned().collect()).await {
         Ok(interfaces) => interfaces,
         Err(error) => {
             return Some(format!("cannot check whether containers bypass network policies: {error}"));
@@ -147,26 +164,18 @@ async fn warning<A: AddressAllocator, P: PortManager>(
     };
 
     let mut described = Vec::new();
-    for (host_interface, bypass) in confined {
-        let others = interfaces.remove(host_interface).unwrap_or_default();
-        if others.is_empty() {
-            continue;
+    for (host_interface, bypass) in restricted {
+        if let Some(others) = interfaces.get(host_interface)
+            && !others.is_empty()
+        {
+            described.push(bypass.describe(others));
         }
-        let mut text = format!("{} by {}", bypass.container, others.join(", "));
-        let ports = bypass
-            .ports
-            .iter()
-            .map(|port| format!("{} {}:{}", port.protocol, port.on_node, port.in_container));
-        if let Some(ports) = first_of(&Vec::from_iter(ports)) {
-            text = format!("{text} (published: {ports})");
-        }
-        described.push(text);
+    }
+    if described.is_empty() {
+        return None;
     }
 
     let containers = described.join("; ");
-    if containers.is_empty() {
-        return None;
-    }
     Some(match direction {
         Direction::Ingress => format!(
             "published ports or other networks lead around the ingress policies of containers: {containers}; remove them, or give a \

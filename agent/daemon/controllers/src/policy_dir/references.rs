@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
-    ClusterState, Direction, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
+    ClusterState, Direction, Endpoint, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
 };
+use weave_proto::identity::DEFAULT_NAMESPACE;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, json};
 
@@ -42,38 +43,47 @@ pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, no
     let mut references: References = file.load(json).unwrap_or_default();
     let mut saved = references.clone();
     loop {
+        // A failed write is retried without a change.
         if saved == references {
             changed.notified().await;
         }
 
-        let cluster = engine.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default();
+        let cluster = engine.read(|compiler| compiler.cluster().clone()).await;
         let began = Instant::now();
-        // The engine has no nodes while it stops.
-        if !cluster.nodes.is_empty() {
-            let mut problems = Vec::new();
-            for policy in cluster.policies.values() {
-                problems.extend(older_agents::problem(policy, &older.borrow()));
-            }
-            problems.extend(references.check(&cluster, own_node));
+        // While the engine stops, it does not answer or has no nodes. The references must outlast that.
+        if let Some(cluster) = &cluster
+            && !cluster.nodes.is_empty()
+        {
+            let mut problems = older_agent_problems(cluster, &older.borrow());
+            problems.extend(references.check(cluster, own_node));
             let warning = first_of(&problems)
                 .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
             notes.set(ProblemKind::PolicyReferences, warning);
         }
 
         let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        // The file reports a failed write in the status.
-        if saved != references && file.write_json_async(&references).await.is_ok() {
-            saved = references.clone();
+        if saved != references {
+            // The file reports a failed write in the status.
+            let written = file.write_json_async(&references).await;
+            if written.is_ok() {
+                saved = references.clone();
+            }
         }
         tokio::time::sleep(pause).await;
     }
 }
 
+fn older_agent_problems(cluster: &ClusterState, older: &[String]) -> Vec<String> {
+    cluster.policies.values().filter_map(|policy| older_agents::problem(policy, older)).collect()
+}
+
+/// What each policy has referred to. This is the format of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct References(BTreeMap<ObjectName, PolicyReferences>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PolicyReferences {
+    /// The version of the policy to which the other fields belong. `None` until its first check.
     policy: Option<Policy>,
     /// Who first had each address that the policy names.
     holders: BTreeMap<IpAddr, Holder>,
@@ -86,6 +96,37 @@ struct PolicyReferences {
 enum Holder {
     Node { peer: String, host_name: String },
     Workload(String),
+}
+
+impl Holder {
+    /// Returns who has an address now.
+    fn at(end: Endpoint<'_>) -> Option<Self> {
+        match end.node {
+            Some(node) => Some(Self::from(node)),
+            None => end.pod.map(|pod| Self::Workload(pod.to_string())),
+        }
+    }
+
+    fn name(&self) -> &str {
+        match self {
+            Self::Node { host_name, .. } => host_name,
+            Self::Workload(name) => name,
+        }
+    }
+
+    /// Returns whether this holder has lost its address for good. `present` is what has that address now.
+    fn has_lost_address(&self, present: Endpoint<'_>, cluster: &ClusterState) -> bool {
+        match self {
+            Self::Node { peer, .. } => {
+                let is_taken = present.pod.is_some() || present.node.is_some_and(|node| node.name != *peer);
+                is_taken || !cluster.nodes.contains_key(peer)
+            }
+            // A container that is stopped can return to its address.
+            Self::Workload(name) => {
+                present.node.is_some() || present.pod.is_some_and(|pod| pod.to_string() != *name)
+            }
+        }
+    }
 }
 
 impl References {
@@ -124,40 +165,32 @@ fn missing_nodes(cluster: &ClusterState, policy: &Policy) -> Vec<String> {
 }
 
 impl PolicyReferences {
+    /// Notes the first holder of each address that the policy names, and finds those that have lost it.
     fn check_addresses(&mut self, cluster: &ClusterState, policy: &Policy) -> Vec<String> {
-        let mut addresses = BTreeSet::new();
-        for peer in policy.peers() {
-            if let Peer::Block(block) = peer {
-                addresses.extend(block.single_addresses());
-            }
-        }
-
         let mut problems = Vec::new();
-        for address in addresses {
-            let end = cluster.endpoint(address);
-            let workload = end.pod.map(Pod::to_string);
-            if let Some(node) = end.node {
-                self.holders.entry(address).or_insert_with(|| Holder::from(node));
-            } else if let Some(workload) = &workload {
-                self.holders.entry(address).or_insert_with(|| Holder::Workload(workload.clone()));
+        for address in single_addresses(policy) {
+            let present = cluster.endpoint(address);
+            if let Some(holder) = Holder::at(present) {
+                self.holders.entry(address).or_insert(holder);
             }
-
-            let (former, has_lost_it) = match self.holders.get(&address) {
-                None => continue,
-                Some(Holder::Node { peer, host_name }) => {
-                    let is_taken = end.pod.is_some() || end.node.is_some_and(|node| node.name != *peer);
-                    (host_name, is_taken || !cluster.nodes.contains_key(peer))
-                }
-                // A container that is stopped can return to its address.
-                Some(Holder::Workload(name)) => {
-                    (name, end.node.is_some() || workload.is_some_and(|now| now != *name))
-                }
-            };
-            if has_lost_it {
-                problems.push(format!("{policy} names {address}, which no longer belongs to {former}"));
+            if let Some(first) = self.holders.get(&address)
+                && first.has_lost_address(present, cluster)
+            {
+                problems
+                    .push(format!("{policy} names {address}, which no longer belongs to {}", first.name()));
             }
         }
         problems
+    }
+
+    /// Adds the workloads that the policy selects now.
+    fn note_workloads(&mut self, running: &BTreeSet<&str>) {
+        if self.workloads.len() > MAX_WORKLOADS {
+            self.workloads.retain(|name, _| running.contains(name.as_str()));
+        }
+        for &name in running {
+            self.workloads.entry(name.to_owned()).or_default();
+        }
     }
 
     /// Finds the own containers that have left the policy, for example because their project was renamed.
@@ -165,12 +198,7 @@ impl PolicyReferences {
         let (selected, others): (Vec<_>, Vec<_>) =
             cluster.pods.values().partition(|pod| cluster.selects(&policy.subject, pod));
         let running = BTreeSet::from_iter(selected.iter().map(|pod| pod.workload.as_str()));
-        if self.workloads.len() > MAX_WORKLOADS {
-            self.workloads.retain(|name, _| running.contains(name.as_str()));
-        }
-        for &name in &running {
-            self.workloads.entry(name.to_owned()).or_default();
-        }
+        self.note_workloads(&running);
 
         let mut problems = Vec::new();
         for pod in others {
@@ -178,7 +206,7 @@ impl PolicyReferences {
             // While the application runs, a namesake in another project is no part of it. A container without
             // labels is in `default`.
             let is_of_other_project = !running.is_empty()
-                && ![policy.namespace.as_str(), "default"].contains(&pod.namespace.as_str());
+                && ![policy.namespace.as_str(), DEFAULT_NAMESPACE].contains(&pod.namespace.as_str());
             if is_of_other_project || running.contains(pod.workload.as_str()) {
                 namesakes.insert(pod.namespace.to_string());
             } else if pod.node == own_node
@@ -190,6 +218,17 @@ impl PolicyReferences {
         }
         problems
     }
+}
+
+/// Returns the addresses that a policy names one by one.
+fn single_addresses(policy: &Policy) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    for peer in policy.peers() {
+        if let Peer::Block(block) = peer {
+            addresses.extend(block.single_addresses());
+        }
+    }
+    addresses
 }
 
 /// Returns whether the pod has no policy in a direction that this policy would restrict.
