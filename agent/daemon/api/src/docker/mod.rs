@@ -11,6 +11,7 @@
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a
 //! *sandbox*. A *pool* is the subnet from which a network gets its addresses.
 
+mod call;
 mod network;
 mod request;
 mod requester;
@@ -34,6 +35,7 @@ use weave_proto::Cidr;
 use weave_proto::local::cni::CniError;
 use weave_settings::DOCKER_SOCKET;
 
+use self::call::{Call, IpamCall, NetworkCall};
 use self::network::{IPV6_POOL, NAME, check_network, ipv6_twin, pool, routes};
 use self::request::Request;
 use self::response::{EndpointInfo, InterfaceName, Joined, Response};
@@ -70,6 +72,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             endpoints: Mutex::default(),
         });
         let routes = axum::Router::new().fallback(Self::respond).with_state(plugin);
+        // axum retries a failed accept, so the server never returns an error.
         Ok(async move { drop(axum::serve(listener, routes).await) })
     }
 
@@ -79,53 +82,51 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         body: Bytes,
     ) -> impl axum::response::IntoResponse {
         let call = uri.path().trim_start_matches('/');
-        let request = Request::parse(&body);
-        let answer = match call.split_once('.') {
-            Some(("Plugin", "Activate")) => {
-                Ok(Some(Response::Activated { implements: ["NetworkDriver", "IpamDriver"] }))
-            }
-            Some(("IpamDriver", method)) => plugin.ipam_call(method, &request).await,
-            Some(("NetworkDriver", method)) => plugin.network_call(method, &request).await,
-            Some(_) | None => Ok(None),
-        };
-
-        let (status, answer) = match answer {
-            Ok(Some(answer)) => (StatusCode::OK, answer),
-            Ok(None) => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
-            Err(error) => {
-                tracing::warn!(call, %error, "refusing a call of Docker");
-                (StatusCode::INTERNAL_SERVER_ERROR, Response::Error { err: format!("{error:#}") })
-            }
+        let (status, answer) = match Call::parse(call) {
+            None => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
+            Some(known) => match plugin.perform(known, &Request::parse(&body)).await {
+                Ok(answer) => (StatusCode::OK, answer),
+                Err(error) => {
+                    tracing::warn!(call, %error, "refusing a call of Docker");
+                    (StatusCode::INTERNAL_SERVER_ERROR, Response::Error { err: format!("{error:#}") })
+                }
+            },
         };
         // A response has only strings as keys, so encoding cannot fail.
         let body = serde_json::to_string(&answer).unwrap_or_default();
         (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], body)
     }
 
-    /// Performs a call of the IPAM driver. `None` if it is unknown.
-    async fn ipam_call(&self, method: &str, request: &Request) -> Result<Option<Response>> {
-        Ok(Some(match method {
-            "GetCapabilities" => {
-                Response::IpamCapabilities { requires_mac_address: true, requires_request_replay: false }
+    async fn perform(&self, call: Call, request: &Request) -> Result<Response> {
+        match call {
+            Call::Activate => Ok(Response::Activated { implements: ["NetworkDriver", "IpamDriver"] }),
+            Call::Ipam(call) => self.ipam_call(call, request).await,
+            Call::Network(call) => self.network_call(call, request).await,
+        }
+    }
+
+    async fn ipam_call(&self, call: IpamCall, request: &Request) -> Result<Response> {
+        match call {
+            IpamCall::GetCapabilities => {
+                Ok(Response::IpamCapabilities { requires_mac_address: true, requires_request_replay: false })
             }
-            "GetDefaultAddressSpaces" => Response::AddressSpaces {
+            IpamCall::GetDefaultAddressSpaces => Ok(Response::AddressSpaces {
                 global_default_address_space: NAME,
                 local_default_address_space: NAME,
-            },
-            "RequestPool" => {
+            }),
+            IpamCall::RequestPool => {
                 let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
-                pool(request, &bridge, gateway)?
+                pool(request, &bridge, gateway)
             }
-            "RequestAddress" => {
-                Response::Address { address: self.request_address(request).await?.to_string() }
+            IpamCall::RequestAddress => {
+                Ok(Response::Address { address: self.request_address(request).await?.to_string() })
             }
-            "ReleaseAddress" => {
+            IpamCall::ReleaseAddress => {
                 self.cni.release_address(request.address()?).await.map_err(refusal)?;
-                Response::Empty {}
+                Ok(Response::Empty {})
             }
-            "ReleasePool" => Response::Empty {},
-            _ => return Ok(None),
-        }))
+            IpamCall::ReleasePool => Ok(Response::Empty {}),
+        }
     }
 
     /// Answers `RequestAddress`. Docker calls it once per family.
@@ -182,52 +183,54 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         Ok(Response::Joined(joined))
     }
 
+    /// Handles `Leave`. It is the last chance to get the labels of a short job.
     async fn leave(&self, id: &str) {
         let has_joined = self.endpoints.lock().await.remove(id);
-        if has_joined
-            && let Some(engine) = &self.engine
-            && let Err(error) = describe_leaving(&self.cni, engine, id).await
-        {
+        let Some(engine) = &self.engine else { return };
+        if !has_joined {
+            return;
+        }
+        if let Err(error) = describe_leaving(&self.cni, engine, id).await {
             // If the container has flows, the flow log reports that they lack labels.
             tracing::debug!(id, %error, "cannot describe a container that leaves");
         }
     }
 
-    /// Performs a call of the network driver. `None` if it is unknown.
-    async fn network_call(&self, method: &str, request: &Request) -> Result<Option<Response>> {
-        match method {
-            "GetCapabilities" => {
-                return Ok(Some(Response::NetworkCapabilities {
-                    connectivity_scope: "global",
-                    scope: "local",
-                }));
+    async fn network_call(&self, call: NetworkCall, request: &Request) -> Result<Response> {
+        match call {
+            NetworkCall::GetCapabilities => {
+                Ok(Response::NetworkCapabilities { connectivity_scope: "global", scope: "local" })
             }
-            "EndpointOperInfo" => return Ok(Some(Response::EndpointInfo { value: EndpointInfo {} })),
-            "Join" => return self.join(request).await.map(Some),
-            "CreateNetwork" => {
+            NetworkCall::EndpointOperInfo => Ok(Response::EndpointInfo { value: EndpointInfo {} }),
+            NetworkCall::Join => self.join(request).await,
+            NetworkCall::CreateNetwork => {
                 let (bridge, _gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
                 check_network(request, &bridge)?;
+                Ok(Response::Empty {})
             }
-            "CreateEndpoint" => {
+            NetworkCall::CreateEndpoint => {
                 let mac = request.interface_mac().context("the request has no MacAddress")?;
                 let created =
                     self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await;
                 created.map_err(refusal)?;
+                Ok(Response::Empty {})
             }
-            "Leave" => self.leave(request.endpoint_id()?).await,
-            "DeleteEndpoint" => {
+            NetworkCall::Leave => {
+                self.leave(request.endpoint_id()?).await;
+                Ok(Response::Empty {})
+            }
+            NetworkCall::DeleteEndpoint => {
                 let id = request.endpoint_id()?;
                 self.endpoints.lock().await.remove(id);
                 self.cni.delete_endpoint(id).await.map_err(refusal)?;
+                Ok(Response::Empty {})
             }
-            "DeleteNetwork" | "DiscoverNew" | "DiscoverDelete" => {}
-            "ProgramExternalConnectivity" | "RevokeExternalConnectivity" => {}
-            _ => return Ok(None),
+            NetworkCall::Notification => Ok(Response::Empty {}),
         }
-        Ok(Some(Response::Empty {}))
     }
 }
 
+/// Wraps an error of the CNI server. Docker shows only its text.
 fn refusal(error: CniError) -> anyhow::Error {
-    anyhow::anyhow!("{error}")
+    anyhow::Error::msg(error)
 }

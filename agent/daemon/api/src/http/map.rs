@@ -29,10 +29,27 @@ use super::response::{json_response, plain};
 const MIN_HEALTH_LIFETIME: Duration = Duration::from_secs(5);
 const HEALTH_LIFETIME_PER_NODE: Duration = Duration::from_millis(200);
 
+/// The last answers of the other nodes.
 #[derive(Debug, Default)]
 struct HealthCache {
     nodes: BTreeMap<PeerName, NodeHealth>,
+    /// `None` until the nodes are first asked.
     expires: Option<Instant>,
+}
+
+impl HealthCache {
+    /// Asks the nodes again if their answers have expired.
+    async fn refresh(&mut self, mesh: &Mutex<MeshFlows>) {
+        if self.expires.is_some_and(|time| Instant::now() < time) {
+            return;
+        }
+
+        // A client that ends its request cancels this function. It must not cause more queries by that.
+        self.expires = Some(Instant::now() + MIN_HEALTH_LIFETIME);
+        self.nodes = mesh.lock().await.health().await;
+        let lifetime = MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * self.nodes.len() as u32);
+        self.expires = Some(Instant::now() + lifetime);
+    }
 }
 
 /// Where the map gets its flows, and who may read them. Clones share the flow log.
@@ -140,14 +157,8 @@ pub(super) async fn health(
     headers: HeaderMap,
 ) -> Response {
     let mut cache = source.health.lock().await;
-    if let Some(mesh) = source.mesh_flows.get()
-        && cache.expires.is_none_or(|time| time <= Instant::now())
-    {
-        // This also holds if the client ends the request early.
-        cache.expires = Some(Instant::now() + MIN_HEALTH_LIFETIME);
-        cache.nodes = mesh.lock().await.health().await;
-        let lifetime = MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * cache.nodes.len() as u32);
-        cache.expires = Some(Instant::now() + lifetime);
+    if let Some(mesh) = source.mesh_flows.get() {
+        cache.refresh(mesh).await;
     }
 
     let mut nodes = cache.nodes.clone();

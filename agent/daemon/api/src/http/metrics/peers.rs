@@ -36,8 +36,58 @@ impl ListedPeer<'_> {
     }
 }
 
+/// The other peers, by the series that they get.
+#[derive(Default)]
+struct PeerSeries<'a> {
+    listed: Vec<ListedPeer<'a>>,
+    /// How many peers have no series, because the mesh is large.
+    omitted: u64,
+    /// The unreachable owners of addresses that the status no longer lists as peers. It does so for a minute
+    /// only, but their series must stay, with 0.
+    lost_owners: Vec<&'a ShareStatus>,
+    /// The names of the owners that are outside the cluster.
+    outside: Vec<String>,
+}
+
+impl<'a> PeerSeries<'a> {
+    /// Selects the peers. One whose absence is normal is neither listed nor lost, so it raises no alert.
+    fn select(status: &'a Status, shares: &'a [ShareStatus]) -> Self {
+        let selected = PeerSelection::new(status).map(PeerSelection::into_set);
+        let has_series =
+            |peer| peer != status.name && selected.as_ref().is_none_or(|set| set.contains(&peer));
+        let excused = weave_status::absence::excused(status);
+
+        let mut series = Self::default();
+        for peer in &status.router.peers {
+            if peer.name == status.name || excused.contains_key(&peer.name) {
+                continue;
+            }
+            if has_series(peer.name) {
+                series.listed.push(ListedPeer { status: peer, name: peer.name.to_string() });
+            } else {
+                series.omitted += 1;
+            }
+        }
+
+        for share in shares.iter().filter(|share| has_series(share.peer)) {
+            let is_missing = !share.reachable && !excused.contains_key(&share.peer);
+            if is_missing && !series.is_listed(share.peer) {
+                series.lost_owners.push(share);
+            }
+            if share.outside {
+                series.outside.push(share.peer.to_string());
+            }
+        }
+        series
+    }
+
+    fn is_listed(&self, name: PeerName) -> bool {
+        self.listed.iter().any(|peer| peer.status.name == name)
+    }
+}
+
 impl Writer<'_> {
-    pub(super) fn connections(&mut self, router: &RouterStatus) -> fmt::Result {
+    fn connections(&mut self, router: &RouterStatus) -> fmt::Result {
         let mut counts = BTreeMap::new();
         for connection in &router.connections {
             let method = connection.method.as_ref();
@@ -58,8 +108,12 @@ impl Writer<'_> {
         for (ConnectionLabels { state, method, encryption }, count) in counts {
             samples.push(([state.name(), method, encryption], float(count)));
         }
-        self.gauges(&table::CONNECTIONS, samples)?;
+        self.gauges(&table::CONNECTIONS, samples)
+    }
 
+    /// Writes the metrics of the connections, and the numbers of peers and targets.
+    pub(super) fn router(&mut self, router: &RouterStatus) -> fmt::Result {
+        self.connections(router)?;
         self.counter(&table::TERMINATIONS, router.terminations)?;
         let other_secrets = router.connections.iter().filter(|connection| connection.other_secret).count();
         self.gauge(&table::OTHER_SECRETS, float(other_secrets))?;
@@ -97,40 +151,8 @@ impl Writer<'_> {
         let owners = shares.iter().map(|share| share.peer).collect();
         self.totals(status, &owners)?;
 
-        let selected = PeerSelection::new(status).map(PeerSelection::into_set);
-        let has_series =
-            |peer| peer != status.name && selected.as_ref().is_none_or(|set| set.contains(&peer));
-        let excused = weave_status::absence::excused(status);
-        let mut listed = Vec::new();
-        let mut omitted = 0_u64;
-        for peer in &status.router.peers {
-            if peer.name == status.name || excused.contains_key(&peer.name) {
-                continue;
-            }
-            if has_series(peer.name) {
-                listed.push(ListedPeer { status: peer, name: peer.name.to_string() });
-            } else {
-                omitted += 1;
-            }
-        }
+        let PeerSeries { listed, omitted, lost_owners, outside } = PeerSeries::select(status, shares);
         self.gauge(&table::OMITTED_PEERS, float(omitted))?;
-
-        // The status lists an unreachable peer for a minute only. If that peer owns addresses, its series
-        // must stay, with 0.
-        let mut lost_owners = Vec::new();
-        let mut outside = Vec::new();
-        for share in shares.iter().filter(|share| has_series(share.peer)) {
-            if !share.reachable
-                && !excused.contains_key(&share.peer)
-                && listed.iter().all(|peer| peer.status.name != share.peer)
-            {
-                lost_owners.push(share);
-            }
-            if share.outside {
-                outside.push(share.peer.to_string());
-            }
-        }
-
         self.reachability(&listed, &lost_owners, &owners)?;
         self.gauges(&table::PEER_OUTSIDE, outside.iter().map(|name| ([name.as_str()], 1.0)))?;
         self.round_trips(&listed)?;

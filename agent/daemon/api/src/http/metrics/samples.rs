@@ -28,7 +28,7 @@ impl Writer<'_> {
         self.gauges(&table::BUILD, [([status.version.as_str()], 1.0)])?;
         self.gauge(&table::STARTED, float(status.started_at))?;
 
-        self.connections(&status.router)?;
+        self.router(&status.router)?;
         self.peers(status)?;
         self.reasons(&table::REFUSED, &status.router.refused)?;
         if let Some(ipam) = &status.ipam {
