@@ -9,9 +9,11 @@
 //! rarely while pods can be attached. The *complete* status is computed only when a caller asks for it
 //! ([`weave_status::complete_status`]).
 
+mod schedule;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::DataplaneStats;
@@ -30,24 +32,7 @@ use weave_status::traffic::TrafficTotal;
 use weave_status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot, encryption, membership};
 use weave_topology::LinkLists;
 
-/// Minimum time between two status updates, unless a caller waits for one.
-const STATUS_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Updates
-/// then use at most 5 % of the time.
-const STATUS_COST_FACTOR: u32 = 20;
-
-/// Minimum time between two status updates if only figures have changed, such as round-trip times.
-const FIGURES_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Time between two brief updates for changes of the mesh. It is the precision of the times of problems.
-const BRIEF_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Time between two brief updates while pods cannot be attached.
-const UNREADY_BRIEF_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time between two brief updates if only figures have changed. A caller that asks gets the newest.
-const BRIEF_FIGURES_INTERVAL: Duration = Duration::from_secs(15);
+use self::schedule::{Changed, Schedule};
 
 /// Capacity of the queue of requests for the complete status. Further callers wait.
 const MAX_REQUESTS: usize = 64;
@@ -68,18 +53,6 @@ pub struct StaticStatus {
     pub warnings: Vec<String>,
 }
 
-/// What has changed since the last update. A later variant is published sooner, and covers the earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Changed {
-    Nothing,
-    /// Only measurements, such as round-trip times.
-    Figures,
-    /// The state of the mesh or of the node.
-    State,
-    /// The problems that tasks raise.
-    Notes,
-}
-
 /// Collects the state of all modules and publishes it.
 pub struct StatusPublisher {
     /// The first status. Each update takes the peer's name, the version, the start time and the member list
@@ -94,12 +67,8 @@ pub struct StatusPublisher {
     request_sender: mpsc::Sender<StatusRequest>,
     /// The callers that get the next complete status.
     callers: Vec<StatusRequest>,
-    /// The earliest time for the next complete status. `None` before the first request.
-    next_answer: Option<Instant>,
     is_brief: bool,
-    changed: Changed,
-    last_update: Option<Instant>,
-    last_update_took: Duration,
+    schedule: Schedule,
     stats: Option<DataplaneStats>,
     links: LinkLists,
     last_seen: LastSeen,
@@ -131,11 +100,8 @@ impl StatusPublisher {
             requests,
             request_sender,
             callers: Vec::new(),
-            next_answer: None,
             is_brief: false,
-            changed: Changed::State,
-            last_update: None,
-            last_update_took: Duration::ZERO,
+            schedule: Schedule::new(),
             stats: None,
             links: LinkLists::default(),
             last_seen: LastSeen::default(),
@@ -159,15 +125,15 @@ impl StatusPublisher {
     }
 
     pub(super) fn mark_changed(&mut self) {
-        self.changed = self.changed.max(Changed::State);
+        self.schedule.mark(Changed::State);
     }
 
-    pub(super) const fn mark_notes_changed(&mut self) {
-        self.changed = Changed::Notes;
+    pub(super) fn mark_notes_changed(&mut self) {
+        self.schedule.mark(Changed::Notes);
     }
 
     pub(super) fn mark_figures_changed(&mut self) {
-        self.changed = self.changed.max(Changed::Figures);
+        self.schedule.mark(Changed::Figures);
     }
 
     pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
@@ -200,60 +166,22 @@ impl StatusPublisher {
 
     /// Returns the time of the next update. `None` if nothing has changed.
     fn update_due(&self) -> Option<Instant> {
-        let interval = self.interval()?;
-        let due = self.last_update? + interval;
-        if self.changed >= Changed::State || interval < FIGURES_INTERVAL {
-            Some(due)
-        } else {
-            Some(weave_os::tick::align(due))
-        }
-    }
-
-    /// Returns the time from the last update to the next. `None` if nothing has changed.
-    fn interval(&self) -> Option<Duration> {
         if self.is_brief {
-            self.brief_interval()
-        } else if self.changed >= Changed::State || self.links.is_outdated() {
-            Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
-        } else if self.changed == Changed::Figures {
-            Some(FIGURES_INTERVAL)
+            self.schedule.brief_update_due(&self.node, &self.status)
         } else {
-            None
-        }
-    }
-
-    /// Returns [`Self::interval`] for a large mesh.
-    fn brief_interval(&self) -> Option<Duration> {
-        if self.changed == Changed::Nothing {
-            return None;
-        }
-
-        // Other tasks wait for warnings and for the node's state.
-        let is_awaited = match self.changed {
-            Changed::Notes => true,
-            Changed::State => self.node.has_changed().unwrap_or(false),
-            Changed::Figures | Changed::Nothing => false,
-        };
-        if is_awaited {
-            Some(STATUS_INTERVAL.max(pause_after(self.last_update_took)))
-        } else if !self.status.borrow().is_ready() {
-            Some(UNREADY_BRIEF_INTERVAL)
-        } else if self.changed == Changed::State {
-            Some(BRIEF_INTERVAL)
-        } else {
-            Some(BRIEF_FIGURES_INTERVAL)
+            self.schedule.complete_update_due(&self.links)
         }
     }
 
     /// Returns when to answer the callers. `None` if no caller waits.
     fn answer_due(&self) -> Option<Instant> {
-        if self.callers.is_empty() { None } else { self.next_answer.or(self.last_update) }
+        if self.callers.is_empty() { None } else { self.schedule.answer_due() }
     }
 
     /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it
     /// has published.
     pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
-        let is_due = self.last_update.is_none() || self.due().is_some_and(|at| at <= now);
+        let is_due = !self.schedule.has_updated() || self.due().is_some_and(|at| at <= now);
         if is_due {
             self.publish(router, now);
         }
@@ -264,10 +192,9 @@ impl StatusPublisher {
     }
 
     pub(super) fn publish(&mut self, router: &Router, now: Instant) {
-        if self.changed != Changed::Nothing {
+        if self.schedule.has_changes() {
             self.links.mark_changed();
         }
-        self.last_update = Some(now);
 
         let begun = Instant::now();
         let other_peers = router.topology().peers().count() - 1;
@@ -290,9 +217,9 @@ impl StatusPublisher {
 
         // A problem about dropped packets ends only in a later update, so one must follow even without a
         // change.
-        self.changed = if self.problems.awaits_end_of_drops() { Changed::Figures } else { Changed::Nothing };
+        let remaining = if self.problems.awaits_end_of_drops() { Changed::Figures } else { Changed::Nothing };
         self.status.send_replace(snapshot.with_names(self.namer.clone()));
-        self.last_update_took = begun.elapsed();
+        self.schedule.note_update(now, begun.elapsed(), remaining);
     }
 
     /// Completes the status that was just published, and sends it to all callers.
@@ -306,8 +233,7 @@ impl StatusPublisher {
             // Sending fails only if the caller has gone.
             let _ = caller.send(Arc::clone(&document));
         }
-        let took = self.last_update_took + begun.elapsed();
-        self.next_answer = Some(now + took + pause_after(took));
+        self.schedule.note_answer(now, begun.elapsed());
     }
 
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
@@ -377,6 +303,7 @@ impl StatusPublisher {
             raised.push(Problem::new(ProblemKind::Options, text));
         }
         for (&kind, note) in self.notes.borrow().iter() {
+            // Each option has its own line in that note, and is a problem of its own.
             if kind == ProblemKind::Options {
                 raised.extend(note.lines().map(|line| Problem::new(kind, line)));
             } else {
@@ -446,12 +373,6 @@ impl StatusPublisher {
             ..self.base.clone()
         }
     }
-}
-
-/// Returns the pause after an update that took this long. It leaves the event loop time for other work if
-/// updates are slow.
-fn pause_after(took: Duration) -> Duration {
-    took.saturating_mul(STATUS_COST_FACTOR).min(FIGURES_INTERVAL)
 }
 
 /// Returns the earlier of two deadlines.
