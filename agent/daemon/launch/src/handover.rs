@@ -108,21 +108,24 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
     }
 
     let stands_by = std::env::var_os(STANDBY_VARIABLE).is_some();
-    if !stands_by && weave_store::is_in_use(&paths.data_dir) {
+    let turn = if !stands_by && weave_store::is_in_use(&paths.data_dir) {
         let refusal = "the running agent keeps this node, because this one could not work";
         plan::check_successor(own.clone()).await.context(refusal)?;
         check_http_ports(&own.settings).context(refusal)?;
+        stop_predecessor(paths).await?
+    } else {
+        wait_for_free_store(paths).await?
+    };
+    wait_for_sockets(&own.settings).await;
+    Ok(turn)
+}
 
-        let turn = stop_predecessor(paths).await?;
-        wait_for_sockets(&own.settings).await;
-        return Ok(turn);
-    }
-
+/// Waits until no agent has the store or the claim. It keeps the claim only then, so a successor can take it.
+async fn wait_for_free_store(paths: &PathSettings) -> Result<Turn> {
     loop {
         if let Some(claim) = Claim::take(&paths.run_dir)?
             && !weave_store::is_in_use(&paths.data_dir)
         {
-            wait_for_sockets(&own.settings).await;
             return Ok(Turn { claim: Some(claim), predecessor: Fitness::default() });
         }
         sleep(STANDBY_INTERVAL).await;
@@ -132,24 +135,39 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
 /// Takes the claim, asks the running agent to stop, and waits until it has closed the store.
 async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
     let deadline = Instant::now() + STOP_TIMEOUT;
-    let mut claim = None;
-    let mut stopped = None;
-    while claim.is_none() || weave_store::is_in_use(&paths.data_dir) {
-        ensure!(Instant::now() < deadline, "the running agent does not stop: see its log");
-        if claim.is_none() {
-            claim = Claim::take(&paths.run_dir)?;
-        } else if stopped.is_none() {
-            // An agent does not answer while it starts or ends.
-            stopped = request_stop(&paths.run_dir).await.ok();
-        } else {
+    let claim = wait_for_claim(&paths.run_dir, deadline).await?;
+
+    let mut predecessor = None;
+    while weave_store::is_in_use(&paths.data_dir) {
+        check_stop_deadline(deadline)?;
+        match predecessor {
+            // An agent does not answer while it starts or ends, so an error leads to a retry.
+            None => predecessor = request_stop(&paths.run_dir).await.ok(),
             // Requests of runtimes wait while this mark exists. An agent of 0.3.0 removes it when it stops.
-            restart::hold_clients(&paths.run_dir);
+            Some(_) => restart::hold_clients(&paths.run_dir),
         }
         sleep(STOP_INTERVAL).await;
     }
 
     tracing::info!("taking the node over from the previous agent");
-    Ok(Turn { claim, predecessor: stopped.unwrap_or_default() })
+    // An agent that has ended without an answer sets no standard for the trial.
+    Ok(Turn { claim: Some(claim), predecessor: predecessor.unwrap_or_default() })
+}
+
+async fn wait_for_claim(run_dir: &Path, deadline: Instant) -> Result<Claim> {
+    loop {
+        check_stop_deadline(deadline)?;
+        let claim = Claim::take(run_dir)?;
+        sleep(STOP_INTERVAL).await;
+        if let Some(claim) = claim {
+            return Ok(claim);
+        }
+    }
+}
+
+fn check_stop_deadline(deadline: Instant) -> Result<()> {
+    ensure!(Instant::now() < deadline, "the running agent does not stop: see its log");
+    Ok(())
 }
 
 /// Asks the running agent to stop. Returns how well it worked.
@@ -197,7 +215,7 @@ pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<(
     run_dir::mark_serving(run_dir).with_context(|| format!("cannot write to {}", run_dir.display()))
 }
 
-/// Returns whether a successor waits for the store.
+/// Returns whether a successor waits for the store. If the claim cannot be locked at all, none has it.
 pub(crate) fn has_successor(paths: &PathSettings) -> bool {
     paths.handover && matches!(Claim::take(&paths.run_dir), Ok(None))
 }

@@ -155,6 +155,17 @@ async fn run(own: Invocation) -> Result<Exit> {
         ended = Ok(Exit::Restart(fallback.into_restart(error)));
     }
 
+    finish(ended, running, &mut signals, &paths).await
+}
+
+/// Ends the tasks of an agent that has started, and holds its clients if another run follows. Returns how the
+/// process goes on.
+async fn finish(
+    ended: Result<Exit>,
+    running: Option<Agent>,
+    signals: &mut Signals,
+    paths: &PathSettings,
+) -> Result<Exit> {
     let is_restarting = ended.as_ref().is_ok_and(Exit::keeps_clients_waiting);
     if is_restarting {
         restart::hold_clients(&paths.run_dir);

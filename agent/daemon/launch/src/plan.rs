@@ -130,6 +130,7 @@ fn other_secret_warning(settings: &Settings, trust: &TrustPlan) -> Option<String
     }
 
     let file = SECRET.at(&settings.paths.data_dir);
+    // Without a saved secret, nothing can differ. `check_secrets` has reported an unusable given one.
     let saved = Secrets::from_file(file.path()).ok()?;
     let given = trust.secrets(settings).ok()?;
     if given.overlaps(&saved) {
@@ -179,6 +180,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
         trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
     }
 
+    // The start may still have to save the secret. It then derives the keys itself.
     if let Ok(secrets) = trust.secrets(settings) {
         weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
     }

@@ -2,6 +2,7 @@
 //!
 //! Each submodule starts the tasks of one area. The parts themselves get only the settings that they use.
 
+mod event_loop;
 mod flow_log;
 mod host_dns;
 mod identity;
@@ -12,6 +13,7 @@ mod node;
 mod policy_dir;
 mod services;
 mod sockets;
+mod watches;
 
 use std::sync::Arc;
 
@@ -20,7 +22,6 @@ use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
-use weave_api::queries::Responder;
 use weave_cni_server::Paths;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
@@ -28,26 +29,17 @@ use weave_controllers::flow_log::{FlowLogHandle, LogAccess};
 use weave_controllers::identity::Identities;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::trust::TrustPlan;
-use weave_controllers::mesh_settings::differences;
-use weave_controllers::migration::{old_network, weave_net_pods};
 use weave_controllers::network::hidden::HiddenSetting;
-use weave_dataplane::driver::DriverCommand;
-use weave_diagnose::check::{AskPeer, Checker};
-use weave_diagnose::trace::Tracer;
 use weave_diagnose::weave_net;
 use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
-use weave_event_loop::{
-    Effect, EventLoop, EventLoopHandle, Executor, Inbox, Input, MembersReceiver, run_executor,
-};
-use weave_members::MembersView;
+use weave_event_loop::{EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
-use weave_peer::{PeerNet, Secrets};
+use weave_peer::Secrets;
 use weave_policy::Change;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
-use weave_proto::peer::Hello;
 use weave_proto::peer::directory::Directory;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
@@ -60,11 +52,12 @@ use weave_status::applied::AppliedHandle;
 use weave_status::last_seen::LastSeen;
 use weave_store::{Loaded, Store};
 
+use self::event_loop::Core;
 use self::kubernetes::PodChannels;
 use self::mesh::{Credentials, MeshChannels, Tunnels};
 use self::node::NodeParts;
 pub(super) use self::policy_dir::RuleSources;
-use super::agent::{Agent, EXECUTOR, TaskExit};
+use super::agent::{Agent, TaskExit};
 use super::derived;
 use super::exit::Exit;
 use super::join_cluster::ClusterMembership;
@@ -138,6 +131,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let members = wiring.member_commands(settings, &credentials.identity, &inviter, &store);
     wiring.spawn_membership(&members, prepared.must_join);
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
+    // The status has the error of the listener already.
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
 
@@ -212,9 +206,11 @@ struct Wiring {
     dns_services: Option<ServiceRegistry>,
     identities: Identities,
     log_access: LogAccess,
+    /// Without an engine until `spawn_policy_engine` has started one.
     policies: PolicyHandle,
     /// `None` unless the agent enforces network policies.
     policy_changes: Option<mpsc::Sender<Change>>,
+    /// Off until `spawn_flow_log` has started the log.
     flow_log: FlowLogHandle,
     membership: watch::Sender<Membership>,
 }
@@ -225,17 +221,6 @@ struct Channels {
     mesh: MeshChannels,
     pods: PodChannels,
     node_status: watch::Sender<NodeStatus>,
-}
-
-/// The event loop, and the channels of its executor.
-struct Core {
-    event_loop: EventLoop,
-    effects: mpsc::Receiver<Vec<Effect>>,
-    hello: watch::Sender<Hello>,
-    members: watch::Sender<MembersView>,
-    snapshots: watch::Sender<Option<NodeSnapshot>>,
-    commands: mpsc::UnboundedSender<DriverCommand>,
-    rejoin: mpsc::Sender<()>,
 }
 
 impl Wiring {
@@ -372,62 +357,11 @@ impl Wiring {
         if settings.kubernetes.kubernetes {
             self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
         } else if settings.has_container_policies() {
-            // The directory of labels has all containers, so the engine neither sends nor receives
-            // announcements of pods.
-            let unused = PodChannels { announced: mpsc::channel(1).1, new_pods: mpsc::channel(1).0 };
-            self.spawn_policies(true, multicast_range, domains, unused)
+            // The directory of labels has all containers, so the engine needs no announcements of pods.
+            self.spawn_policies(true, multicast_range, domains, PodChannels::closed())
         } else {
             policy_dir::remove_earlier_policies(&self.paths.data_dir)
         }
-    }
-
-    /// Starts the event loop, the executor, and the task that answers the queries of other peers.
-    fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
-        self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
-
-        // The router limits the number of queries.
-        let (queries, asked) = mpsc::unbounded_channel();
-        let status = self.status.clone();
-        let event_loop = self.event_loop.clone();
-        let mesh = self.event_loop.clone();
-        let ask: AskPeer = Box::new(move |peer, query, timeout| {
-            let mesh = mesh.clone();
-            async move { mesh.ask(peer, &query, timeout).await }.boxed()
-        });
-        let checker = Arc::new(Checker::new(self.paths.names, status.clone(), ask, self.node.clone()));
-        let tracer = Tracer::new(status.clone(), self.node.clone());
-        let responder = Responder {
-            status,
-            settings: self.settings.clone(),
-            applied: self.applied.clone(),
-            members: self.members.clone(),
-            event_loop,
-            checker,
-            trust: peers.mesh_trust(),
-            access: self.log_access.clone(),
-            tracer,
-            flow_log: self.flow_log.clone(),
-            identities: self.identities.clone(),
-            traced: watch::Sender::default(),
-        };
-        self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
-
-        let executor = Executor {
-            store,
-            peers,
-            hello: core.hello,
-            members: core.members,
-            snapshots: core.snapshots,
-            tunnel: core.commands,
-            queries,
-            port,
-            rejoin: core.rejoin,
-            inputs: self.inputs.clone(),
-            notes: self.notes.clone(),
-        };
-        let work = run_executor(core.effects, executor, self.shutdown.clone());
-        self.spawn(EXECUTOR, async move { work.await.context("cannot save the state") });
-        self.agent.closing.insert(EXECUTOR);
     }
 
     fn inviter(&self, settings: &Settings, credentials: &Credentials, encrypts: bool) -> Inviter {
@@ -442,45 +376,5 @@ impl Wiring {
             secret_file: credentials.secret_file.clone(),
             status: self.status.clone(),
         }
-    }
-
-    /// Starts the task that warns of peers with other settings.
-    fn watch_differences(&mut self) {
-        let task = differences::watch(
-            self.settings.clone(),
-            self.event_loop.clone(),
-            self.status.clone(),
-            self.notes.clone(),
-        );
-        self.spawn("the comparison of settings", task);
-    }
-
-    /// Starts the task that warns if a rule of DNAT takes the TCP port.
-    fn watch_tcp_port(&mut self, settings: &Settings) {
-        // kube-proxy has too many rules to list them after each change.
-        if let Some(port) = settings.network.tcp_port
-            && !settings.kubernetes.kubernetes
-        {
-            let task = weave_controllers::network::diverted_port::watch(
-                port.get(),
-                settings.names,
-                self.notes.clone(),
-            );
-            self.spawn_endless("the watch of the TCP port", "it has ended", task);
-        }
-    }
-
-    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
-    /// left.
-    fn watch_old_network(&mut self, settings: &Settings) {
-        if let Some(old) = settings.migration.migrate_from {
-            let proc_sys = settings.paths.proc_sys.clone();
-            let encrypts = settings.network.encrypt;
-            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
-            self.spawn_endless("the watch of the old network", "it has ended", task);
-            let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
-            self.spawn_endless("the settings of the old network", "it has ended", task);
-        }
-        self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
     }
 }

@@ -43,6 +43,15 @@ pub(super) struct PodChannels {
     pub(super) new_pods: mpsc::Sender<Vec<PodAddress>>,
 }
 
+impl PodChannels {
+    /// Returns channels without other ends, for an engine that neither sends nor receives announcements.
+    pub(super) fn closed() -> Self {
+        let (_, announced) = mpsc::channel(1);
+        let (new_pods, _) = mpsc::channel(1);
+        Self { announced, new_pods }
+    }
+}
+
 impl Wiring {
     /// Starts the task that enforces network policies, or else removes the rules of an earlier run.
     pub(super) fn spawn_policies(

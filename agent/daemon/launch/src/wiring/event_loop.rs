@@ -1,0 +1,82 @@
+//! Starts the event loop, its executor, and the task that answers the queries of other peers.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures_util::FutureExt as _;
+use tokio::sync::{mpsc, watch};
+use weave_api::queries::Responder;
+use weave_dataplane::driver::DriverCommand;
+use weave_diagnose::check::{AskPeer, Checker};
+use weave_diagnose::trace::Tracer;
+use weave_event_loop::{Effect, EventLoop, Executor, run_executor};
+use weave_members::MembersView;
+use weave_peer::{MeshTrust, PeerNet};
+use weave_proto::peer::Hello;
+use weave_router::NodeSnapshot;
+use weave_store::Store;
+
+use super::Wiring;
+use crate::agent::EXECUTOR;
+
+/// The event loop, and the channels of its executor.
+pub(super) struct Core {
+    pub(super) event_loop: EventLoop,
+    pub(super) effects: mpsc::Receiver<Vec<Effect>>,
+    pub(super) hello: watch::Sender<Hello>,
+    pub(super) members: watch::Sender<MembersView>,
+    pub(super) snapshots: watch::Sender<Option<NodeSnapshot>>,
+    pub(super) commands: mpsc::UnboundedSender<DriverCommand>,
+    pub(super) rejoin: mpsc::Sender<()>,
+}
+
+impl Wiring {
+    /// Starts the three tasks. `port` is that of targets without one.
+    pub(super) fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
+        self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
+
+        // The router limits the number of queries.
+        let (queries, asked) = mpsc::unbounded_channel();
+        let responder = self.responder(peers.mesh_trust());
+        self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
+
+        let executor = Executor {
+            store,
+            peers,
+            hello: core.hello,
+            members: core.members,
+            snapshots: core.snapshots,
+            tunnel: core.commands,
+            queries,
+            port,
+            rejoin: core.rejoin,
+            inputs: self.inputs.clone(),
+            notes: self.notes.clone(),
+        };
+        let work = run_executor(core.effects, executor, self.shutdown.clone());
+        self.spawn(EXECUTOR, async move { work.await.context("cannot save the state") });
+        self.agent.closing.insert(EXECUTOR);
+    }
+
+    fn responder(&self, trust: MeshTrust) -> Responder {
+        let mesh = self.event_loop.clone();
+        let ask: AskPeer = Box::new(move |peer, query, timeout| {
+            let mesh = mesh.clone();
+            async move { mesh.ask(peer, &query, timeout).await }.boxed()
+        });
+        Responder {
+            status: self.status.clone(),
+            settings: self.settings.clone(),
+            applied: self.applied.clone(),
+            members: self.members.clone(),
+            event_loop: self.event_loop.clone(),
+            checker: Arc::new(Checker::new(self.paths.names, self.status.clone(), ask, self.node.clone())),
+            trust,
+            access: self.log_access.clone(),
+            tracer: Tracer::new(self.status.clone(), self.node.clone()),
+            flow_log: self.flow_log.clone(),
+            identities: self.identities.clone(),
+            traced: watch::Sender::default(),
+        }
+    }
+}

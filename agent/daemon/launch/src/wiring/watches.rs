@@ -1,0 +1,46 @@
+//! Starts the tasks that watch the node and its peers for something to warn of.
+
+use weave_controllers::mesh_settings::differences;
+use weave_controllers::migration::{old_network, weave_net_pods};
+use weave_controllers::network::diverted_port;
+use weave_settings::Settings;
+
+use super::Wiring;
+
+impl Wiring {
+    /// Starts the task that warns of peers with other settings.
+    pub(super) fn watch_differences(&mut self) {
+        let task = differences::watch(
+            self.settings.clone(),
+            self.event_loop.clone(),
+            self.status.clone(),
+            self.notes.clone(),
+        );
+        self.spawn("the comparison of settings", task);
+    }
+
+    /// Starts the task that warns if a rule of DNAT takes the TCP port.
+    pub(super) fn watch_tcp_port(&mut self, settings: &Settings) {
+        // kube-proxy has too many rules to list them after each change.
+        if let Some(port) = settings.network.tcp_port
+            && !settings.kubernetes.kubernetes
+        {
+            let task = diverted_port::watch(port.get(), settings.names, self.notes.clone());
+            self.spawn_endless("the watch of the TCP port", "it has ended", task);
+        }
+    }
+
+    /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
+    /// left.
+    pub(super) fn watch_old_network(&mut self, settings: &Settings) {
+        if let Some(old) = settings.migration.migrate_from {
+            let proc_sys = settings.paths.proc_sys.clone();
+            let encrypts = settings.network.encrypt;
+            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
+            self.spawn_endless("the watch of the old network", "it has ended", task);
+            let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
+            self.spawn_endless("the settings of the old network", "it has ended", task);
+        }
+        self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
+    }
+}
