@@ -96,6 +96,7 @@ impl DataFile {
 
     /// Shows an error of [`Self::read`] in the status. Renames the file if its content has no other source.
     pub fn handle_damage(&self, error: &io::Error) {
+        // If the rename fails, the warning does not promise a copy.
         let kept = match self.damaged_path() {
             Some(new) if weave_files::rename(&self.path, &new).is_ok() => {
                 format!(" (the file is kept as {})", new.display())
@@ -247,6 +248,8 @@ pub fn remove_temporary_files(data_dir: &Path) {
     }
 }
 
+/// Returns the matching files that can be listed. The folder may not exist yet, and leftovers that stay do no
+/// harm, so errors are ignored.
 fn files_with_prefix(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     let mut files = Vec::new();

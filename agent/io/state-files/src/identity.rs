@@ -201,6 +201,8 @@ fn may_be_equal(one: Option<&str>, other: Option<&str>) -> bool {
     one.is_none() || other.is_none() || one == other
 }
 
+/// Returns `None` also for a file that is missing or unreadable, as in many containers. That part of the
+/// machine is unknown then.
 fn read_fingerprint(path: &Path) -> Option<String> {
     fingerprint(&std::fs::read_to_string(path).ok()?)
 }
