@@ -16,7 +16,7 @@ use weave_proto::local::cni::{
     AttachmentKey, BootTime, CniError, ContainerDescription, ErrorCode, PendingDel, PodPort,
 };
 
-use super::docker_names::{self, container_name, is_endpoint};
+use super::docker_names::{self, container_name, endpoint_id, is_endpoint};
 
 /// The place of the files in the data directory. Released versions have written there, so the name must stay.
 const DIRECTORY: &str = "cni/records";
@@ -64,7 +64,8 @@ pub(crate) struct Endpoint {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinedEndpoint {
     pub(crate) id: String,
-    /// The path of the container's network namespace.
+    /// The path of the container's network namespace. Released versions store an empty text if Docker names
+    /// none.
     pub(crate) sandbox: String,
     /// False if the container had an interface of weave already.
     pub(crate) has_interface: bool,
@@ -291,7 +292,7 @@ pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAdd
 /// Returns the address of an endpoint of Docker that has joined its container.
 fn endpoint_address(attachment: &Attachment, pods: &[PodPort]) -> Option<IpAddr> {
     let joined = attachment.joined()?;
-    pods.iter().find(|pod| pod.netns == joined.id).map(|pod| pod.address)
+    pods.iter().find(|pod| endpoint_id(pod) == joined.id).map(|pod| pod.address)
 }
 
 fn read(path: &Path) -> Option<Attachment> {

@@ -1,5 +1,6 @@
 //! Defines the keys and names by which the attachments of Docker differ from those of CNI runtimes.
 
+use weave_ipam::PortPlan;
 use weave_proto::local::cni::{AttachmentKey, PodPort, mac_to_text};
 
 /// The network's name in files and aliases. A container runtime that cleans up its own networks keeps these
@@ -18,6 +19,17 @@ pub(super) fn key_of(mac: [u8; 6]) -> AttachmentKey {
 /// Returns whether an attachment belongs to Docker.
 pub(super) fn is_endpoint(key: &AttachmentKey) -> bool {
     key.container.ends_with(ID_SUFFIX)
+}
+
+/// Returns the port of the endpoint `id`, without a name. Docker names no network namespace when it creates
+/// an endpoint, so the stored port has the ID in that place.
+pub(super) fn endpoint_port(id: &str, host_interface: String, mac: [u8; 6]) -> PortPlan {
+    PortPlan { host_interface, mac, netns: id.to_owned(), pod: None }
+}
+
+/// Returns the ID in a port that [`endpoint_port`] has made.
+pub(super) fn endpoint_id(port: &PodPort) -> &str {
+    &port.netns
 }
 
 /// Returns what the port of a container has in place of a pod's name.

@@ -2,8 +2,7 @@
 //!
 //! Docker requests an address, then an interface, and then moves the interface into the container and
 //! configures it itself. The first request names only the MAC address. So the key of the attachment is
-//! derived from the MAC address. The port's field `netns` holds the endpoint's ID, because Docker names no
-//! network namespace.
+//! derived from the MAC address. Later requests name the endpoint's ID, which is stored with the port.
 //!
 //! A container has one endpoint per network, but Docker refuses a second interface whose address is inside a
 //! route of the first. So the veth pair of a further endpoint stays unused on the node, and the firewall
@@ -14,11 +13,16 @@ use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
-use weave_proto::local::cni::{AttachmentKey, CniError, ContainerDescription, ErrorCode, mac_to_text};
+use weave_proto::local::cni::{
+    AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
+};
 
 use super::attachments::{Attachment, AttachmentKind, Endpoint, JoinedEndpoint};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
-use super::docker_names::{NETWORK, container_name, is_endpoint, key_of, pod_name};
+use super::docker_names::{
+    NETWORK, container_name, endpoint_id, endpoint_port, is_endpoint, key_of, pod_name,
+};
+use super::locks::KeyGuard;
 use super::pod::{CreateError, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
@@ -35,6 +39,20 @@ pub struct EndpointInterface {
     pub name: String,
     /// Whether Docker has requested an IPv6 address for it.
     pub has_ipv6: bool,
+}
+
+/// An endpoint whose attachment is locked.
+struct LockedEndpoint {
+    key: AttachmentKey,
+    /// `None` if another request has removed or replaced the endpoint while this one waited for the lock.
+    allocation: Option<Allocation>,
+    _lock: KeyGuard,
+}
+
+impl LockedEndpoint {
+    fn port(&self) -> Option<&PodPort> {
+        self.allocation.as_ref()?.port.as_ref()
+    }
 }
 
 fn temporary_name(names: &Names, host_interface: &str) -> String {
@@ -73,13 +91,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
         if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
-            if let Some(port) = earlier.port {
-                let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
-                let is_in_container = device.is_some_and(|device| device.peer_netns.is_some());
-                if is_in_container {
-                    let mac = mac_to_text(mac);
-                    return Err(failed(format!("another container of this node has the MAC address {mac}")));
-                }
+            if self.is_in_container(earlier).await? {
+                let mac = mac_to_text(mac);
+                return Err(failed(format!("another container of this node has the MAC address {mac}")));
             }
             self.detach_now(&key).await?;
         }
@@ -97,6 +111,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(error.into())
             }
         }
+    }
+
+    /// Returns whether Docker has moved the interface of an allocation into a container.
+    async fn is_in_container(&self, allocation: Allocation) -> Result<bool, CniError> {
+        let Some(port) = allocation.port else { return Ok(false) };
+        let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
+        Ok(device.is_some_and(|device| device.peer_netns.is_some()))
     }
 
     /// Notes that an interface also gets IPv6. Returns the address that [`Self::request_address`] has
@@ -141,7 +162,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         match allocation.port {
             // Docker repeats a request if the agent has restarted meanwhile.
-            Some(port) if port.netns == id => self.ports.attach(port, None).await.map_err(failed),
+            Some(port) if endpoint_id(&port) == id => self.ports.attach(port, None).await.map_err(failed),
             Some(_) => Err(failed(format!("another container has {address}"))),
             None => match self.create_port(&key, id, mac, &bridge).await {
                 Ok(()) => {
@@ -182,7 +203,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
             }
 
-            let port = PortPlan { host_interface, mac, netns: id.to_owned(), pod: None };
+            let port = endpoint_port(id, host_interface, mac);
             let allocation = self.addresses.allocate(key.clone(), None, Some(port.clone())).await?;
             tracing::info!(container = %key, address = %allocation.address, "attached a container of Docker");
             let attached = self.ports.attach(port.at(allocation.address), None).await;
@@ -191,47 +212,73 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
 
-    /// Notes that an endpoint belongs to the network namespace `sandbox`. Returns the interface that Docker
-    /// must move there. `None` if the container has an interface of weave already.
+    /// Notes that an endpoint belongs to the network namespace `sandbox`, if Docker names one. Returns the
+    /// interface that Docker must move there. `None` if the container has an interface of weave already.
     pub async fn join_endpoint(
         &self,
         id: &str,
-        sandbox: &str,
+        sandbox: Option<&str>,
     ) -> Result<Option<EndpointInterface>, CniError> {
         let unknown = || failed(format!("weave has no endpoint {id}"));
-        let key = self.find_endpoint(|allocation| has_id(allocation, id)).await?.ok_or_else(unknown)?.key;
-        let _lock = self.locks.lock(&key).await;
-        let port = self.stored_port(&key).await?.filter(|port| port.netns == id).ok_or_else(unknown)?;
+        let endpoint = self.lock_endpoint(|allocation| has_id(allocation, id)).await?.ok_or_else(unknown)?;
+        let port = endpoint.port().ok_or_else(unknown)?;
+        let key = &endpoint.key;
 
-        let own = self.files.get(&key).unwrap_or_else(|| self.endpoint_attachment(&key));
+        let own = self.files.get(key).unwrap_or_else(|| self.endpoint_attachment(key));
         let has_ipv6 = own.is_ipv6_endpoint();
-        let first = self
-            .files
-            .list()
-            .into_iter()
-            .find(|other| !sandbox.is_empty() && other.key != key && other.is_interface_of(sandbox));
-        if first.as_ref().is_some_and(|first| first.is_ipv6_endpoint() != has_ipv6) {
+        let shared = self.interface_to_share(key, sandbox);
+        if shared.as_ref().is_some_and(|shared| shared.is_ipv6_endpoint() != has_ipv6) {
             return Err(failed(
                 "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
             ));
         }
 
-        let joined =
-            JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.to_owned(), has_interface: first.is_none() };
+        let has_interface = shared.is_none();
+        let sandbox = sandbox.unwrap_or_default().to_owned();
+        let joined = JoinedEndpoint { id: id.to_owned(), sandbox, has_interface };
         let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6, joined: Some(joined) });
         self.write_attachment(Attachment { kind, ..own }).await?;
-        if first.is_none() {
-            let name = temporary_name(self.paths.names, &port.host_interface);
-            return Ok(Some(EndpointInterface { name, has_ipv6 }));
-        }
 
-        // The node reads the files when a port changes. So the port gets a name now, until Docker reports the
-        // real one.
-        let mut port = PortPlan::from(port);
-        port.pod.get_or_insert_with(|| pod_name(&format!("{id:.SHORT_ID_LEN$}")));
+        if has_interface {
+            let name = temporary_name(self.paths.names, &port.host_interface);
+            Ok(Some(EndpointInterface { name, has_ipv6 }))
+        } else {
+            self.start_translation(key, port).await?;
+            Ok(None)
+        }
+    }
+
+    /// Returns the other endpoint whose interface is in the same network namespace. Without a namespace,
+    /// nothing shows that two endpoints belong to one container.
+    fn interface_to_share(&self, key: &AttachmentKey, sandbox: Option<&str>) -> Option<Attachment> {
+        let all = self.files.list();
+        let sandbox = sandbox?;
+        all.into_iter().find(|other| other.key != *key && other.is_interface_of(sandbox))
+    }
+
+    /// Makes the firewall translate the address of an endpoint that shares another one's interface.
+    ///
+    /// The node knows Docker's ports by their names, and updates its
+    /// [translations](crate::attachments::translations) when a port changes. Docker reports the container's
+    /// name only after the start, so the port has the endpoint's short ID until then.
+    async fn start_translation(&self, key: &AttachmentKey, port: &PodPort) -> Result<(), CniError> {
+        let name = match &port.pod {
+            Some(name) => name.clone(),
+            None => pod_name(&format!("{:.SHORT_ID_LEN$}", endpoint_id(port))),
+        };
+        self.store_port_name(key, port, name).await?;
+        self.ports.update_containers().await.map_err(failed)
+    }
+
+    async fn store_port_name(
+        &self,
+        key: &AttachmentKey,
+        port: &PodPort,
+        name: String,
+    ) -> Result<(), CniError> {
+        let port = PortPlan { pod: Some(name), ..PortPlan::from(port.clone()) };
         self.addresses.allocate(key.clone(), None, Some(port)).await?;
-        self.ports.update_containers().await.map_err(failed)?;
-        Ok(None)
+        Ok(())
     }
 
     /// Removes an endpoint with its names and its address. Succeeds if there is none.
@@ -252,7 +299,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             {
                 let is_described = self.files.get(&key).is_some_and(|file| file.description.is_some());
                 let name = if is_described { container_name(&port) } else { None };
-                names.insert(port.netns.clone(), name.map(ToOwned::to_owned));
+                names.insert(endpoint_id(&port).to_owned(), name.map(ToOwned::to_owned));
             }
         }
         Ok(names)
@@ -267,14 +314,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         id: &str,
         description: ContainerDescription,
     ) -> Result<(), CniError> {
-        let Some(Allocation { key, .. }) = self.find_endpoint(|allocation| has_id(allocation, id)).await?
-        else {
+        let Some(endpoint) = self.lock_endpoint(|allocation| has_id(allocation, id)).await? else {
             return Ok(());
         };
-        let _lock = self.locks.lock(&key).await;
-        // Another container with the same MAC address may have got the key before this request had the lock.
-        if self.addresses.lookup(key.clone()).await?.is_some_and(|allocation| has_id(&allocation, id)) {
-            self.store_description(&key, description).await?;
+        if endpoint.allocation.is_some() {
+            self.store_description(&endpoint.key, description).await?;
         }
         self.ports.update_containers().await.map_err(failed)
     }
@@ -288,50 +332,51 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         addresses: &[IpAddr],
         names: &[String],
     ) -> Result<(), CniError> {
-        let Some(Allocation { key, .. }) = self.find_endpoint(|allocation| has_id(allocation, id)).await?
-        else {
+        let Some(endpoint) = self.lock_endpoint(|allocation| has_id(allocation, id)).await? else {
             return Ok(());
         };
-        let _lock = self.locks.lock(&key).await;
-        let allocation =
-            self.addresses.lookup(key.clone()).await?.filter(|allocation| has_id(allocation, id));
-        let Some(port) = allocation.and_then(|allocation| allocation.port) else { return Ok(()) };
+        let Some(port) = endpoint.port() else { return Ok(()) };
+        let key = &endpoint.key;
 
         if let Some(registry) = &self.names {
-            if let Some(earlier) = container_name(&port) {
-                registry.remove_container_name(&key, earlier);
+            if let Some(earlier) = container_name(port) {
+                registry.remove_container_name(key, earlier);
             }
-            registry.add_container(&key, Some(container), addresses, names);
+            registry.add_container(key, Some(container), addresses, names);
             // Save the names now, because Docker is not asked for them again. `weave status` shows a failure
             // to save.
             let _ = registry.save().await;
         }
 
-        let pod = Some(pod_name(names.first().map_or(id, String::as_str)));
-        let port = PortPlan { host_interface: port.host_interface, mac: port.mac, netns: port.netns, pod };
-        self.addresses.allocate(key.clone(), None, Some(port)).await?;
-        Ok(())
-    }
-
-    async fn find_endpoint(
-        &self,
-        matches: impl Fn(&Allocation) -> bool,
-    ) -> Result<Option<Allocation>, CniError> {
-        let allocations = self.addresses.list().await?;
-        Ok(allocations.into_iter().find(|allocation| is_endpoint(&allocation.key) && matches(allocation)))
+        let name = names.first().map_or(id, String::as_str);
+        self.store_port_name(key, port, pod_name(name)).await
     }
 
     async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {
-        let Some(Allocation { key, .. }) = self.find_endpoint(&matches).await? else { return Ok(()) };
-        let _lock = self.locks.lock(&key).await;
-        // Another request may have changed the allocation before this one had the lock.
-        if self.addresses.lookup(key.clone()).await?.as_ref().is_some_and(matches) {
-            self.detach_now(&key).await?;
+        let Some(endpoint) = self.lock_endpoint(matches).await? else { return Ok(()) };
+        if endpoint.allocation.is_some() {
+            self.detach_now(&endpoint.key).await?;
         }
         Ok(())
+    }
+
+    /// Finds the endpoint that `matches`, and locks its attachment. `None` if there is no such endpoint.
+    async fn lock_endpoint(
+        &self,
+        matches: impl Fn(&Allocation) -> bool,
+    ) -> Result<Option<LockedEndpoint>, CniError> {
+        let allocations = self.addresses.list().await?;
+        let found =
+            allocations.into_iter().find(|allocation| is_endpoint(&allocation.key) && matches(allocation));
+        let Some(Allocation { key, .. }) = found else { return Ok(None) };
+
+        let lock = self.locks.lock(&key).await;
+        // Another container with the same MAC address may have got the key meanwhile.
+        let allocation = self.addresses.lookup(key.clone()).await?.filter(matches);
+        Ok(Some(LockedEndpoint { key, allocation, _lock: lock }))
     }
 }
 
 fn has_id(allocation: &Allocation, id: &str) -> bool {
-    allocation.port.as_ref().is_some_and(|port| port.netns == id)
+    allocation.port.as_ref().is_some_and(|port| endpoint_id(port) == id)
 }

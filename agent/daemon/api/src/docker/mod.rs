@@ -158,7 +158,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     async fn join(&self, request: &Request) -> Result<Response> {
         let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
         let id = request.endpoint_id()?;
-        let sandbox = request.sandbox_key().unwrap_or_default();
+        let sandbox = request.sandbox_key().filter(|path| !path.is_empty());
         let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
         self.endpoints.lock().await.insert(id.to_owned());
         self.joined.notify_one();
