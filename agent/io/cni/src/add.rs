@@ -9,28 +9,25 @@
 //! plugin has already assigned the pod's address.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustix::io::Errno;
 use weave_ipam::PortPlan;
 use weave_kernel::names::BRIDGE_FULL;
 use weave_proto::addr::family_bits;
-use weave_proto::ipv6::IPV6_GATEWAY;
-use weave_proto::local::cni::{
-    Add, AddResult, Address, AttachmentKey, CniError, Device, ErrorCode, PodPort, Route,
-};
+use weave_proto::local::cni::{Add, AddResult, Address, AttachmentKey, CniError, ErrorCode, PodPort};
 
+use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
 use super::del::DetachRequest;
 use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
 use super::forwarding::wait_for_forwarding;
 use super::plan::{self, PodPlan};
 use super::pod::{
-    CreateError, PodNetns, VethPlan, add_dns_route, add_ipv6, add_multicast_routes, configure, create_veth,
+    CreateError, PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure, create_veth,
 };
 use super::server::ShimConnection;
-use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager, is_attached_interface, routes};
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface, routes};
 
 /// What an ADD has created so far.
 #[derive(Debug, Default)]
@@ -41,19 +38,6 @@ struct CreatedObjects {
     generation: Option<u64>,
     has_file: bool,
     port: Option<PodPort>,
-}
-
-/// The settings of an ADD, complete and checked.
-struct AddPlan<'a> {
-    add: &'a Add,
-    bridge: BridgeInfo,
-    gateway: IpAddr,
-    routes: Vec<Route>,
-    /// `None` if the pod gets no IPv6 address.
-    ipv6_routes: Option<Vec<Route>>,
-    /// Whether the pod's interface gets only its IPv6 address (`--ipv6-only`).
-    is_ipv6_only: bool,
-    mtu: u32,
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -68,7 +52,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         shim.check_connected()?;
         self.run_pending_del(&add.key).await?;
         let plan = self.plan_add(add).await?;
-        self.refuse_attached(&add.key).await?;
+        self.clear_earlier_attachment(&add.key).await?;
 
         let mut created = CreatedObjects::default();
         let attached = match self.attach(&plan, pod, &mut created, shim).await {
@@ -94,32 +78,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(attached)
     }
 
-    async fn plan_add<'a>(&self, add: &'a Add) -> Result<AddPlan<'a>, CniError> {
-        let bridge = self.ports.wait_for_bridge().await.map_err(|error| self.not_ready_to_add(error))?;
-        plan::check_settings(&add.settings, &bridge)?;
-
-        let Some(gateway) = plan::gateway(add.given.as_ref(), &bridge) else {
-            return Err(self.not_ready_to_add(format!("the bridge {} has no address yet", bridge.name)));
-        };
-        let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
-        let mtu = plan::mtu(&add.settings, &bridge);
-        let ipv6_routes = plan::ipv6_routes(&add.settings, add.given.as_ref(), &bridge)?;
-
-        // The option applies only to the pods of Kubernetes, whose addresses the agent assigns.
-        let is_ipv6_only = bridge.is_ipv6_only && add.pod.is_some() && add.given.is_none();
-        if is_ipv6_only && ipv6_routes.is_none() {
-            return Err(self.not_ready_to_add(NO_IPV6));
-        }
-        Ok(AddPlan { add, bridge, gateway, routes, ipv6_routes, is_ipv6_only, mtu })
-    }
-
-    fn not_ready_to_add(&self, reason: impl fmt::Display) -> CniError {
-        self.not_ready(reason).with_details("the agent is starting, or `weave status` shows the reason")
-    }
-
-    /// Returns an error if the pod is already attached. If it is stored but its veth pair is gone, removes
-    /// the port's state and accepts the ADD.
-    async fn refuse_attached(&self, key: &AttachmentKey) -> Result<(), CniError> {
+    /// Removes the port's state of an earlier ADD whose veth pair is gone. Returns an error if the pod is
+    /// still attached.
+    async fn clear_earlier_attachment(&self, key: &AttachmentKey) -> Result<(), CniError> {
         let Some(port) = self.stored_port(key).await? else { return Ok(()) };
         let name = port.host_interface.clone();
         let device = self.with_netlink(move |host| find_device(host, &name)).await?;
@@ -167,16 +128,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         pod: &Arc<PodNetns>,
         port: &PodPort,
     ) -> Result<AddResult, CniError> {
-        let (primary, additional_ipv6) = match ipv6_plan(plan, port) {
-            Some(ipv6) if plan.is_ipv6_only => (ipv6, None),
-            ipv6 => (ipv4_plan(plan, port), ipv6),
-        };
-        let mut result = answer(plan, port, &primary);
+        let InterfacePlan { primary, additional_ipv6 } = plan.interface(port);
+        let mut result = plan.result(port, &primary);
         let netns = Arc::clone(pod);
         result.routes = self.blocking(move || configure(&netns, &primary)).await?;
 
-        let may_ask_agent = plan.bridge.has_dns && plan.add.given.is_none() && !plan.is_ipv6_only;
-        if may_ask_agent && result.routes.iter().all(|route| route.dst.prefix() > 0) {
+        if plan.needs_dns_route(&result.routes) {
             let pod = Arc::clone(pod);
             let interface = plan.add.key.interface.clone();
             let gateway = plan.gateway;
@@ -184,16 +141,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         if let Some(ipv6) = additional_ipv6 {
-            let address = Address {
-                address: ipv6.address,
-                prefix: family_bits(ipv6.address),
-                gateway: Some(ipv6.gateway),
-            };
-            let netns = Arc::clone(pod);
-            if let Some(routes) = self.blocking(move || add_ipv6(&netns, &ipv6)).await? {
-                result.addresses.push(address);
-                result.routes.extend(routes);
-            }
+            self.add_ipv6_address(pod, ipv6, &mut result).await?;
         }
         plan::check_result(&plan.add.settings, &result.addresses)?;
 
@@ -206,6 +154,24 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(result)
     }
 
+    /// Gives the pod's interface its additional IPv6 address, and adds that to `result`. Does nothing if the
+    /// pod's namespace has IPv6 disabled.
+    async fn add_ipv6_address(
+        &self,
+        pod: &Arc<PodNetns>,
+        ipv6: PodPlan,
+        result: &mut AddResult,
+    ) -> Result<(), CniError> {
+        let address =
+            Address { address: ipv6.address, prefix: family_bits(ipv6.address), gateway: Some(ipv6.gateway) };
+        let pod = Arc::clone(pod);
+        if let Some(routes) = self.blocking(move || add_ipv6(&pod, &ipv6)).await? {
+            result.addresses.push(address);
+            result.routes.extend(routes);
+        }
+        Ok(())
+    }
+
     /// Creates the veth pair and stores the address at the same time. If the device's name is taken, retries
     /// with the next.
     async fn create_veth_and_address(
@@ -214,25 +180,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         pod: &Arc<PodNetns>,
         created: &mut CreatedObjects,
     ) -> Result<PodPort, CniError> {
-        let Add { key, network, netns, pod: pod_name, begun, .. } = plan.add;
+        let key = &plan.add.key;
         for attempt in 0..MAX_NAME_ATTEMPTS {
             let host_interface = key.host_interface(self.paths.names, attempt);
-            let port = PortPlan {
-                host_interface: host_interface.clone(),
-                mac: key.pod_mac(),
-                netns: netns.clone(),
-                pod: pod_name.clone(),
-            };
-            let device = VethPlan {
-                key: key.clone(),
-                network: network.clone(),
-                begun: begun.clone(),
-                host_interface: host_interface.clone(),
-                pod_interface: key.interface.clone(),
-                pod_mac: key.pod_mac(),
-                bridge: plan.bridge.index,
-                mtu: plan.mtu,
-            };
+            let port = plan.port(&host_interface);
+            let device = plan.veth(&host_interface);
             let pod = Arc::clone(pod);
             let create = self.with_netlink(move |host| create_veth(host, Some(&pod), &device));
             let (creation, assigned) = tokio::join!(create, self.assign_address(plan, port, created));
@@ -303,7 +255,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: CreatedObjects,
         error: CniError,
     ) -> CniError {
-        let mut failures = Vec::new();
+        let failures = self.remove_created(key, pod, created).await;
+        tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
+        if failures.is_empty() {
+            return error;
+        }
+        let details = format!("{} left to DEL: {}", error.details, failures.join("; "));
+        error.with_details(details.trim_start())
+    }
+
+    /// Removes the created objects, and continues after an error. Returns the text of each error.
+    async fn remove_created(
+        &self,
+        key: &AttachmentKey,
+        pod: &Arc<PodNetns>,
+        created: CreatedObjects,
+    ) -> Vec<String> {
         // A pod with several networks has a routing rule for the address. It is not removed with the veth
         // pair.
         if let Some(address) = created.port.as_ref().map(|port| port.address) {
@@ -312,43 +279,36 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.blocking(move || routes::remove_rules(pod.netlink(), address, ipv6)).await;
         }
 
-        let mut veth_removed = Ok(());
-        if let Some(name) = created.device {
-            let key = key.clone();
-            veth_removed = self.with_netlink(move |host| remove_host_end(host, &name, &key)).await;
-        }
-        if let Some(port) = created.port
-            && let Err(error) = self.ports.detach(port).await
-        {
-            failures.push(error.to_string());
-        }
+        let veth_removed = match created.device {
+            Some(name) => {
+                let key = key.clone();
+                self.with_netlink(move |host| remove_host_end(host, &name, &key)).await
+            }
+            None => Ok(()),
+        };
 
+        let mut failures = Vec::new();
+        if let Some(port) = created.port {
+            let detached = self.ports.detach(port).await;
+            note_error(&mut failures, detached);
+        }
         match veth_removed {
-            // The container may still use the address, so that stays too.
-            Err(error) => failures.push(error.to_string()),
             Ok(()) => {
-                if created.has_file
-                    && let Err(error) = self.remove_attachment_file(key).await
-                {
-                    failures.push(error.to_string());
+                if created.has_file {
+                    let removed = self.remove_attachment_file(key).await;
+                    note_error(&mut failures, removed);
                 }
-                if let Some(generation) = created.generation
-                    && let Err(error) = self.addresses.free(key.clone(), Some(generation)).await
-                {
-                    failures.push(error.to_string());
+                if let Some(generation) = created.generation {
+                    let freed = self.addresses.free(key.clone(), Some(generation)).await;
+                    note_error(&mut failures, freed);
                 }
             }
+            // The container may still use the address, so that stays too.
+            Err(error) => failures.push(error.to_string()),
         }
-        if let Err(error) = self.ports.update_containers().await {
-            failures.push(error.to_string());
-        }
-
-        tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
-        if failures.is_empty() {
-            return error;
-        }
-        let details = format!("{} left to DEL: {}", error.details, failures.join("; "));
-        error.with_details(details.trim_start())
+        let updated = self.ports.update_containers().await;
+        note_error(&mut failures, updated);
+        failures
     }
 
     /// Removes a pod that was attached, if the shim disconnected before it had the answer.
@@ -360,47 +320,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 }
 
-fn ipv4_plan(plan: &AddPlan<'_>, port: &PodPort) -> PodPlan {
-    PodPlan {
-        interface: plan.add.key.interface.clone(),
-        address: port.address,
-        gateway: plan.gateway,
-        gateway_mac: plan.bridge.mac,
-        subnet: plan::subnet(plan.add.given.as_ref(), &plan.bridge),
-        broadcast: plan::broadcast(plan.add.given.as_ref(), &plan.bridge),
-        routes: plan.routes.clone(),
-        mtu: plan.mtu,
-    }
-}
-
-/// Returns the IPv6 configuration of the pod's interface, if it gets one.
-fn ipv6_plan(plan: &AddPlan<'_>, port: &PodPort) -> Option<PodPlan> {
-    let range = plan.bridge.ipv6?;
-    Some(PodPlan {
-        interface: plan.add.key.interface.clone(),
-        address: range.address(port.address)?.into(),
-        gateway: IPV6_GATEWAY.into(),
-        gateway_mac: plan.bridge.mac,
-        subnet: Some(range.cidr()),
-        broadcast: None,
-        routes: plan.ipv6_routes.clone()?,
-        mtu: plan.mtu,
-    })
-}
-
-/// Returns the result with the pod's first address, and without routes.
-fn answer(plan: &AddPlan<'_>, port: &PodPort, first: &PodPlan) -> AddResult {
-    let AddPlan { add, bridge, mtu, .. } = plan;
-    let prefix = add.given.as_ref().map_or_else(|| family_bits(first.address), |given| given.prefix);
-    // The server answers only IPv4 addresses of the node's share.
-    let may_use_dns = add.given.is_none() && !plan.is_ipv6_only;
-
-    AddResult {
-        bridge: Device { name: bridge.name.clone(), mac: bridge.mac, mtu: None },
-        host: Device { name: port.host_interface.clone(), mac: add.key.host_mac(), mtu: Some(*mtu) },
-        pod: Device { name: add.key.interface.clone(), mac: port.mac, mtu: Some(*mtu) },
-        addresses: vec![Address { address: first.address, prefix, gateway: Some(first.gateway) }],
-        routes: Vec::new(),
-        dns_domain: if may_use_dns { bridge.dns_domain.clone() } else { None },
+fn note_error(failures: &mut Vec<String>, result: Result<(), impl fmt::Display>) {
+    if let Err(error) = result {
+        failures.push(error.to_string());
     }
 }

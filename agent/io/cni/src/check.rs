@@ -21,7 +21,8 @@ use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{
-    Address, Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify, mac_to_text,
+    Address, AttachmentKey, Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify,
+    mac_to_text,
 };
 
 use super::device::{FoundDevice, find_device, permanent_neighbours};
@@ -55,23 +56,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         check_prev_result(&check.expected, &key.interface, &port, address)?;
         let gateway = reported.and_then(|reported| reported.gateway).or(bridge.address);
 
-        let name = port.host_interface.clone();
-        let found = self.with_netlink(move |host| find_device(host, &name)).await?;
-        let Some(host_end) = found.filter(|device| device.is_host_end_of(key)) else {
-            return Err(difference(&format!("device {} on the node is gone", port.host_interface)));
-        };
+        let host_end = self.read_host_end(key, &port).await?;
         let pod_end = self.read_pod_end(Arc::clone(&pod), &key.interface, address, gateway).await?;
-
-        let host = &host_end.name;
-        expect_equal(&format!("the bridge of {host}"), host_end.bridge.unwrap_or(0), bridge.index)?;
-        let host_mac = mac_or_empty(host_end.mac);
-        expect_equal(&format!("the MAC address of {host}"), host_mac, mac_to_text(key.host_mac()))?;
-        check_ends(&host_end, &pod_end.device)?;
+        check_host_end(&host_end, key, &bridge)?;
+        check_veth_pair(&host_end, &pod_end.device)?;
 
         check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
             check_neighbour(&pod_end, &port, gateway, &bridge)?;
-            check_gateway(&pod_end, &check.expected.routes, gateway)?;
+            check_routes(&pod_end, &check.expected.routes, gateway)?;
         }
         self.check_ipv6(check, pod, &port, &bridge).await?;
         self.ports.check(port).await.map_err(|reason| difference(&reason.to_string()))
@@ -93,7 +86,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let pod_end = self.read_pod_end(pod, &check.key.interface, reported.address, Some(gateway)).await?;
         check_address(&pod_end, reported.address)?;
         check_neighbour(&pod_end, port, gateway, bridge)?;
-        check_gateway(&pod_end, &check.expected.routes, gateway)
+        check_routes(&pod_end, &check.expected.routes, gateway)
+    }
+
+    async fn read_host_end(&self, key: &AttachmentKey, port: &PodPort) -> Result<FoundDevice, CniError> {
+        let name = port.host_interface.clone();
+        match self.with_netlink(move |host| find_device(host, &name)).await? {
+            Some(device) if device.is_host_end_of(key) => Ok(device),
+            Some(_) | None => Err(difference(&format!("device {} on the node is gone", port.host_interface))),
+        }
     }
 
     async fn read_pod_end(
@@ -154,12 +155,19 @@ fn check_prev_result(
     Err(difference(&format!("the prevResult does not list {missing}")))
 }
 
-fn check_ends(host_end: &FoundDevice, pod_end: &FoundDevice) -> Result<(), CniError> {
+fn check_host_end(host_end: &FoundDevice, key: &AttachmentKey, bridge: &BridgeInfo) -> Result<(), CniError> {
+    let host = &host_end.name;
+    expect_index(&format!("the bridge of {host}"), host_end.bridge, bridge.index)?;
+    expect_mac(&format!("the MAC address of {host}"), host_end.mac, key.host_mac())
+}
+
+/// Checks that the two ends are up, belong together, and pass all packets of the pod.
+fn check_veth_pair(host_end: &FoundDevice, pod_end: &FoundDevice) -> Result<(), CniError> {
     let host = &host_end.name;
     let pod = format!("{} in the pod", pod_end.name);
     expect_equal(&format!("{host} is up"), host_end.is_up, true)?;
-    expect_equal(&format!("the other end of {host}"), host_end.peer.unwrap_or(0), pod_end.index)?;
-    expect_equal(&format!("the other end of {pod}"), pod_end.peer.unwrap_or(0), host_end.index)?;
+    expect_index(&format!("the other end of {host}"), host_end.peer, pod_end.index)?;
+    expect_index(&format!("the other end of {pod}"), pod_end.peer, host_end.index)?;
     expect_equal(&format!("{pod} is up"), pod_end.is_up, true)?;
     if pod_end.mtu <= host_end.mtu {
         return Ok(());
@@ -194,12 +202,12 @@ fn check_neighbour(
         return Ok(());
     }
     let entry = format!("the permanent neighbour {gateway} of {} in the pod", pod_end.device.name);
-    expect_equal(&entry, mac_or_empty(pod_end.gateway_mac), mac_to_text(bridge.mac))
+    expect_mac(&entry, pod_end.gateway_mac, bridge.mac)
 }
 
 /// Checks the routes through the gateway, and that replies leave by the interface on which the requests
 /// arrive.
-fn check_gateway(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
+fn check_routes(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
     let name = &pod_end.device.name;
     // Routes of other plugins in the chain have another gateway, or none.
     let mut routes = expected.iter().filter(|route| route.gw == Some(gateway));
@@ -220,8 +228,14 @@ fn expect_equal<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Resu
     Err(difference(&format!("{what}: ADD set {expected:?}, now it is {found:?}")))
 }
 
-fn mac_or_empty(mac: Option<[u8; 6]>) -> String {
-    mac.map(mac_to_text).unwrap_or_default()
+/// Compares the indexes of devices. The error shows a missing device as 0, as the kernel does.
+fn expect_index(what: &str, found: Option<u32>, expected: u32) -> Result<(), CniError> {
+    expect_equal(what, found.unwrap_or(0), expected)
+}
+
+/// Compares MAC addresses. The error shows a missing one as `""`.
+fn expect_mac(what: &str, found: Option<[u8; 6]>, expected: [u8; 6]) -> Result<(), CniError> {
+    expect_equal(what, found.map(mac_to_text).unwrap_or_default(), mac_to_text(expected))
 }
 
 fn difference(msg: &str) -> CniError {

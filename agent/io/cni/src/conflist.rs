@@ -126,36 +126,27 @@ impl From<StandardPlugin> for StandardEntry {
 pub fn omitted_plugins(path: &Path) -> Vec<StandardPlugin> {
     let Some(network) = read(path) else { return Vec::new() };
     let mut omitted = StandardPlugin::ALL.to_vec();
-    omitted.retain(|standard| !plugins_of(&network).any(|plugin| plugin["type"] == standard.name()));
+    omitted.retain(|standard| !plugins_of(&network).any(|plugin| type_of(plugin) == Some(standard.name())));
     omitted
 }
 
 impl Conflist {
     /// Returns the JSON document, without keys that have their default value.
     pub fn render(&self) -> Value {
-        json!(self.document())
-    }
-
-    fn document(&self) -> Document {
-        let Paths { run_dir, data_dir, names } = &self.paths;
-        let shim = ShimEntry {
-            plugin: names.plugin,
-            hairpin_mode: true,
-            run_dir: if run_dir == Path::new(RUN_DIR) { None } else { Some(run_dir) },
-            data_dir: if data_dir == Path::new(DATA_DIR) { None } else { Some(data_dir) },
-        };
-        let mut plugins = vec![json!(shim)];
-        for chained in &self.chained {
-            plugins.push(json!(StandardEntry::from(chained.plugin)));
-        }
-
         // Newer runtimes use the last of these versions, and fail if a plugin of the chain does not support
         // it. The plugins of many distributions do not support 1.1.0.
         let mut cni_versions = COMMON_VERSIONS.to_vec();
         if self.chained.iter().all(|chained| chained.supports_newest) {
             cni_versions.push(NEWEST_VERSION);
         }
-        Document { cni_version: VERSION, cni_versions, disable_check: false, name: NETWORK_NAME, plugins }
+        let plugins = own_plugins(&self.paths, self.chained.iter().map(|chained| chained.plugin));
+        json!(Document {
+            cni_version: VERSION,
+            cni_versions,
+            disable_check: false,
+            name: NETWORK_NAME,
+            plugins
+        })
     }
 
     /// Returns true if `found` differs from this configuration only in the standard plugins. Then
@@ -188,52 +179,68 @@ impl KubeletConflist {
     /// plugins that other programs have added to the file. Must be called only when the agent can attach
     /// pods.
     pub fn install(&self, path: &Path) -> io::Result<()> {
-        let chained =
-            installed_plugins(&self.bin_dir).map(|plugin| ChainedPlugin { plugin, supports_newest: false });
-        let mut document = Conflist { paths: self.paths.clone(), chained: chained.collect() }.document();
-        // CNI 1.1.0 has STATUS, which fails while the agent is down or the range is full. containerd then
-        // makes the Node NotReady, and Kubernetes evicts its healthy pods.
-        document.cni_versions = COMMON_VERSIONS.to_vec();
-        // A restarting CRI-O checks each sandbox. If that fails because the agent is down, the kubelet
-        // replaces the pod.
-        document.disable_check = true;
-
+        let mut plugins = own_plugins(&self.paths, installed_plugins(&self.bin_dir));
         if let Some(installed) = read(path)
             && let Some(found) = installed["plugins"].as_array()
         {
-            insert_foreign_plugins(self.paths.names, &mut document.plugins, found);
+            insert_foreign_plugins(self.paths.names, &mut plugins, found);
         }
+
+        let document = Document {
+            cni_version: VERSION,
+            // CNI 1.1.0 has STATUS, which fails while the agent is down or the range is full. containerd then
+            // makes the Node NotReady, and Kubernetes evicts its healthy pods.
+            cni_versions: COMMON_VERSIONS.to_vec(),
+            // A restarting CRI-O checks each sandbox. If that fails because the agent is down, the kubelet
+            // replaces the pod.
+            disable_check: true,
+            name: NETWORK_NAME,
+            plugins,
+        };
         write(path, &json!(document))
     }
+}
+
+/// Returns the entries of the shim and of the standard plugins that follow it.
+fn own_plugins(paths: &Paths, standard: impl Iterator<Item = StandardPlugin>) -> Vec<Value> {
+    let Paths { run_dir, data_dir, names } = paths;
+    let shim = ShimEntry {
+        plugin: names.plugin,
+        hairpin_mode: true,
+        run_dir: if run_dir == Path::new(RUN_DIR) { None } else { Some(run_dir) },
+        data_dir: if data_dir == Path::new(DATA_DIR) { None } else { Some(data_dir) },
+    };
+    let mut plugins = vec![json!(shim)];
+    plugins.extend(standard.map(|plugin| json!(StandardEntry::from(plugin))));
+    plugins
 }
 
 /// Inserts the plugins of other programs, such as Istio, into weave's own. Each follows the plugin that it
 /// follows in `found`.
 fn insert_foreign_plugins(names: &Names, own: &mut Vec<Value>, found: &[Value]) {
     // A chain without the shim is that of another network.
-    if !found.iter().any(|plugin| plugin["type"] == names.plugin) {
+    if !found.iter().any(|plugin| type_of(plugin) == Some(names.plugin)) {
         return;
     }
 
     // The place in `own` for the next plugin of another program.
     let mut next = 0;
     for plugin in found {
-        match plugin["type"].as_str() {
-            Some(kind)
-                if kind == names.plugin || StandardPlugin::ALL.iter().any(|plugin| plugin.name() == kind) =>
-            {
-                if let Some(position) = own.iter().position(|entry| entry["type"] == kind) {
-                    next = next.max(position + 1);
-                }
-            }
-            Some(_) => {
-                own.insert(next, plugin.clone());
-                next += 1;
-            }
-            // The runtime would refuse the whole file.
-            None => {}
+        // With an entry that has no type, the runtime would refuse the whole file.
+        let Some(kind) = type_of(plugin) else { continue };
+        let is_own = kind == names.plugin || StandardPlugin::ALL.iter().any(|plugin| plugin.name() == kind);
+        if !is_own {
+            own.insert(next, plugin.clone());
+            next += 1;
+        } else if let Some(position) = own.iter().position(|entry| type_of(entry) == Some(kind)) {
+            next = next.max(position + 1);
         }
     }
+}
+
+/// Returns the name of the binary in an entry of the list of plugins.
+fn type_of(plugin: &Value) -> Option<&str> {
+    plugin.get("type")?.as_str()
 }
 
 /// Writes a configuration, unless the file already has it in any layout.

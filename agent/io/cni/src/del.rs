@@ -84,7 +84,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let search = VethSearch::new(request, port.as_ref(), &self.boot, self.paths.names);
         let ipv6 = self.ipv6();
-        let removal = self.with_netlink(move |host| search.remove(host, pod.as_deref(), ipv6)).await?;
+        let removal =
+            self.with_netlink(move |host| search.remove_with_rules(host, pod.as_deref(), ipv6)).await?;
         if removal == VethRemoval::Newer {
             tracing::info!(container = %key, "ignored a DEL that is older than the attachment");
             return Ok(());
@@ -105,6 +106,18 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if key.is_reserved() {
             return Ok(());
         }
+        self.free_address(key, allocation).await?;
+        // The container is gone even if the kernel refuses the new rules. The status reports that.
+        let _ = self.ports.update_containers().await;
+        Ok(())
+    }
+
+    /// Frees the address of a removed attachment, and remembers which container may get it back.
+    async fn free_address(
+        &self,
+        key: &AttachmentKey,
+        allocation: Option<Allocation>,
+    ) -> Result<(), CniError> {
         match allocation {
             Some(allocation) => {
                 self.addresses.free(key.clone(), Some(allocation.generation)).await?;
@@ -114,8 +127,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             // The allocator may still list the container with an address that this node has lost.
             None => self.addresses.free(key.clone(), None).await?,
         }
-        // The container is gone even if the kernel refuses the new rules. The status reports that.
-        let _ = self.ports.update_containers().await;
         Ok(())
     }
 }
@@ -158,7 +169,8 @@ impl VethSearch {
         Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
     }
 
-    fn remove(
+    /// Removes the veth pair and the routing rules of its address.
+    fn remove_with_rules(
         self,
         host: &Netlink,
         pod: Option<&PodNetns>,
@@ -189,14 +201,20 @@ impl VethSearch {
             return Ok(VethRemoval::Removed);
         }
         // Another program may have renamed or moved the end on the node. It is removed with the pod's end.
-        if let Some(pod) = pod
-            && let Some(device) = find_device(pod.netlink(), &self.key.interface)?
-            && device.is_veth
-            && device.mac == Some(self.key.pod_mac())
-        {
-            remove_device(pod.netlink(), &device)?;
+        if let Some(pod) = pod {
+            self.remove_pod_end(pod)?;
         }
         Ok(VethRemoval::Removed)
+    }
+
+    /// Removes the pod's interface, unless another program has created it.
+    fn remove_pod_end(&self, pod: &PodNetns) -> Result<(), KernelError> {
+        match find_device(pod.netlink(), &self.key.interface)? {
+            Some(device) if device.is_veth && device.mac == Some(self.key.pod_mac()) => {
+                remove_device(pod.netlink(), &device)
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     fn is_newer(&self, device: &FoundDevice) -> bool {

@@ -6,35 +6,30 @@
 //!
 //! At the start there is no list. Then the agent frees the addresses of pods whose veth pairs are gone, which
 //! are all pods after a reboot. A pod with a veth pair keeps its address.
-//!
-//! No runtime deletes what `weave attach` has attached. So the agent regularly looks for such containers that
-//! are gone. It also looks for container interfaces (*endpoints*) that Docker has moved back to the node
-//! while the agent was down.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
-use weave_reporting::notes::ProblemKind;
 
 use super::attachments::Attachment;
 use super::del::DetachRequest;
 use super::device::{FoundDevice, devices_with_alias};
 use super::docker_names::is_endpoint;
-use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
+use super::{AddressAllocator, Cni, PortManager};
 
 /// Attachments that are removed at the same time.
 const MAX_PARALLEL: usize = 16;
 
-/// How often the agent looks for containers that are gone. Their addresses are rarely needed sooner.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
-/// How often it looks while there are containers of `weave attach`. Their DNS names must disappear soon after
-/// they end.
-const ATTACHED_INTERVAL: Duration = Duration::from_secs(1);
 /// How long Docker may take to move a new interface into its container.
-const DOCKER_START_NANOSECONDS: u64 = 60_000_000_000;
+pub(super) const DOCKER_START_NANOSECONDS: u64 = 60_000_000_000;
+
+/// A stored attachment that should have a veth pair.
+pub(super) struct StoredPod {
+    pub(super) key: AttachmentKey,
+    /// `None` if the veth pair is gone.
+    pub(super) host_end: Option<FoundDevice>,
+}
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Removes the network's pods that are not in the list. Continues after an error, and returns the first
@@ -44,8 +39,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         // Both sets come from one list of the veth pairs, because a veth pair can disappear at any time.
         let mut stale = BTreeSet::new();
         let mut without_veth = BTreeSet::new();
-        for (key, device) in self.stored_pods(|key| !valid.contains(key)).await? {
-            let Some(device) = device else {
+        for StoredPod { key, host_end } in self.stored_pods(|key| !valid.contains(key)).await? {
+            let Some(device) = host_end else {
                 without_veth.insert(key);
                 continue;
             };
@@ -73,7 +68,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// reboot. Runs at the start, before the first request. Logs errors.
     pub(super) async fn free_stale_addresses(&self) {
         let mut stale: BTreeSet<_> = match self.stored_pods(|_| true).await {
-            Ok(pods) => pods.into_iter().filter(|(_, device)| device.is_none()).map(|(key, _)| key).collect(),
+            Ok(pods) => pods.into_iter().filter(|pod| pod.host_end.is_none()).map(|pod| pod.key).collect(),
             Err(error) => {
                 tracing::warn!(%error, "ipalloc: cannot find the addresses that no container uses");
                 return;
@@ -97,74 +92,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Removes the names of containers that have lost their address: while the agent was down, or because
-    /// this peer was removed.
-    pub(super) async fn remove_stale_names(&self) {
-        let Some(names) = &self.names else { return };
-        let Ok(allocations) = self.addresses.list().await else { return };
-        let allocated = allocations.into_iter().map(|allocation| allocation.key).collect();
-        for key in names.containers().difference(&allocated) {
-            // An ADD may have run since the allocations were listed, so check again under the lock.
-            let _lock = self.locks.lock(key).await;
-            if matches!(self.addresses.lookup(key.clone()).await, Ok(None)) {
-                names.remove_container(key);
-            }
-        }
-    }
-
-    /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
-    pub(super) async fn watch_ended_containers(&self) {
-        loop {
-            let has_attached = self.free_ended_containers().await;
-            if has_attached {
-                sleep(ATTACHED_INTERVAL).await;
-            } else {
-                let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
-            }
-            self.remove_stale_names().await;
-        }
-    }
-
-    /// Frees the containers of `weave attach` and of Docker that are gone. Returns whether there were any of
-    /// `weave attach`.
-    async fn free_ended_containers(&self) -> bool {
-        // This fails while the agent stops. Its next start frees the addresses.
-        let Ok(containers) = self.stored_pods(ends_without_del).await else { return false };
-        let has_attached = containers.iter().any(|(key, _)| is_attached_interface(&key.interface));
-
-        let mut ended = Vec::new();
-        let mut back_on_node = Vec::new();
-        for (key, device) in containers {
-            match device {
-                None => ended.push(key),
-                Some(device) if is_endpoint(&key) && device.peer_netns.is_none() => back_on_node.push(key),
-                Some(_) => {}
-            }
-        }
-        if !back_on_node.is_empty() {
-            let all = self.files.list();
-            back_on_node.retain(|key| {
-                !all.iter().any(|file| file.key == *key && file.shared_interface(&all).is_some())
-            });
-        }
-
-        // A newer interface is on the node because Docker has not moved it into its container yet.
-        let mut created_before = self.now();
-        created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
-        let freed_ended = self.detach_without_veth(ended).await;
-        let freed = freed_ended.and(self.detach_all(back_on_node, &created_before).await);
-        let warning = freed
-            .err()
-            .map(|error| format!("cannot free the address of a container that has ended: {error}"));
-        self.notes.set(ProblemKind::EndedContainers, warning);
-        has_attached
-    }
-
     /// Returns the stored pods whose key is wanted, and their veth pairs.
-    async fn stored_pods(
+    pub(super) async fn stored_pods(
         &self,
         is_wanted: impl Fn(&AttachmentKey) -> bool,
-    ) -> Result<Vec<(AttachmentKey, Option<FoundDevice>)>, CniError> {
+    ) -> Result<Vec<StoredPod>, CniError> {
         // The veth pairs are listed after the attachments. So a pod that is being added now is not taken for
         // one without a veth pair.
         let mut keys = BTreeSet::new();
@@ -188,7 +120,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut pods = Vec::new();
         for key in keys {
             let host_end = devices.iter().find(|device| device.is_host_end_of(&key)).cloned();
-            pods.push((key, host_end));
+            pods.push(StoredPod { key, host_end });
         }
         Ok(pods)
     }
@@ -204,7 +136,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Removes attachments that had no veth pair a moment ago, unless an ADD has created one since.
-    async fn detach_without_veth(
+    pub(super) async fn detach_without_veth(
         &self,
         keys: impl IntoIterator<Item = AttachmentKey>,
     ) -> Result<(), CniError> {
@@ -214,7 +146,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Removes attachments, except those whose veth pair is newer than `begun`. Returns the first error.
-    async fn detach_all(
+    pub(super) async fn detach_all(
         &self,
         keys: impl IntoIterator<Item = AttachmentKey>,
         begun: &BootTime,
@@ -237,11 +169,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
     }
-}
-
-/// Returns whether a container may end without a DEL: it belongs to `weave attach` or to Docker.
-fn ends_without_del(key: &AttachmentKey) -> bool {
-    is_attached_interface(&key.interface) || is_endpoint(key)
 }
 
 /// Returns whether this is the file of a Docker endpoint that should have its interface by now. Docker may

@@ -46,6 +46,7 @@ use self::locks::KeyLocks;
 
 mod adapters;
 mod add;
+mod add_plan;
 pub mod attachments;
 mod check;
 pub mod conflist;
@@ -53,6 +54,7 @@ mod del;
 pub mod descriptions;
 mod device;
 mod docker_names;
+mod ended_containers;
 pub mod endpoints;
 mod failures;
 mod former_addresses;

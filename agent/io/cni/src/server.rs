@@ -4,27 +4,25 @@
 //! error. If the answer to an ADD cannot be delivered, the runtime reports that the ADD failed. So the pod is
 //! detached again.
 
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+mod request;
+
+use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
-use tokio::io::{AsyncWriteExt, Interest};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weave_proto::local::cni::{Answer, Call, CniError, ErrorCode, MAX_LINE, PROTOCOL, Request, SOCKET};
+use weave_proto::local::cni::{Answer, Call, CniError, ErrorCode, SOCKET};
 use weave_reporting::recorder::recorder;
 
-use super::pod::PodNetns;
+use self::request::{PassedNetns, read_request};
 use super::{AddressAllocator, Cni, PortManager};
-
-/// How long the shim may take to send a request. It does so in one piece.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the shim may take to read the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,12 +36,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Requests that run at the same time. Further connections wait in the kernel's queue.
 const MAX_REQUESTS: usize = 512;
-
-/// Descriptors of a request: the network namespace and the netlink socket.
-const DESCRIPTORS: usize = 2;
-
-/// Bytes per read. Only the list of a GC on a full node needs several.
-const READ_SIZE: usize = 16 * 1024;
 
 /// The mode of the run directory. Each socket in it has its own.
 const RUN_DIR_MODE: u32 = 0o755;
@@ -139,7 +131,7 @@ fn listen(run_dir: &Path) -> io::Result<UnixListener> {
 
 /// Reads a request, performs it, and sends the answer.
 async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream: UnixStream) {
-    let (request, descriptors) = match read_request(&stream).await {
+    let (request, pod) = match read_request(&stream).await {
         Ok(received) => received,
         Err(error) => {
             tracing::debug!(%error, "invalid request on the CNI socket");
@@ -148,9 +140,8 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
         }
     };
 
-    let pod = pod_netns(descriptors);
     let started = Instant::now();
-    let answer = perform(cni, &request.call, pod.clone(), ShimConnection(&stream)).await;
+    let answer = perform(cni, &request.call, &pod, ShimConnection(&stream)).await;
     recorder().count_cni(verb(&request.call), answer.is_ok(), started.elapsed());
 
     let answer = answer.unwrap_or_else(Answer::Refused);
@@ -161,7 +152,7 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
         if is_delivered {
             tracing::info!(container = %add.key, pod = add.pod.as_deref(), "attached a pod");
         } else {
-            cni.roll_back(add, pod.ok().flatten()).await;
+            cni.roll_back(add, pod.if_valid()).await;
         }
     }
 }
@@ -185,12 +176,12 @@ const fn verb(call: &Call) -> &'static str {
 async fn perform<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     call: &Call,
-    pod: Result<Option<Arc<PodNetns>>, CniError>,
+    pod: &PassedNetns,
     shim: ShimConnection<'_>,
 ) -> Result<Answer, CniError> {
     match call {
         Call::Add(add) => {
-            let pod = pod?.ok_or_else(|| invalid("ADD without the pod's descriptors"))?;
+            let pod = pod.required_for("ADD")?;
             // This comes before ADD takes its lock, because each pending DEL needs the lock of its own
             // attachment.
             cni.run_pending_dels().await;
@@ -198,11 +189,8 @@ async fn perform<A: AddressAllocator, P: PortManager>(
         }
         Call::Allocate(allocate) => return cni.allocate(allocate, shim).await.map(Answer::Allocated),
         // Without valid descriptors, DEL uses the stored attachment.
-        Call::Del(del) => cni.del(del, pod.ok().flatten(), shim).await?,
-        Call::Check(check) => {
-            let pod = pod?.ok_or_else(|| invalid("CHECK without the pod's descriptors"))?;
-            cni.check(check, pod).await?;
-        }
+        Call::Del(del) => cni.del(del, pod.if_valid(), shim).await?,
+        Call::Check(check) => cni.check(check, pod.required_for("CHECK")?).await?,
         Call::Gc(gc) => cni.gc(gc).await?,
         Call::Status => cni.status()?,
         Call::Release(release) => cni.release(release, shim).await?,
@@ -213,99 +201,9 @@ async fn perform<A: AddressAllocator, P: PortManager>(
     Ok(Answer::Done)
 }
 
-/// Checks the descriptors of a request. Returns `None` if the shim passed none.
-fn pod_netns(descriptors: Vec<OwnedFd>) -> Result<Option<Arc<PodNetns>>, CniError> {
-    let Ok([namespace, netlink]) = <[OwnedFd; DESCRIPTORS]>::try_from(descriptors) else { return Ok(None) };
-    let passed = rustix::fs::fstat(&namespace)
-        .map_err(|error| invalid_netns(format!("cannot read the passed namespace: {error}")))?;
-    let own = rustix::fs::stat("/proc/thread-self/ns/net")
-        .map_err(|error| invalid_netns(format!("cannot read the node's own namespace: {error}")))?;
-    // All namespaces are on one file system, and each has its own inode.
-    if passed.st_dev != own.st_dev {
-        return Err(invalid_netns("the passed descriptor is not a network namespace".to_owned()));
-    }
-    if passed.st_ino == own.st_ino {
-        return Err(invalid_netns("the passed network namespace is the node's own".to_owned()));
-    }
-    let pod = PodNetns::new(namespace, netlink).map_err(|error| invalid_netns(error.to_string()))?;
-    Ok(Some(Arc::new(pod)))
-}
-
-fn invalid_netns(msg: String) -> CniError {
-    CniError::new(ErrorCode::InvalidNetns, msg)
-}
-
-async fn read_request(stream: &UnixStream) -> Result<(Request, Vec<OwnedFd>), CniError> {
-    let received = timeout(REQUEST_TIMEOUT, receive(stream)).await;
-    let (line, descriptors) = received.map_err(|_| invalid("timed out while reading the request"))??;
-    Ok((parse(&line)?, descriptors))
-}
-
-fn parse(line: &[u8]) -> Result<Request, CniError> {
-    // The version is parsed first, because a request of a newer shim may have unknown values.
-    #[derive(serde::Deserialize)]
-    struct Version {
-        protocol: u32,
-    }
-    let decode_error = |error: serde_json::Error| invalid(&format!("invalid request: {error}"));
-    let Version { protocol } = serde_json::from_slice(line).map_err(decode_error)?;
-    if protocol != PROTOCOL {
-        let msg =
-            format!("the CNI shim uses version {protocol} of the agent's protocol, and the agent {PROTOCOL}");
-        let remedy = "install the shim that belongs to the running agent: `weave setup-cni`";
-        return Err(CniError::new(ErrorCode::TryAgain, msg).with_details(remedy));
-    }
-    serde_json::from_slice(line).map_err(decode_error)
-}
-
-/// Reads one line, and the descriptors that were passed with it.
-async fn receive(stream: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), CniError> {
-    let mut line = Vec::new();
-    let mut descriptors = Vec::new();
-    loop {
-        let result = stream.readable().await.and_then(|()| {
-            stream.try_io(Interest::READABLE, || receive_part(stream, &mut line, &mut descriptors))
-        });
-        match result {
-            Ok(0) => return Err(invalid("the request ends without a newline")),
-            Ok(_) if line.len() > MAX_LINE => return Err(invalid("the request is too long")),
-            Ok(_) if descriptors.len() > DESCRIPTORS => {
-                return Err(invalid("too many descriptors were passed"));
-            }
-            Ok(_) => {}
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            Err(error) => return Err(invalid(&format!("cannot read the request: {error}"))),
-        }
-        if let Some(end) = line.iter().position(|&byte| byte == b'\n') {
-            if end + 1 != line.len() {
-                return Err(invalid("data after the request"));
-            }
-            return Ok((line, descriptors));
-        }
-    }
-}
-
-fn receive_part(
-    stream: &UnixStream,
-    line: &mut Vec<u8>,
-    descriptors: &mut Vec<OwnedFd>,
-) -> io::Result<usize> {
-    let mut buffer = [0; READ_SIZE];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received =
-        recvmsg(stream.as_fd(), &mut [IoSliceMut::new(&mut buffer)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(passed) = message {
-            descriptors.extend(passed);
-        }
-    }
-    line.extend_from_slice(&buffer[..received.bytes]);
-    Ok(received.bytes)
-}
-
 /// Sends the answer. Returns false if the shim has disconnected or does not read it.
 async fn send(stream: &mut UnixStream, answer: &Answer) -> bool {
+    // An answer has only texts, numbers and lists, so encoding does not fail.
     let Ok(mut line) = serde_json::to_vec(answer) else { return false };
     line.push(b'\n');
     // A write can succeed although the shim has disconnected. This matters if the answer assigns an address.
@@ -314,8 +212,4 @@ async fn send(stream: &mut UnixStream, answer: &Answer) -> bool {
         return false;
     }
     matches!(timeout(ANSWER_TIMEOUT, stream.write_all(&line)).await, Ok(Ok(())))
-}
-
-fn invalid(msg: &str) -> CniError {
-    CniError::new(ErrorCode::Decode, msg)
 }

@@ -1,0 +1,96 @@
+//! Regularly frees the addresses and names of containers that have ended without a DEL.
+//!
+//! No runtime deletes what `weave attach` has attached. And while the agent is down, Docker may move the
+//! interface of a container (its *endpoint*) back to the node.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use weave_proto::local::cni::{AttachmentKey, CniError};
+use weave_reporting::notes::ProblemKind;
+
+use super::docker_names::is_endpoint;
+use super::gc::{DOCKER_START_NANOSECONDS, StoredPod};
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
+
+/// How often the agent looks for containers that are gone. Their addresses are rarely needed sooner.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// How often it looks while there are containers of `weave attach`. Their DNS names must disappear soon after
+/// they end.
+const ATTACHED_INTERVAL: Duration = Duration::from_secs(1);
+
+impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
+    pub(super) async fn watch_ended_containers(&self) {
+        loop {
+            let mut has_attached = false;
+            // This fails while the agent stops. Its next start frees the addresses.
+            if let Ok(containers) = self.stored_pods(ends_without_del).await {
+                has_attached = containers.iter().any(|pod| is_attached_interface(&pod.key.interface));
+                let error = self.free_ended_containers(containers).await.err();
+                let warning = error
+                    .map(|error| format!("cannot free the address of a container that has ended: {error}"));
+                self.notes.set(ProblemKind::EndedContainers, warning);
+            }
+
+            if has_attached {
+                sleep(ATTACHED_INTERVAL).await;
+            } else {
+                // `weave attach` ends the longer wait early.
+                let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
+            }
+            self.remove_stale_names().await;
+        }
+    }
+
+    /// Detaches those of the `containers` that have ended. Continues after an error, and returns the first.
+    async fn free_ended_containers(&self, containers: Vec<StoredPod>) -> Result<(), CniError> {
+        let mut without_veth = Vec::new();
+        let mut on_node = Vec::new();
+        for StoredPod { key, host_end } in containers {
+            match host_end {
+                None => without_veth.push(key),
+                Some(device) if is_endpoint(&key) && device.peer_netns.is_none() => on_node.push(key),
+                Some(_) => {}
+            }
+        }
+        let moved_back = self.without_sharing_endpoints(on_node);
+
+        // A newer interface is on the node because Docker has not moved it into its container yet.
+        let mut created_before = self.now();
+        created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
+        let freed = self.detach_without_veth(without_veth).await;
+        freed.and(self.detach_all(moved_back, &created_before).await)
+    }
+
+    /// Leaves out the endpoints that use the interface of another one. Their own is always on the node.
+    fn without_sharing_endpoints(&self, mut keys: Vec<AttachmentKey>) -> Vec<AttachmentKey> {
+        if !keys.is_empty() {
+            let all = self.files.list();
+            keys.retain(|key| {
+                !all.iter().any(|file| file.key == *key && file.shared_interface(&all).is_some())
+            });
+        }
+        keys
+    }
+
+    /// Removes the names of containers that have lost their address: while the agent was down, or because
+    /// this peer was removed. If the allocator does not respond, the names stay until the next call.
+    pub(super) async fn remove_stale_names(&self) {
+        let Some(names) = &self.names else { return };
+        let Ok(allocations) = self.addresses.list().await else { return };
+        let allocated = allocations.into_iter().map(|allocation| allocation.key).collect();
+        for key in names.containers().difference(&allocated) {
+            // An ADD may have run since the allocations were listed, so check again under the lock.
+            let _lock = self.locks.lock(key).await;
+            if matches!(self.addresses.lookup(key.clone()).await, Ok(None)) {
+                names.remove_container(key);
+            }
+        }
+    }
+}
+
+/// Returns whether a container may end without a DEL: it belongs to `weave attach` or to Docker.
+fn ends_without_del(key: &AttachmentKey) -> bool {
+    is_attached_interface(&key.interface) || is_endpoint(key)
+}
