@@ -39,6 +39,19 @@ const MIN_FAILURES: usize = 10;
 const RCODE_OFFSET: usize = 3;
 const RCODE_MASK: u8 = 0x0f;
 
+/// Why no resolver has answered a probe.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    /// The file cannot be read, or the query cannot be encoded.
+    #[error(transparent)]
+    NotSent(#[from] io::Error),
+    #[error("it names only this server")]
+    NoResolver,
+    /// The last resolver, and its error.
+    #[error("{resolver}: {cause}")]
+    NoAnswer { resolver: IpAddr, cause: io::Error },
+}
+
 /// The host's resolvers, and which of them are down.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
@@ -70,6 +83,7 @@ impl Forwarder {
 
     /// Returns the first answer that is no failure, or else the last failure. `None` if no resolver answers.
     pub(crate) async fn forward(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        // An unreadable file counts as a failed query below. The probe that follows reports the error.
         let resolvers = self.resolvers().unwrap_or_default();
         let mut last_answer = None;
         for resolver in &resolvers {
@@ -112,20 +126,20 @@ impl Forwarder {
     }
 
     /// Probes the resolvers until one answers. Returns the last error if none does.
-    async fn probe(&self) -> io::Result<()> {
+    async fn probe(&self) -> Result<(), ProbeError> {
         let resolvers = self.resolvers()?;
         let request = query(Name::root(), RecordType::NS)?;
         self.down.send_modify(|down| down.retain(|resolver| resolvers.contains(resolver)));
 
-        let mut error = "it names only this server".to_owned();
+        let mut error = ProbeError::NoResolver;
         for resolver in resolvers {
             let Err(cause) = self.ask(resolver, &request, Transport::Udp, RESOLVER_TIMEOUT).await else {
                 return Ok(());
             };
-            error = format!("{}: {cause}", resolver.ip());
+            error = ProbeError::NoAnswer { resolver: resolver.ip(), cause };
             self.down.send_if_modified(|down| down.insert(resolver));
         }
-        Err(io::Error::other(error))
+        Err(error)
     }
 
     /// Asks one resolver. Any answer shows that it is up.

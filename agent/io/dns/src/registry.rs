@@ -3,6 +3,8 @@
 //! Names come with a container's interface, or from `weave dns-add`. `entries` returns them for this peer's
 //! *listing*: its part of the directory, which gossip carries to the other peers.
 
+mod invalid_names;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -21,6 +23,7 @@ use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry, is_valid
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DNS_NAMES, DataFile, json};
 
+use self::invalid_names::InvalidNames;
 use crate::domain::{Domain, NameError};
 
 /// The minimum interval between two writes. An ADD does not wait for them, and containers that start together
@@ -46,6 +49,7 @@ impl Registration {
         let id = match (&self.container, &self.attachment) {
             (Some(id), _) => id.as_str(),
             (None, Some(key)) => key.container.as_str(),
+            // A listing has an empty ID for a name without a container.
             (None, None) => "",
         };
         let container = id.chars().filter(char::is_ascii_graphic).take(CONTAINER_LEN).collect();
@@ -60,8 +64,7 @@ pub struct NameRegistry {
     names: watch::Sender<BTreeSet<Registration>>,
     /// Locked during a write, so that an older state cannot replace a newer one.
     file: Arc<Mutex<DataFile>>,
-    /// The interfaces for which an invalid name was skipped, for the warning in the status.
-    invalid: Arc<Mutex<BTreeMap<AttachmentKey, NameError>>>,
+    invalid: InvalidNames,
     notes: Notes,
 }
 
@@ -74,7 +77,7 @@ impl NameRegistry {
             domain,
             names: watch::Sender::new(names),
             file: Arc::new(Mutex::new(file)),
-            invalid: Arc::default(),
+            invalid: InvalidNames::new(notes.clone()),
             notes,
         }
     }
@@ -91,10 +94,15 @@ impl NameRegistry {
             .iter()
             .find(|earlier| earlier.attachment == selection.attachment)
             .and_then(|earlier| earlier.container.clone());
-        self.register(selection, container.as_deref())
+        self.insert_all(self.combinations(selection, container.as_deref())?)
     }
 
-    fn register(&self, selection: &NameSelection, container: Option<&str>) -> Result<(), NameError> {
+    /// Returns a registration for each of the selected names and each of the selected addresses.
+    fn combinations(
+        &self,
+        selection: &NameSelection,
+        container: Option<&str>,
+    ) -> Result<BTreeSet<Registration>, NameError> {
         let names = self.relative(&selection.names)?;
         if names.len().saturating_mul(selection.addresses.len()) > MAX_NAMES {
             return Err(NameError::TooMany);
@@ -110,18 +118,23 @@ impl NameRegistry {
                 });
             }
         }
+        Ok(new)
+    }
 
-        let mut fits = true;
+    /// Inserts all registrations, or none if the node would have too many.
+    fn insert_all(&self, mut new: BTreeSet<Registration>) -> Result<(), NameError> {
+        let mut result = Ok(());
         self.names.send_if_modified(|all| {
             new.retain(|registration| !all.contains(registration));
-            fits = all.len() + new.len() <= MAX_NAMES;
-            if !fits || new.is_empty() {
+            if all.len() + new.len() > MAX_NAMES {
+                result = Err(NameError::TooMany);
                 return false;
             }
+            let is_changed = !new.is_empty();
             all.extend(new);
-            true
+            is_changed
         });
-        if fits { Ok(()) } else { Err(NameError::TooMany) }
+        result
     }
 
     /// Replaces the names of a container's interface.
@@ -145,9 +158,11 @@ impl NameRegistry {
                 addresses: addresses.to_vec(),
                 names: vec![name.clone()],
             };
-            match self.register(&selection, container) {
-                Ok(()) | Err(NameError::OutsideDomain(..)) => {}
-                Err(error @ NameError::Invalid(_)) => self.set_invalid(attachment, Some(error)),
+            match self.combinations(&selection, container).and_then(|new| self.insert_all(new)) {
+                Ok(()) => {}
+                // The host's resolvers answer for other domains, so such a name needs no warning.
+                Err(NameError::OutsideDomain(..)) => {}
+                Err(error @ NameError::Invalid(_)) => self.invalid.insert(attachment, error),
                 Err(error @ NameError::TooMany) => self.notes.set(
                     ProblemKind::TooManyNames,
                     Some(format!("new containers get no DNS names: {error}")),
@@ -172,14 +187,14 @@ impl NameRegistry {
 
     /// Removes the names of a container's interface.
     pub fn remove_container(&self, attachment: &AttachmentKey) {
-        self.set_invalid(attachment, None);
+        self.invalid.remove(attachment);
         self.remove_if(|known| known.attachment.as_ref() == Some(attachment));
     }
 
     /// Removes one name of a container's interface, and the warning if that name was invalid.
     pub fn remove_container_name(&self, attachment: &AttachmentKey, name: &str) {
         let Ok(name) = self.domain.relative(name) else {
-            self.set_invalid(attachment, None);
+            self.invalid.remove(attachment);
             return;
         };
         self.remove_if(|known| known.attachment.as_ref() == Some(attachment) && known.name == name);
@@ -188,19 +203,6 @@ impl NameRegistry {
     /// Returns the interfaces that have names.
     pub fn containers(&self) -> BTreeSet<AttachmentKey> {
         self.names.borrow().iter().filter_map(|known| known.attachment.clone()).collect()
-    }
-
-    /// Notes why a container lacks a name, or forgets that. The status shows one such container.
-    fn set_invalid(&self, attachment: &AttachmentKey, error: Option<NameError>) {
-        let mut invalid = lock(&self.invalid);
-        match error {
-            Some(error) => invalid.insert(attachment.clone(), error),
-            None => invalid.remove(attachment),
-        };
-
-        let first = invalid.first_key_value();
-        let warning = first.map(|(key, error)| format!("the container {key} lacks a DNS name: {error}"));
-        self.notes.set(ProblemKind::InvalidName, warning);
     }
 
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
@@ -283,18 +285,21 @@ impl NameRegistry {
                 }
                 let pause = match self.save().await {
                     Ok(()) => SAVE_INTERVAL,
+                    // `save` shows its errors in the status.
                     Err(_) if *shutdown.borrow() => return,
                     Err(_) => {
                         changes.mark_changed();
                         RETRY_INTERVAL
                     }
                 };
+                // A shutdown ends the pause early.
                 let _ = tokio::time::timeout(pause, wait_for_shutdown(&mut shutdown)).await;
             }
         }
     }
 }
 
+/// Returns when `shutdown` is true, or its sender is gone.
 async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
     let _ = shutdown.wait_for(|stops| *stops).await;
 }

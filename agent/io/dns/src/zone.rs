@@ -70,13 +70,7 @@ impl Zone {
         }
 
         let Found { records, is_authoritative } = self.find(query, scope, ranges);
-        let mut answers = Vec::new();
-        for data in &records {
-            let has_type = query.query_type == data.record_type() || query.query_type == RecordType::ANY;
-            if has_type && query.query_class == DNSClass::IN {
-                answers.push(Record::from_rdata(query.name.clone(), self.ttl, data.clone()));
-            }
-        }
+        let answers = self.requested_records(query, &records);
         if answers.is_empty() && !is_authoritative {
             return None;
         }
@@ -85,18 +79,28 @@ impl Zone {
         // nevertheless: after an empty answer for `shop.weave.local`, musl would not try its other search
         // domains for a host `shop`.
         let exists = !records.is_empty() || self.has_names_below(&query.name, scope.listings);
-        let mut answer =
-            response(request, if exists { ResponseCode::NoError } else { ResponseCode::NXDomain });
-        // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
-        if answers.is_empty()
-            && self.domain.strip(&text(&query.name)).is_some()
-            && let Some(soa) = self.soa()
-        {
-            answer.authorities.push(soa);
+        let code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
+
+        let mut answer = response(request, code);
+        if answers.is_empty() {
+            // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
+            answer.authorities.extend(self.soa_above(&query.name));
         }
         answer.metadata.authoritative = true;
         answer.answers = answers;
         Some(answer)
+    }
+
+    /// Returns the DNS records that have the type and the class of the query.
+    fn requested_records(&self, query: &Query, records: &[RData]) -> Vec<Record> {
+        let mut answers = Vec::new();
+        for data in records {
+            let has_type = query.query_type == data.record_type() || query.query_type == RecordType::ANY;
+            if has_type && query.query_class == DNSClass::IN {
+                answers.push(Record::from_rdata(query.name.clone(), self.ttl, data.clone()));
+            }
+        }
+        answers
     }
 
     fn find(&self, query: &Query, scope: &Scope<'_>, ranges: &[Cidr]) -> Found {
@@ -106,7 +110,11 @@ impl Zone {
         {
             return self.find_reverse(network.addr(), scope, ranges);
         }
+        self.find_forward(query, scope)
+    }
 
+    /// Finds the addresses of a name, or the SOA record of the domain itself.
+    fn find_forward(&self, query: &Query, scope: &Scope<'_>) -> Found {
         let name = text(&query.name);
         let relative = self.domain.strip(&name);
         let meaning = match relative {
@@ -153,6 +161,11 @@ impl Zone {
         entries.any(|entry| entry.name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
     }
 
+    /// Returns the SOA record, if `name` is in the domain.
+    fn soa_above(&self, name: &Name) -> Option<Record> {
+        if self.domain.strip(&text(name)).is_some() { self.soa() } else { None }
+    }
+
     /// Returns the SOA record of the domain.
     fn soa(&self) -> Option<Record> {
         let domain = Name::from_labels(self.domain.to_string().split('.').map(str::as_bytes)).ok()?;
@@ -161,6 +174,7 @@ impl Zone {
         Some(Record::from_rdata(domain, self.ttl, RData::SOA(soa)))
     }
 
+    /// Appends the domain to a name. `None` if the result is too long for DNS.
     fn absolute(&self, name: &str) -> Option<Name> {
         Name::from_labels(format!("{name}.{}", self.domain).split('.').map(str::as_bytes)).ok()
     }

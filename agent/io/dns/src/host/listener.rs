@@ -4,7 +4,7 @@
 //! replace the host `mail`.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -73,6 +73,7 @@ async fn ask_for_soa(resolver: IpAddr, domain: &Domain) -> Option<Message> {
     Message::from_vec(&answer).ok()
 }
 
+/// Returns `None` after an error or a timeout. DNS has only SERVFAIL for both.
 async fn ask_local(server: IpAddr, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
     timeout(LOCAL_TIMEOUT, exchange((server, PORT).into(), request, transport)).await.ok()?.ok()
 }
@@ -113,7 +114,7 @@ impl Listener {
             }
             let Some(request) = parse_query(&bytes) else { continue };
             if waiting.len() >= MAX_WAITING {
-                let _ = socket.send_to(&failure(&request, ResponseCode::ServFail), client).await;
+                reply(&socket, &failure(&request, ResponseCode::ServFail), client).await;
                 continue;
             }
 
@@ -121,7 +122,7 @@ impl Listener {
             let socket = Arc::clone(&socket);
             waiting.spawn(async move {
                 let answer = listener.answer(&request, &bytes, Transport::Udp).await;
-                let _ = socket.send_to(&answer, client).await;
+                reply(&socket, &answer, client).await;
             });
         }
     }
@@ -143,6 +144,7 @@ impl Listener {
         }
     }
 
+    /// Answers queries until the client closes the connection, stays silent or sends an invalid message.
     async fn serve_stream(self: Arc<Self>, mut stream: TcpStream) {
         while let Ok(Ok(())) = timeout(STREAM_TIMEOUT, self.serve_message(&mut stream)).await {}
     }
@@ -154,11 +156,8 @@ impl Listener {
     }
 
     async fn answer(&self, request: &Message, bytes: &[u8], transport: Transport) -> Vec<u8> {
-        let name = request.queries.first().map(|query| query.name.to_ascii().to_ascii_lowercase());
-        let is_in_domain = name.is_some_and(|name| self.domain.strip(name.trim_end_matches('.')).is_some());
-        let answer = if is_in_domain {
-            let Some(server) = self.server.address() else { return failure(request, ResponseCode::ServFail) };
-            ask_local(server, bytes, transport).await
+        let answer = if self.is_for_domain(request) {
+            self.ask_agent(bytes, transport).await
         } else if self.forwards.load(Ordering::Relaxed) {
             self.forwarder.forward(bytes, transport).await
         } else {
@@ -166,8 +165,25 @@ impl Listener {
         };
         answer.unwrap_or_else(|| failure(request, ResponseCode::ServFail))
     }
+
+    fn is_for_domain(&self, request: &Message) -> bool {
+        let Some(query) = request.queries.first() else { return false };
+        let name = query.name.to_ascii().to_ascii_lowercase();
+        self.domain.strip(name.trim_end_matches('.')).is_some()
+    }
+
+    /// Asks the agent's server. `None` if it does not listen yet, or does not answer.
+    async fn ask_agent(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        ask_local(self.server.address()?, request, transport).await
+    }
 }
 
+async fn reply(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
+    // An error has the effect of a lost datagram: the client repeats its query.
+    let _ = socket.send_to(answer, client).await;
+}
+
+/// Encodes a response with an error code. If that fails, the response is empty, and the client discards it.
 fn failure(request: &Message, code: ResponseCode) -> Vec<u8> {
     response(request, code).to_vec().unwrap_or_default()
 }

@@ -61,7 +61,7 @@ impl HostDns {
     /// outside servers.
     pub async fn run(self, mut shutdown: watch::Receiver<bool>) {
         tokio::select! {
-            _ = async { tokio::join!(self.maintain(), self.report_loop()) } => {}
+            _ = async { tokio::join!(self.maintain(), self.warn_of_forwarding_loop()) } => {}
             _ = shutdown.wait_for(|stops| *stops) => {}
         }
         if self.is_enabled {
@@ -75,28 +75,26 @@ impl HostDns {
     async fn maintain(&self) {
         let mut routing = RoutingDomain::new(&self.run_dir);
         loop {
-            let mut warning = None;
+            let mut listen_error = None;
             if self.is_enabled {
                 match self.open_listener().await {
                     Ok((listener, sockets)) => {
                         tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
                         return;
                     }
-                    Err(reason) => warning = Some(self.warning(&reason)),
+                    Err(error) => listen_error = Some(error),
                 }
             }
 
-            let entry_removed = resolv_conf::set_entry(false).await;
-            let routing_removed = routing.remove().await;
-            if let Err(reason) = entry_removed.and(routing_removed) {
-                warning.get_or_insert_with(|| format!("cannot undo --host-dns: {reason}"));
-            }
-
-            let is_done = warning.is_none();
-            self.notes.set(ProblemKind::HostDns, warning);
-            if is_done {
-                return;
-            }
+            let warning = match (listen_error, undo_settings(&mut routing).await) {
+                (Some(reason), _) => self.warning(&reason),
+                (None, Err(reason)) => format!("cannot undo --host-dns: {reason}"),
+                (None, Ok(())) => {
+                    self.notes.set(ProblemKind::HostDns, None);
+                    return;
+                }
+            };
+            self.notes.set(ProblemKind::HostDns, Some(warning));
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -109,20 +107,34 @@ impl HostDns {
 
     /// Restores the host's settings whenever they change. Never returns.
     async fn keep_configured(&self, listener: &Listener, mut routing: RoutingDomain) {
-        let mut has_failed = false;
+        let mut has_failed_before = false;
         loop {
             // Before the node has an address, it has neither devices nor names.
             if let Some(server) = self.server_address() {
-                let routed = routing.apply(&self.domain, server).await;
-                let configured = self.configure_file(listener, &mut routing).await;
-                let failure = routed.and(configured).err();
-                // A single failure is normal while another program restarts.
-                let lasting = if has_failed { failure.as_ref() } else { None };
-                self.notes.set(ProblemKind::HostDns, lasting.map(|reason| self.warning(reason)));
-                has_failed = failure.is_some();
+                let configured = self.configure(server, listener, &mut routing).await;
+                let warning = match &configured {
+                    Err(reason) if has_failed_before => Some(self.warning(reason)),
+                    // A single failure is normal while another program restarts.
+                    Err(_) | Ok(()) => None,
+                };
+                self.notes.set(ProblemKind::HostDns, warning);
+                has_failed_before = configured.is_err();
             }
-            sleep(if self.notes.has(ProblemKind::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+            let interval = if self.notes.has(ProblemKind::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL };
+            sleep(interval).await;
         }
+    }
+
+    /// Configures both systemd-resolved and `/etc/resolv.conf`. Returns the first error.
+    async fn configure(
+        &self,
+        server: IpAddr,
+        listener: &Listener,
+        routing: &mut RoutingDomain,
+    ) -> Result<(), HostDnsError> {
+        let routed = routing.apply(&self.domain, server).await;
+        let written = self.configure_file(listener, routing).await;
+        routed.and(written)
     }
 
     /// Adds the listener to `/etc/resolv.conf`, unless that file names a resolver on this node.
@@ -169,7 +181,7 @@ impl HostDns {
     }
 
     /// Warns if the operator has made the agent and systemd-resolved forward to each other. Never returns.
-    async fn report_loop(&self) {
+    async fn warn_of_forwarding_loop(&self) {
         loop {
             let warning =
                 self.server_address().and_then(|own| resolved::loop_warning(&self.server_resolv_conf, own));
@@ -185,4 +197,11 @@ impl HostDns {
     fn warning(&self, reason: &HostDnsError) -> String {
         format!("programs of this node may not find the names in {}: {reason}", self.domain)
     }
+}
+
+/// Removes both the entry in `/etc/resolv.conf` and the routing domain. Returns the first error.
+async fn undo_settings(routing: &mut RoutingDomain) -> Result<(), HostDnsError> {
+    let entry_removed = resolv_conf::set_entry(false).await;
+    let routing_removed = routing.remove().await;
+    entry_removed.and(routing_removed)
 }
