@@ -90,6 +90,30 @@ impl From<AgentUnavailable> for CniError {
     }
 }
 
+/// What a call does if the agent does not answer.
+struct CallPolicy {
+    timeout: Duration,
+    /// Whether the call is repeated while the agent restarts.
+    waits_for_restart: bool,
+    /// The CNI error code to report.
+    code: ErrorCode,
+}
+
+impl CallPolicy {
+    const fn new(call: &Call) -> Self {
+        let usual = Self { timeout: CHECK_TIMEOUT, waits_for_restart: false, code: ErrorCode::TryAgain };
+        match call {
+            // podman and Nomad do not repeat a failed ADD.
+            Call::Add(_) | Call::Allocate(_) => {
+                Self { timeout: ADD_TIMEOUT, waits_for_restart: true, ..usual }
+            }
+            Call::Del(_) | Call::Release(_) => Self { timeout: DEL_TIMEOUT, ..usual },
+            Call::Check(_) | Call::Verify(_) | Call::Gc(_) | Call::Prune(_) | Call::Describe(_) => usual,
+            Call::Status => Self { timeout: STATUS_TIMEOUT, code: ErrorCode::NotAvailable, ..usual },
+        }
+    }
+}
+
 /// Sends `call` to the agent that listens in `run_dir`, and returns the answer. A refusal by the agent is an
 /// answer, too.
 ///
@@ -100,21 +124,11 @@ pub fn request(
     call: Call,
     descriptors: &[BorrowedFd<'_>],
 ) -> Result<Answer, AgentUnavailable> {
-    let (timeout, code) = match call {
-        Call::Add(_) | Call::Allocate(_) => (ADD_TIMEOUT, ErrorCode::TryAgain),
-        Call::Del(_) | Call::Release(_) => (DEL_TIMEOUT, ErrorCode::TryAgain),
-        Call::Check(_) | Call::Verify(_) | Call::Gc(_) | Call::Prune(_) | Call::Describe(_) => {
-            (CHECK_TIMEOUT, ErrorCode::TryAgain)
-        }
-        Call::Status => (STATUS_TIMEOUT, ErrorCode::NotAvailable),
-    };
-
+    let CallPolicy { timeout, waits_for_restart, code } = CallPolicy::new(&call);
     let socket = run_dir.join(SOCKET);
     let deadline = Deadline(Instant::now() + timeout);
     let attempt = || exchange(&socket, call.clone(), descriptors, deadline);
-    // podman and Nomad do not repeat a failed ADD.
-    let waits = matches!(call, Call::Add(_) | Call::Allocate(_));
-    let answer = if waits { crate::restart::retry(run_dir, attempt) } else { attempt() };
+    let answer = if waits_for_restart { crate::restart::retry(run_dir, attempt) } else { attempt() };
     answer.map_err(|reason| AgentUnavailable { socket, reason, code })
 }
 
@@ -235,6 +249,7 @@ impl Deadline {
 
 /// Returns the current time since boot.
 pub fn now() -> BootTime {
+    // Without a boot id, the time counts as one of another boot. So a DEL cannot remove a newer veth pair.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);

@@ -4,12 +4,13 @@
 //! not support is an error, because the operator would not notice that the setting has no effect.
 
 mod misspellings;
+mod runtime_config;
+mod section;
 
 use std::io::Read;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use weave_proto::Cidr;
@@ -20,6 +21,8 @@ use weave_proto::local::cni::{
 use crate::env::is_cni_name;
 use crate::version::{VERSIONS, Version};
 pub(crate) use misspellings::warnings;
+use runtime_config::RuntimeConfig;
+use section::Section;
 
 #[derive(Debug)]
 pub(crate) struct Conf {
@@ -91,40 +94,35 @@ fn embedded_ipv4(ipv6: Ipv6Addr) -> Option<IpAddr> {
     ipv6.octets().last_chunk::<4>().copied().map(IpAddr::from)
 }
 
-/// A JSON object of the configuration, and its place for error messages: empty, or `ipam.`.
-struct Section {
-    path: &'static str,
-    object: Map<String, Value>,
+/// The section `ipam`.
+#[derive(Debug)]
+enum Ipam {
+    /// The name of another IPAM plugin. Its keys are not checked.
+    Delegate(String),
+    Agent(AgentIpam),
 }
 
-impl Section {
-    /// Removes a key and returns its value. `None` if it is missing or null.
-    fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, CniError> {
-        let Some(value) = self.object.remove(key).filter(|value| !value.is_null()) else { return Ok(None) };
-        let text = value.to_string();
-        serde_json::from_value(value).map(Some).map_err(|error| {
-            let msg = format!("cannot read {}{key} in the configuration: {error}", self.path);
-            CniError::new(ErrorCode::Decode, msg).with_details(format!("it is {}", shortened(&text)))
-        })
-    }
-}
-
-fn shortened(text: &str) -> String {
-    /// Enough to find the value in a file.
-    const MAX_SHOWN: usize = 60;
-    if text.chars().count() <= MAX_SHOWN {
-        text.to_owned()
-    } else {
-        text.chars().take(MAX_SHOWN).chain(['…']).collect()
-    }
-}
-
-/// The section `ipam`, if the agent assigns the address.
+/// The settings for an address that the agent assigns.
 #[derive(Debug, Default)]
-struct RawIpam {
+struct AgentIpam {
     subnet: Option<String>,
     gateway: Option<IpAddr>,
     routes: Option<Vec<RawRoute>>,
+}
+
+impl Ipam {
+    fn parse(object: Map<String, Value>) -> Result<Self, CniError> {
+        let mut section = Section::new("ipam.", object);
+        let plugin: Option<String> = section.take("type")?;
+        if let Some(name) = plugin.filter(|name| !name.is_empty() && name != "weave-ipam") {
+            return Ok(Self::Delegate(name));
+        }
+        Ok(Self::Agent(AgentIpam {
+            subnet: section.take("subnet")?,
+            gateway: section.take("gateway")?,
+            routes: section.take("routes")?,
+        }))
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -166,61 +164,62 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     let object = serde_json::from_slice(input).map_err(|error| {
         CniError::new(ErrorCode::Decode, format!("cannot read the configuration: {error}"))
     })?;
-    let mut section = Section { path: "", object };
+    let mut section = Section::new("", object);
 
     let version = version(&section.take::<String>("cniVersion")?.unwrap_or_default())?;
+    let network = network_name(&mut section)?;
+    let runtime_config = RuntimeConfig::new(section.take("runtimeConfig")?.unwrap_or_default());
+    let (delegate, ipam) = match Ipam::parse(section.take("ipam")?.unwrap_or_default())? {
+        Ipam::Delegate(name) => (Some(name), AgentIpam::default()),
+        Ipam::Agent(ipam) => (None, ipam),
+    };
+    let dns = section.take("dns")?;
+    let valid = valid_attachments(&mut section)?;
+
+    Ok(Conf {
+        version,
+        network,
+        gateway: ipam.gateway,
+        settings: settings(&mut section, ipam)?,
+        delegate,
+        dns: runtime_config.dns().or(dns),
+        run_dir: absolute("runDir", section.take("runDir")?, RUN_DIR)?,
+        data_dir: absolute("dataDir", section.take("dataDir")?, DATA_DIR)?,
+        valid,
+        unsupported_setting: unsupported_setting(&mut section)?,
+        unsupported_request: runtime_config.unsupported_request(),
+        ips: runtime_config.into_ips()?,
+        prev_result: section.take("prevResult")?,
+    })
+}
+
+fn network_name(section: &mut Section) -> Result<String, CniError> {
     let network: String = section.take("name")?.unwrap_or_default();
     if !is_cni_name(&network) {
         return Err(invalid(format!("invalid network name {network:?}"))
             .with_details("name: a letter or digit, then letters, digits, '_', '.' and '-'"));
     }
-
-    let runtime_config = lower_case(section.take("runtimeConfig")?.unwrap_or_default());
-    let (delegate, ipam) = ipam(section.take("ipam")?.unwrap_or_default())?;
-    let dns = section.take("dns")?;
-    // Drafts of version 1.1.0 had the second name.
-    let valid: Option<Vec<RawAttachment>> =
-        section.take("cni.dev/valid-attachments")?.or(section.take("cni.dev/attachments")?);
-
-    Ok(Conf {
-        version,
-        network,
-        settings: Settings {
-            bridge: section.take("bridge")?.filter(|name: &String| !name.is_empty()),
-            hairpin: section.take("hairpinMode")?,
-            mtu: section.take("mtu")?.filter(|&mtu: &u32| mtu != 0),
-            subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
-            routes: ipam.routes.map(routes).transpose()?,
-            address: None,
-            ipv6_address: None,
-        },
-        gateway: ipam.gateway,
-        delegate,
-        dns: runtime_config.get("dns").and_then(runtime_dns).or(dns),
-        run_dir: absolute("runDir", section.take("runDir")?, RUN_DIR)?,
-        data_dir: absolute("dataDir", section.take("dataDir")?, DATA_DIR)?,
-        valid: valid.unwrap_or_default().into_iter().map(Into::into).collect(),
-        unsupported_setting: unsupported_setting(&mut section)?,
-        unsupported_request: unsupported_request(&runtime_config),
-        ips: Section { path: "runtimeConfig.", object: runtime_config }.take("ips")?.unwrap_or_default(),
-        prev_result: section.take("prevResult")?,
-    })
+    Ok(network)
 }
 
-/// Parses the section `ipam`. Returns the name of another IPAM plugin, or the settings for the agent. The
-/// keys of another plugin are not checked.
-fn ipam(object: Map<String, Value>) -> Result<(Option<String>, RawIpam), CniError> {
-    let mut section = Section { path: "ipam.", object };
-    let plugin: Option<String> = section.take("type")?;
-    if let Some(delegate) = plugin.filter(|name| !name.is_empty() && name != "weave-ipam") {
-        return Ok((Some(delegate), RawIpam::default()));
-    }
-    let settings = RawIpam {
-        subnet: section.take("subnet")?,
-        gateway: section.take("gateway")?,
-        routes: section.take("routes")?,
-    };
-    Ok((None, settings))
+fn valid_attachments(section: &mut Section) -> Result<Vec<AttachmentKey>, CniError> {
+    let valid: Option<Vec<RawAttachment>> = section.take("cni.dev/valid-attachments")?;
+    // Drafts of version 1.1.0 had this name.
+    let of_draft = section.take("cni.dev/attachments")?;
+    Ok(valid.or(of_draft).unwrap_or_default().into_iter().map(Into::into).collect())
+}
+
+/// Returns the settings that the agent checks. As for plugins in Go, an empty value is a missing one.
+fn settings(section: &mut Section, ipam: AgentIpam) -> Result<Settings, CniError> {
+    Ok(Settings {
+        bridge: section.take("bridge")?.filter(|name: &String| !name.is_empty()),
+        hairpin: section.take("hairpinMode")?,
+        mtu: section.take("mtu")?.filter(|&mtu: &u32| mtu != 0),
+        subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
+        routes: ipam.routes.map(routes).transpose()?,
+        address: None,
+        ipv6_address: None,
+    })
 }
 
 fn version(text: &str) -> Result<Version, CniError> {
@@ -247,45 +246,9 @@ fn unsupported_setting(section: &mut Section) -> Result<Option<CniError>, CniErr
     Ok(None)
 }
 
-/// Returns the error if the runtime requests a MAC address or a range for the pod.
-fn unsupported_request(runtime_config: &Map<String, Value>) -> Option<CniError> {
-    let (key, value) = ["mac", "ipranges"].into_iter().find_map(|key| runtime_config.get_key_value(key))?;
-    let remedy = "remove the capability: the agent chooses MAC addresses and ranges";
-    Some(unsupported(&format!("runtimeConfig.{key}"), value, remedy))
-}
-
 fn unsupported(key: &str, value: &Value, remedy: &str) -> CniError {
     let msg = format!("unsupported field {key} with value {value}");
     CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy)
-}
-
-/// Converts all keys to lower case. containerd writes `Servers` where CRI-O writes `servers`.
-fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
-    let mut lowered = Map::new();
-    for (key, mut value) in object {
-        if let Value::Object(inner) = value {
-            value = Value::Object(lower_case(inner));
-        }
-        lowered.insert(key.to_lowercase(), value);
-    }
-    lowered
-}
-
-/// Reads the DNS settings that the runtime passes for the capability `dns`.
-fn runtime_dns(value: &Value) -> Option<Dns> {
-    let dns = Dns {
-        nameservers: string_list(value, "servers"),
-        domain: String::new(),
-        search: string_list(value, "searches"),
-        options: string_list(value, "options"),
-    };
-    if dns.is_empty() { None } else { Some(dns) }
-}
-
-/// Returns the strings in the list at `key`. Ignores values of other types.
-fn string_list(object: &Value, key: &str) -> Vec<String> {
-    let Some(Value::Array(values)) = object.get(key) else { return Vec::new() };
-    values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {

@@ -1,11 +1,12 @@
 //! Parses the CNI variables of the environment: the verb, the container and its interface.
 
+mod nomad;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use weave_proto::identity::{NOMAD_GROUP, NOMAD_JOB, NOMAD_NAMESPACE, nomad_workload};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
-use weave_proto::peer::labels::{ContainerLabels, MAX_VALUE_LEN, parse_label};
+use weave_proto::peer::labels::{ContainerLabels, parse_label};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
@@ -40,9 +41,6 @@ const LABELS: &str = "WEAVE_LABELS";
 /// Longest interface name in bytes: IFNAMSIZ without the final zero.
 const MAX_INTERFACE_NAME: usize = 15;
 
-/// Nomad shows this many characters of an allocation's ID.
-const NOMAD_SHORT_ID_LEN: usize = 8;
-
 impl Environment {
     /// Parses the environment of this process. Returns `None` without CNI_COMMAND: an operator started the
     /// program.
@@ -61,14 +59,7 @@ impl Environment {
             return Err(environment_error(format!("unknown CNI_COMMAND: {command:?}")));
         };
 
-        let mut missing = verb.required().to_vec();
-        missing.retain(|name| variable(variables, name).is_empty());
-        if !missing.is_empty() {
-            let variables = if missing.len() == 1 { "variable" } else { "variables" };
-            let missing = missing.join(", ");
-            return Err(environment_error(format!("required environment {variables} missing: {missing}"))
-                .with_details(format!("CNI_COMMAND is {command}")));
-        }
+        check_required(variables, verb)?;
 
         let key = AttachmentKey {
             container: variable(variables, "CNI_CONTAINERID"),
@@ -115,26 +106,8 @@ impl Environment {
         if let Some(list) = self.arg(DNS_NAMES).or_else(|| self.arg("K8S_POD_NAME")) {
             names.extend(list.split(',').map(str::to_owned));
         }
-        // An allocation of Nomad has a name of its own, and that of all allocations of its group.
-        if let Some((job, group)) = self.nomad_job_and_group() {
-            let workload = nomad_workload(job, group);
-            names.push(format!("{workload}-{:.NOMAD_SHORT_ID_LEN$}", self.key.container));
-            names.push(workload);
-        }
+        names.extend(nomad::names(self));
         names
-    }
-
-    /// Returns the job and the group of an allocation of Nomad, shortened to the length of a label.
-    fn nomad_job_and_group(&self) -> Option<(&str, &str)> {
-        let mut job = self.arg("NOMAD_JOB_ID")?;
-        let group = self.arg("NOMAD_GROUP_NAME")?;
-        // Each run of a periodic or parameterized job has its own ID, which begins with that of the job.
-        for suffix in ["/periodic-", "/dispatch-"] {
-            job = job.split_once(suffix).map_or(job, |(parent, _)| parent);
-        }
-        let job = &job[..job.floor_char_boundary(MAX_VALUE_LEN)];
-        let group = &group[..group.floor_char_boundary(MAX_VALUE_LEN)];
-        Some((job, group))
     }
 
     /// Returns the container's labels, or an error if one is invalid.
@@ -150,13 +123,7 @@ impl Environment {
             }
         }
 
-        if let Some(namespace) = self.arg("NOMAD_NAMESPACE") {
-            labels.push((NOMAD_NAMESPACE.to_owned(), namespace.to_owned()));
-        }
-        if let Some((job, group)) = self.nomad_job_and_group() {
-            labels.push((NOMAD_JOB.to_owned(), job.to_owned()));
-            labels.push((NOMAD_GROUP.to_owned(), group.to_owned()));
-        }
+        labels.extend(nomad::labels(self));
         Ok(labels.into_iter().collect())
     }
 }
@@ -203,6 +170,19 @@ pub(crate) fn is_cni_name(text: &str) -> bool {
     let mut bytes = text.bytes();
     bytes.next().is_some_and(|first| first.is_ascii_alphanumeric())
         && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+/// Returns an error that lists the variables which the verb needs, and which are missing.
+fn check_required(variables: &[(OsString, OsString)], verb: Verb) -> Result<(), CniError> {
+    let mut missing = verb.required().to_vec();
+    missing.retain(|name| variable(variables, name).is_empty());
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let noun = if missing.len() == 1 { "variable" } else { "variables" };
+    let error = environment_error(format!("required environment {noun} missing: {}", missing.join(", ")));
+    Err(error.with_details(format!("CNI_COMMAND is {}", verb.name())))
 }
 
 fn check_container_id(id: &str) -> Result<(), CniError> {

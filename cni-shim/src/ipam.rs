@@ -7,8 +7,9 @@ use weave_proto::local::cni::{
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
 use crate::conf::Conf;
 use crate::env::{Environment, Verb};
+use crate::prev_result::address;
 use crate::result::CniResult;
-use crate::verbs::{address, check_version};
+use crate::verbs::check_version;
 use crate::{ShimOutput, pending_del};
 
 pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, CniError> {

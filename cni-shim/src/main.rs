@@ -26,6 +26,7 @@ mod loopback;
 mod netavark;
 mod pending_del;
 mod portmap;
+mod prev_result;
 mod result;
 mod verbs;
 mod version;

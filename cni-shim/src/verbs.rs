@@ -5,20 +5,18 @@
 
 use std::os::fd::BorrowedFd;
 
-use weave_proto::Cidr;
 use weave_proto::local::cni::{
-    Add, AddResult, Address, Answer, BootTime, Call, Check, CniError, Del, Device, ErrorCode,
-    ExpectedAttachment, Gc, PendingDel, Route, mac_from_text,
+    Add, AddResult, Answer, BootTime, Call, Check, CniError, Del, ErrorCode, Gc, PendingDel, Settings,
 };
-use weave_proto::names::{SECOND, USUAL};
 use weave_proto::ports::DNS_ADDRESS;
 
 use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
-use crate::conf::{Conf, Dns, cidr, split_prefix};
+use crate::conf::{Conf, Dns};
 use crate::delegate::{Delegate, Lease};
 use crate::env::{Environment, Verb};
 use crate::netns::{NetnsError, PodNetns};
-use crate::result::{CniResult, Interface, ResultRoute};
+use crate::prev_result::{expected, host_interface, routes};
+use crate::result::CniResult;
 use crate::version::Version;
 use crate::{ShimOutput, pending_del};
 
@@ -31,11 +29,7 @@ pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Resul
         Verb::Del => del(environment, conf, delegate)?,
         Verb::Check => check(environment, conf, delegate?.as_ref())?,
         Verb::Gc => gc(conf, delegate)?,
-        Verb::Status => {
-            let delegate = delegate?;
-            perform(&conf.run_dir, Call::Status, &[])?;
-            forward(Ok(delegate), Verb::Status)?;
-        }
+        Verb::Status => status(conf, delegate?.as_ref())?,
         Verb::Version => {}
     }
     Ok(None)
@@ -101,10 +95,14 @@ fn add(
         && result.dns.is_empty()
         && let Some(domain) = attached.dns_domain
     {
-        result.dns =
-            Dns { nameservers: vec![DNS_ADDRESS.to_string()], search: vec![domain], ..Dns::default() };
+        result.dns = agent_dns(domain);
     }
     Ok(result.to_json(conf.version))
+}
+
+/// Returns the settings with which a pod uses the agent's DNS server.
+fn agent_dns(domain: String) -> Dns {
+    Dns { nameservers: vec![DNS_ADDRESS.to_string()], search: vec![domain], ..Dns::default() }
 }
 
 fn add_call(
@@ -113,16 +111,10 @@ fn add_call(
     lease: Option<&Lease>,
     begun: BootTime,
 ) -> Result<Add, CniError> {
-    let mut settings = conf.settings.clone();
-    if let Some(lease) = lease {
-        // The other IPAM plugin decides about the address and the range, and may decide about the routes.
-        settings.subnet = None;
-        if !lease.routes.is_empty() {
-            settings.routes = Some(routes("route of the IPAM plugin", &lease.routes)?);
-        }
-    } else {
-        settings = conf.requested_settings(environment.arg("IP"))?;
-    }
+    let settings = match lease {
+        Some(lease) => delegated_settings(conf, lease)?,
+        None => conf.requested_settings(environment.arg("IP"))?,
+    };
     Ok(Add {
         key: environment.key.clone(),
         network: conf.network.clone(),
@@ -135,6 +127,16 @@ fn add_call(
         settings,
         given: lease.map(|lease| lease.given.clone()),
     })
+}
+
+/// Returns the settings for a pod whose address and range another IPAM plugin has chosen. That plugin may
+/// also decide about the routes.
+fn delegated_settings(conf: &Conf, lease: &Lease) -> Result<Settings, CniError> {
+    let mut settings = Settings { subnet: None, ..conf.settings.clone() };
+    if !lease.routes.is_empty() {
+        settings.routes = Some(routes("route of the IPAM plugin", &lease.routes)?);
+    }
+    Ok(settings)
 }
 
 fn attach(conf: &Conf, call: Add, netns: &PodNetns) -> Result<AddResult, CniError> {
@@ -196,17 +198,6 @@ fn detach(conf: &Conf, del: Del, netns: Option<&PodNetns>) -> Result<(), CniErro
     }
 }
 
-/// Returns the name of the veth pair's end on the node, as ADD reported it.
-fn host_interface(prev_result: &serde_json::Value) -> Option<String> {
-    let result = CniResult::read(prev_result).ok()?;
-    result.interfaces.into_iter().find(is_host_end).map(|interface| interface.name)
-}
-
-fn is_host_end(interface: &Interface) -> bool {
-    interface.sandbox.is_empty()
-        && [USUAL, SECOND].iter().any(|names| interface.name.starts_with(names.host_interface_prefix))
-}
-
 fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {
     let prev_result = conf.prev_result.as_ref().ok_or_else(|| {
         let msg = "CHECK needs the prevResult of ADD, and the configuration has none";
@@ -228,52 +219,18 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
     }
 }
 
-/// Returns the part of the runtime's result that describes this attachment. Other plugins of the chain may
-/// have added interfaces and addresses.
-fn expected(result: &CniResult, environment: &Environment) -> Result<ExpectedAttachment, CniError> {
-    let pod_end = result
-        .interfaces
-        .iter()
-        .position(|interface| !interface.sandbox.is_empty() && interface.name == environment.key.interface);
-    let addresses = result.ips.iter().filter(|ip| ip.interface.is_none() || ip.interface == pod_end);
-    let host_ends = result.interfaces.iter().filter(|interface| is_host_end(interface));
-    Ok(ExpectedAttachment {
-        host: host_ends.map(device).collect::<Result<_, CniError>>()?,
-        pod: pod_end.map(|position| device(&result.interfaces[position])).transpose()?,
-        addresses: addresses.map(address).collect::<Result<_, CniError>>()?,
-        routes: routes("prevResult.routes", &result.routes)?,
-    })
-}
-
-fn routes(field: &str, routes: &[ResultRoute]) -> Result<Vec<Route>, CniError> {
-    routes.iter().map(|route| Ok(Route { dst: cidr(field, &route.dst)?, gw: route.gw })).collect()
-}
-
-fn device(interface: &Interface) -> Result<Device, CniError> {
-    let Interface { name, mac: text, mtu, .. } = interface;
-    let mac =
-        mac_from_text(text).ok_or_else(|| invalid_result(&format!("MAC address {text:?} of {name}")))?;
-    Ok(Device { name: name.clone(), mac, mtu: *mtu })
-}
-
-/// Parses an address of a prevResult.
-pub(crate) fn address(ip: &crate::result::Ip) -> Result<Address, CniError> {
-    match split_prefix(&ip.address) {
-        Some((address, prefix)) if Cidr::containing(address, prefix).is_some() => {
-            Ok(Address { address, prefix, gateway: ip.gateway })
-        }
-        Some(_) | None => Err(invalid_result(&format!("address {:?}", ip.address))),
-    }
-}
-
-fn invalid_result(what: &str) -> CniError {
-    CniError::new(ErrorCode::Decode, format!("cannot read the prevResult: {what}"))
-}
-
 /// Removes what no container uses. Continues after an error, and returns the first one.
 fn gc(conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
     let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid.clone() };
     let collected = perform(&conf.run_dir, Call::Gc(gc), &[]);
     let forwarded = forward(delegate, Verb::Gc);
     collected.and(forwarded)
+}
+
+fn status(conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {
+    perform(&conf.run_dir, Call::Status, &[])?;
+    match delegate {
+        Some(delegate) => delegate.forward(Verb::Status),
+        None => Ok(()),
+    }
 }

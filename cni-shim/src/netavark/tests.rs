@@ -1,5 +1,7 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::network::AGENT_DNS;
+use super::status::search_domains;
 use super::*;
 
 #[test]
@@ -32,7 +34,7 @@ fn network_keeps_its_settings_but_gets_no_ipam_of_podman() {
     expected["dns_enabled"] = json!(false);
     expected["ipam_options"][AGENT_DNS] = json!("true");
     expected["ipam_options"]["driver"] = json!("none");
-    assert_eq!(create(input.clone()).unwrap(), expected);
+    assert_eq!(Network(input.clone()).create().unwrap(), expected);
     for (key, value) in [
         ("ipv6_enabled", json!(true)),
         ("routes", json!([{ "destination": "10.9.0.0/16" }])),
@@ -42,7 +44,7 @@ fn network_keeps_its_settings_but_gets_no_ipam_of_podman() {
     ] {
         let mut changed = input.clone();
         changed.insert(key.to_owned(), value);
-        let error = create(changed).unwrap_err().to_string();
+        let error = Network(changed).create().unwrap_err().to_string();
         assert!(error.contains(key) || error.contains("mtu"), "{error}");
     }
 }

@@ -1,0 +1,90 @@
+//! Checks a network of podman, and converts it to a CNI configuration.
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use weave_proto::local::cni::{CniError, ErrorCode};
+
+use super::{CNI_VERSION, NETWORK, unsupported};
+use crate::conf::{self, Conf};
+
+const DNS_ENABLED: &str = "dns_enabled";
+const IPAM_OPTIONS: &str = "ipam_options";
+
+/// The options of a network. They are keys of the CNI configuration, too.
+const OPTIONS: [&str; 3] = ["mtu", "runDir", "dataDir"];
+
+/// The key in a network's `ipam_options` that gives its containers the agent's DNS server. podman clears
+/// `dns_enabled` in a network without its IPAM, and the plugin of 0.2.0 would refuse a new key in `options`.
+pub(super) const AGENT_DNS: &str = "weave_dns";
+
+/// A network, as netavark passes it. It is untyped, because `create` must check and return also the settings
+/// of later versions of podman.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Network(pub(super) Map<String, Value>);
+
+impl Network {
+    /// Checks a new network, and returns it with podman's DNS server and IPAM switched off. That IPAM would
+    /// refuse `podman run --ip`.
+    pub(super) fn create(self) -> Result<Value, CniError> {
+        self.to_conf()?;
+        let Self(mut settings) = self;
+        if let Some((key, value)) = settings.iter().find(|(key, value)| !is_supported(key, value)) {
+            return Err(unsupported(&format!("the setting {key} {value} for a network")));
+        }
+
+        let mut ipam_options = Map::new();
+        ipam_options.insert("driver".to_owned(), "none".into());
+        if settings.get(DNS_ENABLED) == Some(&Value::Bool(true)) {
+            ipam_options.insert(AGENT_DNS.to_owned(), "true".into());
+        }
+        settings.insert(DNS_ENABLED.to_owned(), Value::Bool(false));
+        settings.insert(IPAM_OPTIONS.to_owned(), Value::Object(ipam_options));
+        Ok(Value::Object(settings))
+    }
+
+    /// Returns whether the network was created with DNS, which the agent's server then provides.
+    pub(super) fn has_agent_dns(&self) -> bool {
+        self.0.get(IPAM_OPTIONS).is_some_and(|options| options[AGENT_DNS] == "true")
+    }
+
+    /// Returns the CNI configuration with the network's options.
+    pub(super) fn to_conf(&self) -> Result<Conf, CniError> {
+        let mut conf = Map::new();
+        conf.insert("cniVersion".to_owned(), CNI_VERSION.into());
+        conf.insert("name".to_owned(), NETWORK.into());
+
+        let options = self.0.get("options").and_then(Value::as_object).cloned().unwrap_or_default();
+        for (key, value) in options {
+            if !OPTIONS.contains(&key.as_str()) {
+                let msg = format!("a network of weave has no option {key:?}, only {}", OPTIONS.join(", "));
+                return Err(CniError::new(ErrorCode::UnsupportedField, msg));
+            }
+            // podman passes numbers as text.
+            let number = value.as_str().and_then(|text| text.parse::<u32>().ok());
+            conf.insert(key, number.map_or(value, Value::from));
+        }
+        conf::parse(Value::Object(conf).to_string().as_bytes())
+    }
+}
+
+/// Returns whether weave can provide a setting of a new network. Unknown ones must be unset.
+fn is_supported(key: &str, value: &Value) -> bool {
+    match key {
+        "name" | "id" | "driver" | "created" | "labels" | "options" | DNS_ENABLED => true,
+        IPAM_OPTIONS => value["driver"] != "dhcp",
+        _ => is_unset(value),
+    }
+}
+
+/// Returns whether a setting has the empty value of its type.
+fn is_unset(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::Number(_) => false,
+        Value::String(text) => text.is_empty(),
+        Value::Array(list) => list.is_empty(),
+        Value::Object(object) => object.is_empty(),
+    }
+}

@@ -1,0 +1,83 @@
+//! Converts the result of ADD to netavark's *status block*.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use super::network::Network;
+use crate::conf::Dns;
+use crate::result::CniResult;
+
+/// The output of `setup`.
+#[derive(Debug, Serialize)]
+pub(super) struct StatusBlock {
+    dns_search_domains: Vec<String>,
+    dns_server_ips: Vec<String>,
+    interfaces: BTreeMap<String, InterfaceStatus>,
+}
+
+#[derive(Debug, Serialize)]
+struct InterfaceStatus {
+    mac_address: Option<String>,
+    subnets: Vec<Subnet>,
+}
+
+#[derive(Debug, Serialize)]
+struct Subnet {
+    gateway: Option<IpAddr>,
+    /// The address with its prefix length.
+    ipnet: String,
+}
+
+impl StatusBlock {
+    /// Returns the status of the container's interface `name`.
+    pub(super) fn new(name: &str, network: &Network, result: CniResult) -> Self {
+        // The pod's interface is the last one in the result.
+        let pod_end = result.interfaces.into_iter().rfind(|interface| interface.name == name);
+        let interface = InterfaceStatus {
+            mac_address: pod_end.map(|interface| interface.mac),
+            subnets: result
+                .ips
+                .into_iter()
+                .map(|ip| Subnet { gateway: ip.gateway, ipnet: ip.address })
+                .collect(),
+        };
+
+        // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns`
+        // names none.
+        let mut dns = if network.has_agent_dns() { result.dns } else { Dns::default() };
+        // podman drops the host's search domains if a network has its own.
+        if !dns.search.is_empty() {
+            append_host_domains(&mut dns.search);
+        }
+
+        Self {
+            dns_search_domains: dns.search,
+            dns_server_ips: dns.nameservers,
+            interfaces: BTreeMap::from([(name.to_owned(), interface)]),
+        }
+    }
+}
+
+/// Appends the host's search domains that `search` lacks.
+fn append_host_domains(search: &mut Vec<String>) {
+    // If the file cannot be read, the host's own programs have no search domains either.
+    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    for domain in search_domains(&resolv_conf) {
+        if !search.iter().any(|known| known == domain) {
+            search.push(domain.to_owned());
+        }
+    }
+}
+
+/// Returns the search domains of a resolv.conf. Its last line with `search` or `domain` counts.
+pub(super) fn search_domains(resolv_conf: &str) -> Vec<&str> {
+    for line in resolv_conf.lines().rev() {
+        let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
+        if matches!(words.next(), Some("search" | "domain")) {
+            return words.filter(|&domain| domain != ".").collect();
+        }
+    }
+    Vec::new()
+}
