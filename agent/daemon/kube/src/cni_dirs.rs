@@ -41,15 +41,14 @@ impl Cluster {
         loop {
             let lacks_network =
                 self.own_node(&self.nodes.borrow()).is_some_and(|node| node.lacks_cni_network);
-            if !lacks_network || !conflist::path(context.conflist.paths.names, &context.cni_conf_dir).exists()
-            {
+            let ignores_file =
+                lacks_network && conflist::path(context.conflist.paths.names, &context.cni_conf_dir).exists();
+            if !ignores_file {
                 last_good = Instant::now();
             }
-            if last_good.elapsed() >= NETWORK_TIMEOUT {
-                context.notes.set(ProblemKind::CniConfDir, Some(NO_NETWORK_WARNING.to_owned()));
-            } else {
-                context.notes.set(ProblemKind::CniConfDir, None);
-            }
+            let is_lasting = last_good.elapsed() >= NETWORK_TIMEOUT;
+            let warning = if is_lasting { Some(NO_NETWORK_WARNING.to_owned()) } else { None };
+            context.notes.set(ProblemKind::CniConfDir, warning);
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -71,11 +70,7 @@ impl Cluster {
             sleep(SANDBOX_TIMEOUT).await;
             checked.retain(|uid, _| before.contains_key(uid));
 
-            // The kubelet starts no sandbox while the runtime has no network.
-            let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
-            // A pod that has started shows that the runtime finds the plugins.
-            let has_pod_started = before.keys().any(|uid| !waiting.borrow().contains_key(uid));
-            if !has_network || has_pod_started {
+            if !self.are_pods_stuck(&before, &waiting) {
                 continue;
             }
             let Some((uid, namespace)) = before.into_iter().find(|(uid, _)| !checked.contains_key(uid))
@@ -83,22 +78,25 @@ impl Cluster {
                 continue;
             };
 
-            let error = match self.fetch_sandbox_error(&namespace, &uid, started).await {
-                Ok(error) => error,
+            match self.fetch_sandbox_error(&namespace, &uid, started).await {
+                Ok(Some(error)) => warn_of_missing_plugin(context, &error, &uid, &mut waiting).await,
+                Ok(None) => {}
                 Err(error) => {
                     tracing::debug!(%error, "cannot read why a pod does not start");
                     continue;
                 }
-            };
-            if let Some(error) = &error
-                && let Some(dir) = searched_dir(error, context.conflist.paths.names.plugin)
-            {
-                context.notes.set(ProblemKind::CniBinDir, Some(no_plugin_warning(dir)));
-                let _ = waiting.wait_for(|pods| !pods.contains_key(&uid)).await;
-                context.notes.set(ProblemKind::CniBinDir, None);
             }
             checked.insert(uid, namespace);
         }
+    }
+
+    /// Returns whether all pods that waited `before` still wait, although the runtime has a network.
+    fn are_pods_stuck(&self, before: &WaitingPods, waiting: &watch::Receiver<WaitingPods>) -> bool {
+        // The kubelet starts no sandbox while the runtime has no network.
+        let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
+        // A pod that has started shows that the runtime finds the plugins.
+        let has_pod_started = before.keys().any(|uid| !waiting.borrow().contains_key(uid));
+        has_network && !has_pod_started
     }
 
     /// Returns the runtime's last error for a pod's sandbox, if it has had one `since` that time.
@@ -114,12 +112,27 @@ impl Cluster {
             ListParams::default().fields(&format!("involvedObject.uid={uid},reason=FailedCreatePodSandBox"));
         let events = api::request("list the Events of a pod", events.list(&selection)).await?;
 
+        // An Event without a time cannot count as recent.
         let recent = events
             .iter()
             .filter_map(|event| SandboxEvent::deserialize(&event.data).ok())
             .filter(|event| event.last_timestamp.0 >= since);
         Ok(recent.max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
     }
+}
+
+/// If the runtime's `error` is about a plugin of weave, shows a warning until the pod `uid` no longer waits.
+async fn warn_of_missing_plugin(
+    context: &AgentContext,
+    error: &str,
+    uid: &str,
+    waiting: &mut watch::Receiver<WaitingPods>,
+) {
+    let Some(dir) = searched_dir(error, context.conflist.paths.names.plugin) else { return };
+    context.notes.set(ProblemKind::CniBinDir, Some(no_plugin_warning(dir)));
+    // This fails only if the agent stops.
+    let _ = waiting.wait_for(|pods| !pods.contains_key(uid)).await;
+    context.notes.set(ProblemKind::CniBinDir, None);
 }
 
 fn no_plugin_warning(dir: &str) -> String {
@@ -138,6 +151,7 @@ struct SandboxEvent {
 }
 
 /// Returns the first directory in libcni's error about a missing plugin, if weave installs that plugin.
+/// An Event has this error only as text.
 fn searched_dir<'a>(error: &'a str, shim: &str) -> Option<&'a str> {
     let (_, rest) = error.split_once("failed to find plugin \"")?;
     let (plugin, dirs) = rest.split_once("\" in path [")?;

@@ -11,29 +11,30 @@
 //! the API server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does
 //! the rest while the agent runs.
 
+mod error;
+mod ranges;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use tokio::time::{sleep, timeout};
-use tower::BoxError;
 use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
-use weave_node::net::overlap;
 use weave_os::random::random_bytes;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, Ipv6Prefix, Names};
-use weave_settings::table::{IPV6_PREFIX, RANGE};
-use weave_settings::{DEFAULT_RANGE, IpallocInit, Target};
+use weave_settings::{IpallocInit, Target};
 use weave_state_files::data_dir::DataFile;
 
-use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
+use self::error::{JoinError, WaitReason};
+use self::ranges::RangeSteps;
+use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
 use super::membership::has_pods;
 use super::nodes::{self, Nodes};
-use super::object_sync::missing;
-use super::pod_cidr::{self, PodCidrChoice, PodCidrError};
-use super::universe::{self, Decision, DecisionError, FoundingStep};
+use super::pod_cidr::PodCidrChoice;
+use super::universe::{self, Decision, FoundingStep};
 use super::{Cluster, secret};
 
 /// Mean delay before the steps begin again after a wait for other agents.
@@ -64,81 +65,6 @@ pub struct JoinResult {
     pub is_unregistered: bool,
 }
 
-/// Why an agent cannot read its Node.
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct NodeAccessError(NodeAccessCause);
-
-#[derive(Debug, thiserror::Error)]
-enum NodeAccessCause {
-    #[error(transparent)]
-    Api(ApiError),
-    #[error("the Node {0} does not exist: check NODE_NAME")]
-    Missing(String),
-}
-
-/// Why an attempt to join has not completed.
-enum JoinError {
-    /// The operator or another agent must act first.
-    Wait(WaitReason),
-    Api(ApiError),
-}
-
-#[derive(Debug, thiserror::Error)]
-enum WaitReason {
-    #[error("waiting for the Kubernetes API")]
-    NodesNotListed,
-    #[error("waiting for the Kubernetes API: {0}")]
-    NodesNotWatched(ApiError),
-    #[error(
-        "waiting for the Node {0}, which does not exist: set NODE_NAME (or --node-name) to the name of the Node"
-    )]
-    NoOwnNode(String),
-    /// The ConfigMap or Secret with this name does not exist.
-    #[error("{}", missing(.0))]
-    NoObject(&'static str),
-    /// The text says what other agents must do first.
-    #[error("{0}")]
-    OtherAgents(String),
-    /// The text says what else uses the addresses of pods, and how to change that.
-    #[error("{0}")]
-    Overlap(String),
-    #[error(transparent)]
-    Decision(DecisionError),
-    #[error(transparent)]
-    PodCidr(PodCidrError),
-    /// The node's other networks cannot be listed.
-    #[error(transparent)]
-    Networks(BoxError),
-    /// The Secret is invalid, or its copy cannot be written.
-    #[error(transparent)]
-    Secret(BoxError),
-}
-
-impl From<WaitReason> for JoinError {
-    fn from(reason: WaitReason) -> Self {
-        Self::Wait(reason)
-    }
-}
-
-impl From<ApiError> for JoinError {
-    fn from(error: ApiError) -> Self {
-        Self::Api(error)
-    }
-}
-
-impl From<DecisionError> for JoinError {
-    fn from(error: DecisionError) -> Self {
-        Self::Wait(WaitReason::Decision(error))
-    }
-}
-
-impl From<PodCidrError> for JoinError {
-    fn from(error: PodCidrError) -> Self {
-        Self::Wait(WaitReason::PodCidr(error))
-    }
-}
-
 impl Cluster {
     /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be
     /// cancelled at any time.
@@ -150,12 +76,9 @@ impl Cluster {
     ) -> JoinResult {
         let joiner = Joiner {
             cluster: self,
-            choice,
-            names,
+            ranges: RangeSteps { cluster: self, choice, names },
             secret_empty_since: None,
             universe_empty_since: None,
-            waiting_since: None,
-            last_report: None,
         };
         let result = joiner.join(on_wait).await;
         if !self.has_ring {
@@ -163,42 +86,30 @@ impl Cluster {
         }
         result
     }
-
-    /// Fails unless the API server shows this agent its Node.
-    pub async fn check_access(&self) -> Result<(), NodeAccessError> {
-        match nodes::fetch(&self.client, &self.node).await {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(NodeAccessError(NodeAccessCause::Missing(self.node.clone()))),
-            Err(error) => Err(NodeAccessError(NodeAccessCause::Api(error))),
-        }
-    }
 }
 
 struct Joiner<'a> {
     cluster: &'a Cluster,
-    choice: PodCidrChoice,
-    names: &'a Names,
+    ranges: RangeSteps<'a>,
     /// When this agent first found the Secret empty. It gives other agents some time to fill it.
     secret_empty_since: Option<Instant>,
     /// When this agent first found the ConfigMap empty. It gives other agents some time to register as
     /// founders.
     universe_empty_since: Option<Instant>,
-    waiting_since: Option<Instant>,
-    /// The reason that the Node shows.
-    last_report: Option<String>,
 }
 
 impl Joiner<'_> {
     async fn join(mut self, mut on_wait: impl FnMut(String)) -> JoinResult {
         let mut backoff = ApiBackoff::default();
         let mut nodes = self.cluster.nodes.clone();
+        let mut reporter = WaitReporter::default();
         let began = Instant::now();
         loop {
             let delay = match self.try_join().await {
                 Ok(result) => return result,
                 Err(JoinError::Wait(reason)) => {
                     let reason = reason.to_string();
-                    self.report_waiting(&reason).await;
+                    reporter.report(self.cluster, &reason).await;
                     on_wait(reason);
                     let interval = retry_interval(began.elapsed());
                     interval / 2 + random_delay(interval)
@@ -212,22 +123,6 @@ impl Joiner<'_> {
             tokio::select! {
                 () = sleep(delay) => {}
                 Ok(()) = nodes.changed() => {}
-            }
-        }
-    }
-
-    /// Reports a long wait at the Node. After a failure, waits for [`REPORT_AFTER`] again.
-    async fn report_waiting(&mut self, reason: &str) {
-        let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let is_reachable = self.cluster.nodes.borrow().current().is_some();
-        if !is_reachable || since.elapsed() < REPORT_AFTER || self.last_report.as_deref() == Some(reason) {
-            return;
-        }
-        match self.cluster.report_waiting(reason).await {
-            Ok(()) => self.last_report = Some(reason.to_owned()),
-            Err(error) => {
-                tracing::debug!(%error, "cannot report at the Node what the agent waits for");
-                self.waiting_since = None;
             }
         }
     }
@@ -246,9 +141,9 @@ impl Joiner<'_> {
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
 
-        let pod_cidr = if *has_ring { None } else { self.find_pod_cidr(&nodes).await? };
+        let pod_cidr = if *has_ring { None } else { self.ranges.find_pod_cidr(&nodes).await? };
         let range = pod_cidr.unwrap_or(self.cluster.range);
-        self.check_overlaps(range, None).await?;
+        self.ranges.check_overlaps(range, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
             self.fetch_secret(&nodes, &copy).await?;
         }
@@ -256,7 +151,7 @@ impl Joiner<'_> {
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
         let founding = if needs_founding { Some(self.fetch_founding(&nodes, range).await?) } else { None };
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
-            self.check_overlaps(range, founding.as_ref()).await?;
+            self.ranges.check_overlaps(range, founding.as_ref()).await?;
         }
 
         let targets = self.cluster.targets(&nodes).into_iter().collect();
@@ -270,9 +165,9 @@ impl Joiner<'_> {
         if is_unregistered {
             self.cluster.needs_nodes.notify_one();
             // The store may be from a former cluster, and must not give its pod CIDR to this one. Running
-            // pods never wait.
-            if self.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
-                pod_cidr = self.find_pod_cidr(&self.nodes()?).await?;
+            // pods never wait, nor does a node whose search for pods fails.
+            if self.ranges.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
+                pod_cidr = self.ranges.find_pod_cidr(&self.nodes()?).await?;
             }
         }
         Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() })
@@ -283,6 +178,7 @@ impl Joiner<'_> {
     async fn is_unregistered(&self) -> bool {
         match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
             Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
+            // The agent starts without the API server. `membership` checks again when the Nodes are listed.
             Ok(Err(_)) | Err(_) => false,
         }
     }
@@ -291,11 +187,11 @@ impl Joiner<'_> {
     fn nodes(&self) -> Result<Nodes, JoinError> {
         let cache = self.cluster.nodes.borrow();
         let Some(nodes) = cache.current() else {
-            return Err(cache
-                .last_error
-                .clone()
-                .map_or(WaitReason::NodesNotListed, WaitReason::NodesNotWatched)
-                .into());
+            let reason = match &cache.last_error {
+                Some(error) => WaitReason::NodesNotWatched(error.clone()),
+                None => WaitReason::NodesNotListed,
+            };
+            return Err(reason.into());
         };
         let own = &self.cluster.node;
         if !nodes.contains_key(own) {
@@ -314,72 +210,6 @@ impl Joiner<'_> {
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");
         Ok(())
-    }
-
-    /// Returns the pod CIDR of the mesh, or else that of the cluster. `None` if that of the settings applies.
-    async fn find_pod_cidr(&self, nodes: &Nodes) -> Result<Option<Cidr>, JoinError> {
-        if self.choice == PodCidrChoice::Settings {
-            return Ok(None);
-        }
-
-        let api: Api<ConfigMap> = self.cluster.objects();
-        let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
-        if let Some(object) = &found
-            && let Some(decision) = Decision::read_any(object)?
-        {
-            if let Err(reason) = (RANGE.normalise)(&decision.range.to_string()) {
-                return Err(DecisionError::Malformed(reason.to_string()).into());
-            }
-            return Ok(Some(decision.range));
-        }
-
-        if self.choice == PodCidrChoice::MeshOrDefault {
-            return Ok(None);
-        }
-        if found.is_none() {
-            return Err(WaitReason::NoObject(universe::NAME).into());
-        }
-        if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
-            return Err(WaitReason::OtherAgents(reason).into());
-        }
-
-        let stated = self.cluster.stated_pod_cidrs().await?;
-        let cidr = pod_cidr::decide(&stated, nodes)?.or_else(|| DEFAULT_RANGE.parse().ok());
-        if let Some(cidr) = cidr {
-            pod_cidr::check_running_pods(cidr)?;
-        }
-        Ok(cidr)
-    }
-
-    /// Checks that the ranges of pods contain no Service and no other network. An automatic IPv6 prefix is
-    /// derived from the first split, so its range is checked only if `founding` is given.
-    async fn check_overlaps(&self, range: Cidr, founding: Option<&Founding>) -> Result<(), JoinError> {
-        let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
-        let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
-        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
-        let mut ranges = vec![range];
-        if let Some(ipv6) = ipv6 {
-            ranges.push(ipv6.into());
-        }
-
-        if !has_ring {
-            for &range in &ranges {
-                self.check_other_networks(range)?;
-            }
-        }
-        match self.cluster.find_service_overlap(&ranges).await? {
-            Some(refusal) => Err(WaitReason::Overlap(refusal).into()),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that no other network of this node uses addresses of `range`.
-    fn check_other_networks(&self, range: Cidr) -> Result<(), JoinError> {
-        let found = overlap::find(self.names, range).map_err(|error| WaitReason::Networks(error.into()))?;
-        let Some(overlap) = found else { return Ok(()) };
-        let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-        Err(WaitReason::Overlap(format!("{overlap}. For another range, {}", setting.advice("CIDR", false)))
-            .into())
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.
@@ -405,6 +235,7 @@ impl Joiner<'_> {
     fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
+        // A copy that cannot be read is of no more use than a missing one, and is replaced.
         if let Ok(text) = secret_copy::read(copy) {
             return Ok(text);
         }
@@ -435,6 +266,33 @@ impl Joiner<'_> {
         api::fill(&api, &found, Decision::new(range, founding.clone()).content()).await?;
         tracing::info!(name = universe::NAME, %range, "wrote the first split of the range to the ConfigMap");
         Ok(founding)
+    }
+}
+
+/// Reports at the Node what the agent waits for, if the wait is long.
+#[derive(Default)]
+struct WaitReporter {
+    waiting_since: Option<Instant>,
+    /// The reason that the Node shows.
+    last_report: Option<String>,
+}
+
+impl WaitReporter {
+    /// Reports a new reason after [`REPORT_AFTER`]. After a failure, waits for that time again.
+    async fn report(&mut self, cluster: &Cluster, reason: &str) {
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let is_reachable = cluster.nodes.borrow().current().is_some();
+        let is_shown = self.last_report.as_deref() == Some(reason);
+        if !is_reachable || is_shown || since.elapsed() < REPORT_AFTER {
+            return;
+        }
+        match cluster.report_waiting(reason).await {
+            Ok(()) => self.last_report = Some(reason.to_owned()),
+            Err(error) => {
+                tracing::debug!(%error, "cannot report at the Node what the agent waits for");
+                self.waiting_since = None;
+            }
+        }
     }
 }
 

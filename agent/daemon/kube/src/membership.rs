@@ -38,6 +38,21 @@ enum FirstSplit {
     OfAnotherCluster,
 }
 
+/// The annotations of the own Node that follow from the status.
+#[derive(PartialEq, Eq)]
+struct Registration {
+    universe: Option<String>,
+    /// The node's address in the pod network.
+    address: Option<IpAddr>,
+}
+
+impl Registration {
+    fn from_status(status: &Status) -> Self {
+        let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
+        Self { universe: universe.map(nodes::universe_name), address: status.node.address }
+    }
+}
+
 /// Sets the membership, which decides about addresses for new pods, and shows the reason for a refusal in the
 /// status.
 fn set_membership(context: &AgentContext, membership: Membership) {
@@ -57,14 +72,13 @@ impl Cluster {
         let mut membership = context.membership.subscribe();
         let mut backoff = ApiBackoff::default();
         loop {
-            let known = universe_and_address(&status.borrow_and_update());
-            let (universe, address) = &known;
+            let known = Registration::from_status(&status.borrow_and_update());
             let is_member = membership.borrow_and_update().is_confirmed();
-            let universe = if is_member { universe.as_deref() } else { None };
+            let universe = if is_member { known.universe.as_deref() } else { None };
 
             let patch = self
                 .own_node(&cache.borrow_and_update())
-                .and_then(|node| nodes::registration_patch(node, self.key, universe, *address));
+                .and_then(|node| nodes::registration_patch(node, self.key, universe, known.address));
             if let Some(patch) = patch {
                 if let Err(error) = self.patch_node(&patch).await {
                     tracing::debug!(%error, "cannot register this peer at its Node");
@@ -77,7 +91,7 @@ impl Cluster {
             tokio::select! {
                 changed = cache.changed() => if changed.is_err() { return },
                 changed = membership.changed() => if changed.is_err() { return },
-                changed = status.wait_for(|status| universe_and_address(status) != known) => {
+                changed = status.wait_for(|status| Registration::from_status(status) != known) => {
                     if changed.is_err() { return }
                 }
             }
@@ -125,14 +139,8 @@ impl Cluster {
     async fn compare_first_split(&self, context: &AgentContext) -> FirstSplit {
         let Some(founding) = context.founding.clone() else { return FirstSplit::OfThisCluster };
         let own = Decision::new(self.range, founding);
-        let objects = self.objects::<ConfigMap>();
         loop {
-            // Other tasks report an object that is missing or malformed, and an API server that does not
-            // answer.
-            if let Ok(Some(object)) =
-                api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await
-                && let Ok(Some(decision)) = Decision::read_any(&object)
-            {
+            if let Some(decision) = self.fetch_decision().await {
                 if decision == own {
                     return FirstSplit::OfThisCluster;
                 }
@@ -150,12 +158,14 @@ impl Cluster {
             sleep(FIRST_SPLIT_INTERVAL).await;
         }
     }
-}
 
-/// Returns the annotation for the agent's universe, and the node's address in the pod network.
-fn universe_and_address(status: &Status) -> (Option<String>, Option<IpAddr>) {
-    let universe = status.ipam.as_ref().and_then(|ipam| ipam.universe);
-    (universe.map(nodes::universe_name), status.node.address)
+    /// Returns the first split in the ConfigMap, if it can be read. Other tasks report an object that is
+    /// missing or malformed, and an API server that does not answer.
+    async fn fetch_decision(&self) -> Option<Decision> {
+        let objects = self.objects::<ConfigMap>();
+        let object = api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await.ok()??;
+        Decision::read_any(&object).ok()?
+    }
 }
 
 /// Returns whether the kernel has the device of a pod. The store may still list pods that have ended.

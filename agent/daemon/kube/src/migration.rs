@@ -1,29 +1,21 @@
-//! Switches a Node from another network to weave when it has the label, and reports where the cluster stands.
+//! Switches a Node from another network to weave when it has the label.
 //!
 //! The operator sets the label `weave-net/migrated=true`. Once all Nodes have a ready agent, this agent
 //! writes a CNI configuration whose file name sorts before that of the old network. New pods then get weave.
 //! Without the label, the agent removes the file, unless the node has no other network.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+pub(super) mod status;
+
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use kube::Api;
 use weave_cni_server::conflist::{self, EARLY_FILE};
-use weave_policy::v1;
-use weave_proto::Cidr;
-use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetwork};
-use weave_reporting::notes::{Notes, ProblemKind};
-use weave_settings::{KubernetesSettings, SKIP_MIGRATION};
+use weave_proto::local::migration::LABEL;
+use weave_reporting::notes::ProblemKind;
+use weave_settings::SKIP_MIGRATION;
 
-use super::api;
 use super::context::AgentContext;
 use super::nodes::{Node, Nodes};
-
-/// The number of objects per answer of the API server. It limits the agent's memory.
-const PAGE_SIZE: u32 = 500;
 
 const LABEL_KEY: &str = LABEL.0;
 /// The value of the label for a Node that is to use weave.
@@ -104,70 +96,6 @@ fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> Choic
         }
         _ => Choice { network: PodNetwork::Old, warning: None },
     }
-}
-
-/// Asks the API server for the Nodes, and counts their pods. `range` is that of weave.
-pub async fn status(
-    settings: &KubernetesSettings,
-    from: Option<OldNetwork>,
-    range: Cidr,
-    notes: &Notes,
-) -> Result<MigrationStatus, Failure> {
-    let server = if settings.kubernetes { settings.api_server() } else { None };
-    let (Some(server), Some(from)) = (server, from) else {
-        let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
-        return Err(Failure::new(FailureCode::Refused, message));
-    };
-    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
-
-    let mut nodes = BTreeMap::new();
-    api::for_each(Api::all(client.clone()), "list the Nodes", PAGE_SIZE, |node: v1::Node| {
-        let node = Node::from(node);
-        if !is_skipped(&node) {
-            let name = node.selectable.name.clone();
-            let is_ready = is_ready(&node);
-            let is_labelled = is_labelled(&node);
-            nodes.insert(
-                name.clone(),
-                MigratingNode { name, is_ready, is_labelled, ..MigratingNode::default() },
-            );
-        }
-    })
-    .await
-    .map_err(|error| failed(&error))?;
-
-    api::for_each(Api::all(client), "list the Pods", PAGE_SIZE, |pod: v1::Pod| {
-        let Some((name, address)) = node_and_address(pod) else { return };
-        match nodes.get_mut(&name) {
-            Some(node) if from.range.contains(address) => node.old_pods += 1,
-            Some(node) if range.contains(address) => node.new_pods += 1,
-            Some(node) => node.other_pods += 1,
-            None => {}
-        }
-    })
-    .await
-    .map_err(|error| failed(&error))?;
-
-    let problems = notes.subscribe();
-    let obstacle = problems.borrow().get(&ProblemKind::OldNetworkRoutes).cloned();
-    let warning = problems.borrow().get(&ProblemKind::OldNetworkEncryption).cloned();
-    Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
-}
-
-/// Returns the Node and the address of a pod, that of IPv4 if it has two. `None` unless it has a network of
-/// its own now.
-fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
-    let spec = pod.spec?;
-    let status = pod.status?;
-    if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-        return None;
-    }
-    let address = status.pod_ips?.iter().filter_map(|pod_ip| pod_ip.ip.parse().ok()).min()?;
-    Some((spec.node_name?, address))
-}
-
-fn failed(error: &dyn std::error::Error) -> Failure {
-    Failure::new(FailureCode::Internal, error.to_string())
 }
 
 #[cfg(test)]

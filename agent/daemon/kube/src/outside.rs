@@ -58,28 +58,66 @@ enum SaveError {
     Api(#[from] ApiError),
 }
 
+/// What the agent knows about the ConfigMap.
+enum RosterObject {
+    /// The API server has not answered.
+    Unknown,
+    /// The object or the permission is missing. Deleted Nodes must still be removed then.
+    Unavailable(SaveError),
+    Found(Box<ConfigMap>),
+}
+
+impl RosterObject {
+    fn from_cache(cache: &ObjectCache<ConfigMap>) -> Self {
+        if let Some(error) = &cache.last_error
+            && error.kind == ApiErrorKind::Forbidden
+        {
+            return Self::Unavailable(error.clone().into());
+        }
+        let Some(objects) = cache.current() else { return Self::Unknown };
+        match objects.get(NAME) {
+            Some(object) => Self::Found(Box::new(object.clone())),
+            None => Self::Unavailable(SaveError::NoObject),
+        }
+    }
+}
+
 impl Cluster {
     /// Merges the roster into this agent's ring, and keeps it up to date.
     pub(super) async fn sync_roster(&self, context: &AgentContext) {
-        let (sender, mut objects) = watch::channel(ObjectCache::default());
+        let (sender, objects) = watch::channel(ObjectCache::default());
         let selection = Config::default().fields(&format!("metadata.name={NAME}"));
         let _watcher =
             task::spawn("roster watcher", run_watcher::<ConfigMap, _>(self.objects(), selection, sender));
-        let mut nodes = self.nodes.clone();
-        let mut status = context.status.clone();
-        let mut backoff = ApiBackoff::default();
+        let nodes = self.nodes.clone();
+        RosterSync { cluster: self, context, objects, nodes, backoff: ApiBackoff::default() }.run().await;
+    }
+}
+
+struct RosterSync<'a> {
+    cluster: &'a Cluster,
+    context: &'a AgentContext,
+    objects: watch::Receiver<ObjectCache<ConfigMap>>,
+    nodes: watch::Receiver<ObjectCache<Node>>,
+    backoff: ApiBackoff,
+}
+
+impl RosterSync<'_> {
+    /// Updates the roster whenever one of its inputs changes, and warns of lasting problems.
+    async fn run(mut self) {
+        let mut status = self.context.status.clone();
         let mut failure = Episode::default();
         loop {
             let last_ring = ring_summary(&status.borrow_and_update());
-            let problems = self.update_roster(context, &mut objects, &mut nodes, &mut backoff).await;
+            let problems = self.update().await;
             let is_lasting = failure.update(!problems.is_empty(), WARNING_DELAY);
             let warning = if is_lasting { Some(problems.join("; ")) } else { None };
-            context.notes.set(ProblemKind::OutsideMachines, warning);
+            self.context.notes.set(ProblemKind::OutsideMachines, warning);
 
             tokio::select! {
                 () = sleep(RETRY_INTERVAL), if !problems.is_empty() => {}
-                changed = objects.changed() => if changed.is_err() { return },
-                changed = nodes.changed() => if changed.is_err() { return },
+                changed = self.objects.changed() => if changed.is_err() { return },
+                changed = self.nodes.changed() => if changed.is_err() { return },
                 changed = status.wait_for(|status| ring_summary(status) != last_ring) => {
                     if changed.is_err() { return }
                 }
@@ -88,76 +126,71 @@ impl Cluster {
     }
 
     /// Merges the roster, and writes it if necessary. Returns what is wrong.
-    async fn update_roster(
-        &self,
-        context: &AgentContext,
-        objects: &mut watch::Receiver<ObjectCache<ConfigMap>>,
-        nodes: &mut watch::Receiver<ObjectCache<Node>>,
-        backoff: &mut ApiBackoff,
-    ) -> Vec<String> {
-        let found = find_object(&objects.borrow_and_update());
-        let listed = nodes.borrow_and_update().current().map(nodes::registered);
-        // Another task reports an API server that does not answer.
-        let (Some(found), Some(registered)) = (found, listed) else {
-            self.set_has_roster(false);
-            return Vec::new();
+    async fn update(&mut self) -> Vec<String> {
+        let object = RosterObject::from_cache(&self.objects.borrow_and_update());
+        let listed = self.nodes.borrow_and_update().current().map(nodes::registered);
+        let (found, registered) = match (object, listed) {
+            (RosterObject::Found(found), Some(registered)) => (Ok(found), registered),
+            (RosterObject::Unavailable(reason), Some(registered)) => (Err(reason), registered),
+            // Another task reports an API server that does not answer.
+            (RosterObject::Unknown, _) | (_, None) => {
+                self.set_has_roster(false);
+                return Vec::new();
+            }
         };
 
-        let mut problems = Vec::from_iter(endangered(&context.status.borrow(), &registered));
-        let jitter = WRITE_JITTER_PER_NODE * u32::try_from(registered.len()).unwrap_or(u32::MAX);
-        let stored = found.as_ref().ok().and_then(read);
-        let Ok(step) = context.event_loop.sync_roster(stored, registered).await else { return problems };
+        let mut problems = Vec::from_iter(endangered(&self.context.status.borrow(), &registered));
+        let node_count = registered.len();
+        let stored = found.as_deref().ok().and_then(read);
+        // The event loop ends only with the agent.
+        let Ok(step) = self.context.event_loop.sync_roster(stored, registered).await else { return problems };
         self.set_has_roster(step != RosterStep::Behind);
 
-        let is_member = context.membership.borrow().is_confirmed();
-        let saved = match step {
-            RosterStep::Keep => Ok(()),
-            RosterStep::Behind => {
-                problems.push(format!(
-                    "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted \
-                     Nodes: connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply {manifest} again",
-                manifest = Deployment::of_this_node().manifest()
-                ));
-                Ok(())
-            }
-            // The ring of this agent may belong to another cluster.
-            RosterStep::Write(_) if !is_member => Err(SaveError::NoMember),
-            RosterStep::Write(roster) => match found {
-                Ok(found) => {
-                    // If another agent writes first, the next round compares its roster.
-                    let has_changed = timeout(random_delay(jitter), objects.clone().changed()).await.is_ok();
-                    if has_changed { Ok(()) } else { self.write_roster(&found, &roster, backoff).await }
+        match step {
+            RosterStep::Keep => {}
+            RosterStep::Behind => problems.push(behind_warning()),
+            RosterStep::Write(roster) => {
+                if let Err(reason) = self.save(found, &roster, node_count).await {
+                    problems.push(unsaved_warning(&reason));
                 }
-                Err(reason) => Err(reason),
-            },
-        };
-        if let Err(reason) = saved {
-            problems.push(format!(
-                "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
-            ));
+            }
         }
         problems
     }
 
     fn set_has_roster(&self, has_roster: bool) {
-        self.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
+        self.cluster.has_roster.send_if_modified(|had| std::mem::replace(had, has_roster) != has_roster);
     }
 
-    async fn write_roster(
-        &self,
-        found: &ConfigMap,
+    /// Writes the roster into the object after a random delay, unless another agent is faster.
+    async fn save(
+        &mut self,
+        found: Result<Box<ConfigMap>, SaveError>,
         roster: &Roster,
-        backoff: &mut ApiBackoff,
+        node_count: usize,
     ) -> Result<(), SaveError> {
+        // The ring of this agent may belong to another cluster.
+        if !self.context.membership.borrow().is_confirmed() {
+            return Err(SaveError::NoMember);
+        }
+        let found = found?;
+
+        let jitter = WRITE_JITTER_PER_NODE * u32::try_from(node_count).unwrap_or(u32::MAX);
+        let has_changed = timeout(random_delay(jitter), self.objects.clone().changed()).await.is_ok();
+        // The next round compares the roster that the other agent has written.
+        if has_changed {
+            return Ok(());
+        }
+
         let content = content(roster)?;
-        match api::fill(&self.objects(), found, content).await {
+        match api::fill(&self.cluster.objects(), &*found, content).await {
             Ok(()) => {
                 tracing::info!(name = NAME, machines = roster.addresses.len(), "saved the outside machines")
             }
             // The watch reports what the other agent has written.
             Err(error) if error.kind == ApiErrorKind::Conflict => {}
             Err(error) => {
-                sleep(error.retry_delay(backoff)).await;
+                sleep(error.retry_delay(&mut self.backoff)).await;
                 return Err(error.into());
             }
         }
@@ -165,14 +198,18 @@ impl Cluster {
     }
 }
 
-/// Returns the ConfigMap, or why this cluster has none. `None` if that is unknown. Deleted Nodes must still
-/// be removed if the object or the permission is missing.
-fn find_object(cache: &ObjectCache<ConfigMap>) -> Option<Result<ConfigMap, SaveError>> {
-    match &cache.last_error {
-        Some(error) if error.kind == ApiErrorKind::Forbidden => Some(Err(error.clone().into())),
-        Some(_) => None,
-        None => Some(cache.current()?.get(NAME).cloned().ok_or(SaveError::NoObject)),
-    }
+fn behind_warning() -> String {
+    format!(
+        "the ConfigMap {NAME} has a ring that this agent cannot adopt, so it takes over no addresses of deleted \
+         Nodes: connect it to the other Nodes; if all agents say this, delete the ConfigMap and apply {manifest} again",
+        manifest = Deployment::of_this_node().manifest()
+    )
+}
+
+fn unsaved_warning(reason: &SaveError) -> String {
+    format!(
+        "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
+    )
 }
 
 /// Returns `None` if the object is empty or malformed. The agents then write it again.
@@ -237,8 +274,9 @@ fn ring_summary(status: &Status) -> Option<RingSummary> {
 fn endangered(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String> {
     let mut unmarked = BTreeSet::new();
     for share in &status.ipam.as_ref()?.shares {
-        if share.reachable && !share.outside && share.peer != status.name && !registered.contains(&share.peer)
-        {
+        let is_known = share.outside || share.peer == status.name || registered.contains(&share.peer);
+        // An unreachable one is probably the peer of a deleted Node.
+        if share.reachable && !is_known {
             unmarked.insert(match &share.nickname {
                 Some(nickname) => nickname.to_string(),
                 None => share.peer.to_string(),

@@ -8,41 +8,75 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_ipam::reclaim::{ReclaimStep, Reclaimer};
+use weave_ipam::reclaim::{ReclaimStep, Reclaimer, RegisteredNodes};
 use weave_ipam::{Answer, Request};
 use weave_proto::PeerName;
 use weave_proto::local::status::{RemovalState, Status};
 use weave_reporting::notes::ProblemKind;
+use weave_status::StatusSnapshot;
 
+use super::Cluster;
 use super::context::AgentContext;
+use super::nodes::{self, Node};
 use super::universe::some_of;
-use super::{Cluster, nodes};
+use super::watcher::ObjectCache;
 
 /// How often the agent decides again while peers are gone.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter wait for other Nodes causes no warning. The agent of a new Node needs some seconds to connect.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 
+/// The inputs of the decision that come from other tasks.
+struct ReclaimInputs {
+    nodes: watch::Receiver<ObjectCache<Node>>,
+    status: watch::Receiver<StatusSnapshot>,
+    has_roster: watch::Receiver<bool>,
+}
+
+impl ReclaimInputs {
+    /// Returns the Nodes whose peers are in this mesh. `None` if they are not up to date.
+    fn registered_nodes(&mut self) -> Option<RegisteredNodes> {
+        let universe = self.status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
+        self.nodes.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe))
+    }
+
+    /// Waits until an input changes. Returns an error if the agent stops.
+    async fn changed(
+        &mut self,
+        last_owners: &BTreeMap<PeerName, bool>,
+    ) -> Result<(), watch::error::RecvError> {
+        tokio::select! {
+            changed = self.nodes.changed() => changed,
+            _ = self.has_roster.changed() => Ok(()),
+            changed = self.status.wait_for(|status| owners(status) != *last_owners) => changed.map(drop),
+        }
+    }
+}
+
 impl Cluster {
     /// Requests the removal of each peer that is gone, when this agent's turn has come.
     pub(super) async fn reclaim_gone_peers(&self, context: &AgentContext) {
-        let mut cache = self.nodes.clone();
-        let mut status = context.status.clone();
-        let mut has_roster = self.has_roster.subscribe();
+        let mut inputs = ReclaimInputs {
+            nodes: self.nodes.clone(),
+            status: context.status.clone(),
+            has_roster: self.has_roster.subscribe(),
+        };
         let mut reclaimer = Reclaimer::new(self.name, context.former_peer, self.reclaim_after);
         // The end of the last round that did not wait for other Nodes.
         let mut waiting_since = Instant::now();
         let mut last_sent = BTreeSet::new();
         loop {
-            let last_owners = owners(&status.borrow_and_update());
-            let is_informed = *has_roster.borrow_and_update();
+            let last_owners = owners(&inputs.status.borrow_and_update());
+            let has_roster = *inputs.has_roster.borrow_and_update();
+            // The event loop ends only with the agent.
             let Ok(mut ring) = context.event_loop.ring_snapshot().await else { return };
             ring.can_allocate &= context.membership.borrow().is_confirmed();
-            let universe = status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
-            let port = status.borrow().router.port;
-            let registered = cache.borrow_and_update().current().map(|all| nodes::in_mesh(all, universe));
-            let registered = if is_informed { registered } else { None };
+            let port = inputs.status.borrow().router.port;
+            let registered = inputs.registered_nodes();
+            // Without the roster, a machine outside the cluster would count as gone.
+            let registered = if has_roster { registered } else { None };
 
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
             if reclaimer.gone() != last_sent {
@@ -50,16 +84,9 @@ impl Cluster {
                 context.event_loop.set_deleted_nodes(last_sent.clone()).await;
             }
 
-            if !matches!(step, ReclaimStep::WaitForNodes(_)) {
-                context.notes.set(ProblemKind::UnreachableNodes, None);
-            }
+            update_warning(context, &step, waiting_since, port);
             match step {
-                ReclaimStep::WaitForNodes(awaited) => {
-                    if waiting_since.elapsed() >= WARNING_DELAY {
-                        context
-                            .notes
-                            .set(ProblemKind::UnreachableNodes, Some(unreachable_warning(&awaited, port)));
-                    }
+                ReclaimStep::WaitForNodes(_) => {
                     sleep(RECLAIM_INTERVAL).await;
                     continue;
                 }
@@ -70,13 +97,9 @@ impl Cluster {
                     sleep(RECLAIM_INTERVAL).await;
                 }
                 ReclaimStep::NotDue => sleep(RECLAIM_INTERVAL).await,
-                ReclaimStep::Idle => tokio::select! {
-                    changed = cache.changed() => if changed.is_err() { return },
-                    _ = has_roster.changed() => {}
-                    changed = status.wait_for(|status| owners(status) != last_owners) => {
-                        if changed.is_err() { return }
-                    }
-                },
+                ReclaimStep::Idle => {
+                    let Ok(()) = inputs.changed(&last_owners).await else { return };
+                }
             }
             waiting_since = Instant::now();
         }
@@ -101,6 +124,17 @@ impl Cluster {
         }
         let pods = lost_pods(&status.borrow());
         self.report_removal(&removal_message(self.name, &pods)).await;
+    }
+}
+
+/// Warns while the agent has waited long for other Nodes. Ends the warning with the wait.
+fn update_warning(context: &AgentContext, step: &ReclaimStep, waiting_since: Instant, port: u16) {
+    let ReclaimStep::WaitForNodes(awaited) = step else {
+        context.notes.set(ProblemKind::UnreachableNodes, None);
+        return;
+    };
+    if waiting_since.elapsed() >= WARNING_DELAY {
+        context.notes.set(ProblemKind::UnreachableNodes, Some(unreachable_warning(awaited, port)));
     }
 }
 

@@ -12,13 +12,17 @@
 //! Agents may see different sources. Only one of them writes the initial allocation, and the others then
 //! follow it.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use serde_json::Value;
 use weave_cni_server::running_pods::running_pods;
 use weave_diagnose::doctor::kube_proxy;
+use weave_kernel::KernelError;
 use weave_proto::Cidr;
 use weave_settings::table::RANGE;
+use weave_settings::values::ValueError;
 
 use super::Cluster;
 use super::api::{self, ApiError, ApiErrorKind};
@@ -46,7 +50,7 @@ pub(super) struct StatedCidr {
     cidr: Cidr,
 }
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum PodCidrError {
     #[error(
         "the cluster names two pod CIDRs: {} has {}, but {other_source} has {other_cidr}. To use the first, {}",
@@ -57,12 +61,26 @@ pub(super) enum PodCidrError {
         "cannot use the cluster's pod CIDR {cidr}: {reason}. To choose one, {}",
         RANGE.advice("CIDR", false)
     )]
-    Unusable { cidr: Cidr, reason: String },
+    Unusable { cidr: Cidr, reason: UnusableReason },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableReason {
+    #[error("it contains the Node {0}")]
+    ContainsNode(String),
+    /// The setting for the pod CIDR would refuse it.
+    #[error(transparent)]
+    Invalid(Box<ValueError>),
+    #[error("the running pods have other addresses, such as {0}")]
+    RunningPod(IpAddr),
+    #[error(transparent)]
+    PodsNotListed(Box<KernelError>),
 }
 
 impl Cluster {
     /// Returns what kube-proxy and kubeadm state, the most important source first.
     pub(super) async fn stated_pod_cidrs(&self) -> Result<Vec<StatedCidr>, ApiError> {
+        // A cluster need not have any of these sources. A missing one is null, and states nothing.
         let running = kube_proxy::running_configuration().await.unwrap_or_default();
         let configured = self.read_configuration("kube-proxy", "config.conf").await?;
         let kubeadm = self.read_configuration("kubeadm-config", "ClusterConfiguration").await?;
@@ -81,7 +99,8 @@ impl Cluster {
         Ok(stated)
     }
 
-    /// Reads a YAML document from a ConfigMap in kube-system. Returns null if the cluster has none.
+    /// Reads a YAML document from a ConfigMap in kube-system. Returns null if the cluster has none, or it is
+    /// invalid: the other sources then decide.
     async fn read_configuration(&self, name: &str, key: &str) -> Result<Value, ApiError> {
         let objects: Api<ConfigMap> = Api::namespaced(self.client.clone(), "kube-system");
         let object = match api::request(&format!("read the ConfigMap {name}"), objects.get_opt(name)).await {
@@ -98,7 +117,7 @@ impl Cluster {
 /// Parses a CIDR as Kubernetes does, which ignores the bits behind the prefix.
 fn parse_ipv4(text: &str) -> Option<Cidr> {
     let (address, prefix) = text.trim().split_once('/')?;
-    Cidr::containing(std::net::IpAddr::V4(address.parse().ok()?), prefix.parse().ok()?)
+    Cidr::containing(IpAddr::V4(address.parse().ok()?), prefix.parse().ok()?)
 }
 
 /// Returns the cluster's pod CIDR for IPv4. `None` if the cluster names none.
@@ -118,12 +137,12 @@ pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr
     // The route to a Node in another subnet is often the default route, which shows no overlap.
     for (name, node) in nodes {
         if node.address.is_some_and(|address| cidr.contains(address)) {
-            return Err(PodCidrError::Unusable { cidr, reason: format!("it contains the Node {name}") });
+            return Err(PodCidrError::Unusable { cidr, reason: UnusableReason::ContainsNode(name.clone()) });
         }
     }
     match (RANGE.normalise)(&cidr.to_string()) {
         Ok(_) => Ok(Some(cidr)),
-        Err(error) => Err(PodCidrError::Unusable { cidr, reason: error.to_string() }),
+        Err(error) => Err(PodCidrError::Unusable { cidr, reason: UnusableReason::Invalid(error.into()) }),
     }
 }
 
@@ -149,15 +168,17 @@ fn ipv4_parts(node: &Node) -> impl Iterator<Item = Cidr> {
 /// Refuses another pod CIDR than that of this node's running pods, whose mesh has lost its store and its
 /// ConfigMap.
 pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
-    let pods = running_pods().map_err(|error| PodCidrError::Unusable { cidr, reason: error.to_string() })?;
+    let pods = running_pods().map_err(|error| PodCidrError::Unusable {
+        cidr,
+        reason: UnusableReason::PodsNotListed(error.into()),
+    })?;
     let addresses =
         Vec::from_iter(pods.iter().filter_map(|pod| pod.external_port()).map(|port| port.address));
     // Some pods may have their addresses from another IPAM plugin.
     if let Some(address) = addresses.first()
         && !addresses.iter().any(|&address| cidr.contains(address))
     {
-        let reason = format!("the running pods have other addresses, such as {address}");
-        return Err(PodCidrError::Unusable { cidr, reason });
+        return Err(PodCidrError::Unusable { cidr, reason: UnusableReason::RunningPod(*address) });
     }
     Ok(())
 }

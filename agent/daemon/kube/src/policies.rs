@@ -16,28 +16,30 @@ use std::future::pending;
 use std::time::Duration;
 
 use cluster_policy::{Availability, ClusterPolicyObject, Discovery};
+use errors::FeedErrors;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Config;
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::{Api, Client, Resource};
 use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
-use sinks::{PolicySink, SelectedSink};
+use sinks::PolicySink;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::sleep;
 use weave_node::policy::PolicyHandle;
-use weave_policy::v1::{Namespace, Pod};
-use weave_policy::{Change, Compiler, Labels, PodPool, Pods, Policy, Update};
+use weave_policy::{Change, Compiler, Policy, Update};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Cluster;
-use super::api::{ApiBackoff, ApiError, ApiErrorKind, random_delay};
+use super::api::{ApiBackoff, random_delay};
 use super::context::AgentContext;
-use super::list_delay::{LARGE_CLUSTER, scale_delay};
+use super::list_delay::LARGE_CLUSTER;
 use super::nodes::Node;
 use super::tasks::OUTAGE_GRACE;
-use super::watcher::{ObjectCache, ObjectSink, run_delayed_watcher, run_watcher};
+use super::watcher::{ObjectCache, ObjectSink, run_watcher};
 
 mod cluster_policy;
+mod errors;
 pub(super) mod resolvers;
+mod selected;
 mod sinks;
 
 /// Each agent checks after a time between this and twice this which kinds of policies the cluster has.
@@ -47,9 +49,6 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(15);
 const UNUSED_PODS_TTL: Duration = Duration::from_secs(300);
 /// The kinds of objects that policies select.
 const SELECTED_KINDS: [Source; 3] = [Source::Namespaces, Source::Nodes, Source::Pods];
-/// Selects the pods that can have an address. A pod without one is needed too, because its node applies
-/// policies before it starts.
-const RUNNING_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 /// Longest delay of a list. In the largest cluster, 17 agents per second then begin to list 150,000 pods.
 const MAX_LIST_DELAY: Duration = Duration::from_secs(300);
 
@@ -93,8 +92,7 @@ struct PolicyFeed<'a> {
     has_seen_domains: watch::Sender<bool>,
     /// Those of `SELECTED_KINDS` whose first list was sent.
     listed: watch::Sender<BTreeSet<Source>>,
-    /// The last error of each watcher that fails.
-    errors: watch::Sender<BTreeMap<Source, ApiError>>,
+    errors: FeedErrors,
     outage_grace: Duration,
     discovery_interval: Duration,
     unused_pods_ttl: Duration,
@@ -121,7 +119,7 @@ impl<'a> PolicyFeed<'a> {
             policies: watch::Sender::default(),
             has_seen_domains: watch::Sender::default(),
             listed: watch::Sender::default(),
-            errors: watch::Sender::default(),
+            errors: FeedErrors::default(),
             outage_grace: OUTAGE_GRACE,
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
@@ -146,7 +144,7 @@ impl<'a> PolicyFeed<'a> {
             self.watch_cluster_policies(),
             self.watch_selected_objects(),
             self.send_resolvers(),
-            self.report_errors()
+            self.errors.report(self.notes, self.outage_grace)
         );
     }
 
@@ -189,7 +187,7 @@ impl<'a> PolicyFeed<'a> {
                 () = watcher => return,
                 answer = self.wait_for_discovery(Some(availability)) => answer,
             };
-            self.set_error(Source::ClusterNetworkPolicies, None);
+            self.errors.set(Source::ClusterNetworkPolicies, None);
         }
     }
 
@@ -202,14 +200,14 @@ impl<'a> PolicyFeed<'a> {
         let mut was_absent = false;
         loop {
             let discovered = cluster_policy::discover(&self.client).await;
-            self.set_error(Source::Discovery, discovered.as_ref().err());
+            self.errors.set(Source::Discovery, discovered.as_ref().err());
             match discovered {
                 Ok(Discovery { availability: answer, warning }) => {
                     self.notes.set(ProblemKind::UnsupportedPolicies, warning);
                     let is_absent = answer == Availability::Absent;
+                    let is_first_absence = is_absent && !was_absent;
                     if Some(answer) != last {
-                        let needs_second_answer =
-                            is_absent && !was_absent && self.knows_cluster_policies().await;
+                        let needs_second_answer = is_first_absence && self.knows_cluster_policies().await;
                         if !needs_second_answer {
                             return answer;
                         }
@@ -226,18 +224,17 @@ impl<'a> PolicyFeed<'a> {
     /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
     async fn knows_cluster_policies(&self) -> bool {
         let is_listed = self.policies.borrow().contains(&Source::ClusterNetworkPolicies);
-        let has_any =
-            |compiler: &Compiler| compiler.cluster().policies.keys().any(|name| name.namespace.is_empty());
-        is_listed || self.engine.read(has_any).await == Some(true)
+        is_listed || self.engine.read(has_cluster_policy).await == Some(true)
     }
 
     /// Sends the addresses of the cluster's DNS servers, from the first policy with domain names on.
     async fn send_resolvers(&self) {
+        // This cannot fail, because the sender is a part of `self`.
         let _ = self.has_seen_domains.subscribe().wait_for(|has_seen| *has_seen).await;
         let mut backoff = ApiBackoff::default();
         loop {
             let found = find_resolvers(&self.client).await;
-            self.set_error(Source::Resolvers, found.as_ref().err());
+            self.errors.set(Source::Resolvers, found.as_ref().err());
             match found {
                 Ok(resolvers) => {
                     // A new cluster may get its DNS server at any moment.
@@ -252,106 +249,11 @@ impl<'a> PolicyFeed<'a> {
         }
     }
 
-    /// Watches the objects that policies select while there are policies.
-    async fn watch_selected_objects(&self) {
-        let mut policies = self.policies.subscribe();
-        while policies.wait_for(|kinds| !kinds.is_empty()).await.is_ok() {
-            let watchers =
-                async { tokio::join!(self.watch_namespaces(), self.forward_nodes(), self.watch_pods()) };
-            tokio::select! {
-                _ = watchers => return,
-                () = self.wait_until_unused() => {}
-            }
-
-            self.listed.send_replace(BTreeSet::new());
-            self.errors.send_modify(|errors| errors.retain(|kind, _| !SELECTED_KINDS.contains(kind)));
-            self.send(Change::Pods(Update::All(BTreeMap::new()))).await;
-            self.send(Change::Nodes(Update::All(BTreeMap::new()))).await;
-            self.send(Change::Namespaces(Update::All(BTreeMap::new()))).await;
-        }
-    }
-
-    async fn watch_namespaces(&self) {
-        let trim = |object: &Namespace, _: &BTreeMap<String, Labels>| {
-            (object.name_any(), object.labels().iter().collect::<Labels>())
-        };
-        let sink = SelectedSink {
-            feed: self,
-            kind: Source::Namespaces,
-            trim,
-            to_change: Change::Namespaces,
-            known: BTreeMap::new(),
-        };
-        run_delayed_watcher(self.api::<Namespace>(), Config::default(), sink, |added| self.delay_list(added))
-            .await;
-    }
-
-    async fn watch_pods(&self) {
-        // After a restart, the list shares the pods that were read from the disk.
-        let known = self.engine.read(|compiler| compiler.cluster().pods.clone()).await.unwrap_or_default();
-        let mut pool = PodPool::default();
-        let trim = |object: &Pod, known: &Pods| {
-            let pod = weave_policy::Pod::from(object);
-            let known = known.get(&pod.object_name());
-            let pod = pool.share(pod, known);
-            (pod.object_name(), pod)
-        };
-        let sink = SelectedSink { feed: self, kind: Source::Pods, trim, to_change: Change::Pods, known };
-        let selection = Config::default().fields(RUNNING_PODS);
-        run_delayed_watcher(self.api::<Pod>(), selection, sink, |added| self.delay_list(added)).await;
-    }
-
-    /// Sends the Nodes that the agent watches anyway, whenever their labels or addresses change.
-    async fn forward_nodes(&self) {
-        let mut cache = self.nodes.clone();
-        let mut last_sent = None;
-        loop {
-            let nodes: Option<BTreeMap<_, _>> = {
-                let cache = cache.borrow_and_update();
-                self.set_error(Source::Nodes, cache.last_error.as_ref());
-                let nodes = cache.objects.as_ref();
-                nodes.map(|all| {
-                    all.iter().map(|(name, node)| (name.clone(), node.selectable.clone())).collect()
-                })
-            };
-            if let Some(nodes) = nodes
-                && last_sent.as_ref() != Some(&nodes)
-            {
-                last_sent = Some(nodes.clone());
-                self.send(Change::Nodes(Update::All(nodes))).await;
-                self.listed.send_if_modified(|kinds| kinds.insert(Source::Nodes));
-            }
-            if cache.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Waits before a list: for this agent's delay plus `added`, the extra delay after slow lists. A new pod
-    /// ends the wait.
-    async fn delay_list(&self, added: Duration) {
-        tokio::select! {
-            () = async { sleep(added + scale_delay(self.list_delay, self.count_nodes().await)).await } => {}
-            () = self.engine.gate().wait_for_new_pod() => {}
-        }
-    }
-
     /// Returns the number of Nodes as soon as they are listed.
     async fn count_nodes(&self) -> usize {
         let mut cache = self.nodes.clone();
         let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
         listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len)).unwrap_or_default()
-    }
-
-    /// Returns when there has been no policy for [`Self::unused_pods_ttl`].
-    async fn wait_until_unused(&self) {
-        let mut policies = self.policies.subscribe();
-        while policies.wait_for(BTreeSet::is_empty).await.is_ok() {
-            let next_policy = policies.wait_for(|kinds| !kinds.is_empty());
-            if timeout(self.unused_pods_ttl, next_policy).await.is_err() {
-                return;
-            }
-        }
     }
 
     async fn send(&self, change: Change) {
@@ -364,46 +266,15 @@ impl<'a> PolicyFeed<'a> {
     async fn send_policies(&self, change: Change) {
         let is_large = self.saved_peers >= LARGE_CLUSTER || self.count_nodes().await >= LARGE_CLUSTER;
         let _hold = if is_large { Some(self.engine.gate().hold()) } else { None };
+        // This cannot fail, because the sender is a part of `self`.
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
         self.send(change).await;
     }
-
-    fn set_error(&self, kind: Source, error: Option<&ApiError>) {
-        self.errors.send_if_modified(|errors| match error {
-            Some(error) => errors.insert(kind, error.clone()).as_ref() != Some(error),
-            None => errors.remove(&kind).is_some(),
-        });
-    }
-
-    /// Warns while a watcher fails: at once if it lacks a permission, otherwise if it keeps failing.
-    async fn report_errors(&self) {
-        let mut errors = self.errors.subscribe();
-        let mut failing_since = None;
-        loop {
-            let (forbidden, other): (Vec<_>, Vec<_>) = errors
-                .borrow_and_update()
-                .values()
-                .cloned()
-                .partition(|error| error.kind == ApiErrorKind::Forbidden);
-            self.notes.set(ProblemKind::PolicyAccess, forbidden.first().map(stale_warning));
-
-            let now = Instant::now();
-            failing_since = if other.is_empty() { None } else { failing_since.or(Some(now)) };
-            // The end of the grace period, while that lies ahead.
-            let due = failing_since.map(|since| since + self.outage_grace).filter(|due| now < *due);
-            let overdue = if due.is_none() { other.first() } else { None };
-            self.notes.set(ProblemKind::StalePolicies, overdue.map(stale_warning));
-
-            tokio::select! {
-                _ = errors.changed() => {}
-                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
-            }
-        }
-    }
 }
 
-fn stale_warning(error: &ApiError) -> String {
-    format!("network policies are not up to date: {error}")
+fn has_cluster_policy(compiler: &Compiler) -> bool {
+    // Only cluster-wide objects have no namespace.
+    compiler.cluster().policies.keys().any(|name| name.namespace.is_empty())
 }
 
 #[cfg(test)]

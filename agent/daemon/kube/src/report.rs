@@ -65,12 +65,14 @@ impl Cluster {
         let mut last: Option<Report> = None;
         loop {
             let report = Report::new(&status.borrow_and_update().found);
-            if self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref()) {
+            let is_needed = self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref());
+            if is_needed {
                 // Report only a state that is still the same after the delay.
                 sleep(PROBLEM_DEBOUNCE).await;
-                if !self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref())
-                    || Report::new(&status.borrow_and_update().found) != report
-                {
+                let is_still_needed = self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref());
+                let is_unchanged =
+                    is_still_needed && Report::new(&status.borrow_and_update().found) == report;
+                if !is_unchanged {
                     continue;
                 }
 
@@ -138,6 +140,7 @@ impl Cluster {
         tracing::warn!("{message}");
         let reason = ProblemKind::Removed.node_reason().unwrap_or_default();
         let event = create_event(&self.client, &self.node, EventType::Warning, reason, message);
+        // The restart must not depend on the API server, and the log has the message.
         let _ = timeout(REMOVAL_REPORT_TIMEOUT, event).await;
     }
 }

@@ -11,6 +11,8 @@
 //! 1.34. But such a server then answers from its cache, which ignores the page size and may be older than
 //! what the agent knows. kube's streaming lists are not used, because they ask for that version too.
 
+mod retries;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::future::ready;
@@ -26,7 +28,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_policy::Update;
 
-use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
+use self::retries::Retries;
+use super::api::{self, ApiError, ApiErrorKind, CONNECT_TIMEOUT, random_delay};
 
 /// Objects per page of a list. A Node has about 16 kB, and one page is in memory while it is read. With
 /// smaller pages, the list of all pods of a large cluster takes too long.
@@ -34,38 +37,11 @@ const PAGE_SIZE: u32 = 200;
 /// Each agent lets its watches end after a time between this and twice this, so that not all start at the
 /// same time. Many load balancers close silent connections after five minutes.
 const MIN_WATCH: Duration = Duration::from_secs(145);
-/// After 410 Gone, which all agents receive at the same time, they list the objects within this interval.
-const RELIST_JITTER: Duration = Duration::from_secs(5);
 /// Delay before a test request after a failed watch. If the API server is unreachable, the next watch fails
 /// within this time.
 const RESUME_DELAY: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// A list that takes longer counts as an error until it is complete, because changes are missed meanwhile.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Limit of [`ListSpread`]. In an hour, API servers that send 1 GB/s serve all pods to all agents of the
-/// largest cluster.
-const MAX_LIST_SPREAD: Duration = Duration::from_secs(3600);
-
-/// The time over which the agents spread their next lists.
-///
-/// The API server may forget a version after 75 s. If all agents list together, each list can take longer
-/// than that, and is followed by 410 and the next list. So the spread doubles until a watch works.
-#[derive(Debug, Default)]
-struct ListSpread {
-    /// How long the last list has taken so far. Zero once its watch works.
-    last_list: Duration,
-    spread: Duration,
-}
-
-impl ListSpread {
-    /// Notes that the API server has forgotten the version of a list or a watch.
-    fn on_gone(&mut self) {
-        let last_list = std::mem::take(&mut self.last_list);
-        if last_list >= LIST_TIMEOUT {
-            self.spread = (self.spread.max(last_list) * 2).min(MAX_LIST_SPREAD);
-        }
-    }
-}
 
 /// The known objects of one kind, by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,7 +96,7 @@ where
 
 /// Like [`run_watcher`], but waits for `list_delay` before each list. The delay counts towards
 /// [`LIST_TIMEOUT`]. Its argument is the time to add, because the API server was too slow for the last list
-/// ([`ListSpread`]).
+/// ([`retries`]).
 pub(super) async fn run_delayed_watcher<K, S, F>(
     api: Api<K>,
     selection: Config,
@@ -138,14 +114,12 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
     let mut events = Box::pin(watcher(api.clone(), config.clone()));
     let mut updates = Updates::new(sink);
     let mut retries = Retries::default();
-    let mut list_due = Instant::now();
-    let mut list_began = Instant::now();
-    let slow_list = ApiError::slow_list(&action, LIST_TIMEOUT);
+    let mut list = ListTimer::new(&action);
 
     loop {
         let event = tokio::select! {
-            () = sleep_until(list_due), if updates.is_listing() && !updates.has_error => {
-                updates.set_error(Some(&slow_list));
+            () = sleep_until(list.due), if updates.is_listing() && !updates.has_error => {
+                updates.set_error(Some(&list.overdue_error));
                 continue;
             }
             event = events.next() => event,
@@ -156,7 +130,7 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
         };
 
         if updates.is_listing() {
-            retries.spread.last_list = list_began.elapsed();
+            retries.on_list_progress(list.began.elapsed());
         }
         let event = match event {
             None => return,
@@ -178,13 +152,8 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
             // kube's watcher requests the first page only when it is polled again. So waiting here delays the
             // list.
             Event::Init => {
-                list_due = Instant::now() + LIST_TIMEOUT;
-                let mut delay = pin!(list_delay(random_delay(retries.spread.spread)));
-                if timeout_at(list_due, &mut delay).await.is_err() {
-                    updates.set_error(Some(&slow_list));
-                    delay.await;
-                }
-                list_began = Instant::now();
+                let delay = list_delay(retries.added_list_delay());
+                list.start_after(delay, |error| updates.set_error(Some(error))).await;
             }
             Event::InitApply(_) | Event::InitDone => {}
             // Only a change shows that the watch works. A list succeeds also if the watch is forbidden.
@@ -194,36 +163,30 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
     }
 }
 
-/// Decides how long a watcher waits after an error.
-#[derive(Default)]
-struct Retries {
-    backoff: ApiBackoff,
-    spread: ListSpread,
-    /// Whether the last error was 410 Gone.
-    was_gone: bool,
+/// Measures how long a list takes.
+struct ListTimer {
+    /// When the list counts as an error.
+    due: Instant,
+    /// When the first page was requested, after the delay.
+    began: Instant,
+    overdue_error: ApiError,
 }
 
-impl Retries {
-    /// Notes that the watch works, so that the next error has the shortest delay.
-    fn on_change(&mut self) {
-        self.backoff = ApiBackoff::default();
-        self.spread = ListSpread::default();
+impl ListTimer {
+    fn new(action: &str) -> Self {
+        let now = Instant::now();
+        Self { due: now, began: now, overdue_error: ApiError::slow_list(action, LIST_TIMEOUT) }
     }
 
-    /// Notes an error, and returns the delay before the next request.
-    fn on_error(&mut self, error: &ApiError) -> Duration {
-        let is_gone = error.kind == ApiErrorKind::Gone;
-        // After an outage, 410 shows that the API server responds again. If it is repeated, the delay grows.
-        if is_gone && !self.was_gone {
-            self.backoff.reset();
+    /// Starts a list after its `delay`. Calls `on_overdue` if the delay alone takes too long.
+    async fn start_after(&mut self, delay: impl Future<Output = ()>, on_overdue: impl FnOnce(&ApiError)) {
+        self.due = Instant::now() + LIST_TIMEOUT;
+        let mut delay = pin!(delay);
+        if timeout_at(self.due, &mut delay).await.is_err() {
+            on_overdue(&self.overdue_error);
+            delay.await;
         }
-        self.was_gone = is_gone;
-        let mut delay = error.retry_delay(&mut self.backoff);
-        if is_gone {
-            self.spread.on_gone();
-            delay += random_delay(RELIST_JITTER);
-        }
-        delay
+        self.began = Instant::now();
     }
 }
 

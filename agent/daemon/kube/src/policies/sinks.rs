@@ -99,7 +99,7 @@ impl<K: Resource> ObjectSink<K> for PolicySink<'_, K> {
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(self.kind, error);
+        self.feed.errors.set(self.kind, error);
     }
 }
 
@@ -152,6 +152,6 @@ where
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.set_error(self.kind, error);
+        self.feed.errors.set(self.kind, error);
     }
 }

@@ -3,11 +3,14 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use weave_os::task::{self, Task};
 use weave_policy::ObjectName;
+use weave_policy::v1::Pod;
 
 use super::*;
 use crate::api::test_server::{Reply, TestServer};
+use crate::list_delay::scale_delay;
 
 mod scale;
 

@@ -37,14 +37,3 @@ async fn new_list_replaces_the_objects_when_complete() {
     updates.apply(Event::InitDone).await;
     assert_eq!(updates.sink.borrow().current().unwrap().len(), 0);
 }
-
-#[test]
-fn spread_doubles_only_after_slow_lists_that_were_in_vain() {
-    let mut spread = ListSpread::default();
-    let spreads = [1, 150, 90, 0, 2000].map(|seconds| {
-        spread.last_list = Duration::from_secs(seconds);
-        spread.on_gone();
-        spread.spread.as_secs()
-    });
-    assert_eq!(spreads, [0, 300, 600, 600, 3600]);
-}

@@ -1,0 +1,99 @@
+//! The steps of joining that concern the addresses of pods: find the pod CIDR, and check that it is free.
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use weave_node::net::overlap;
+use weave_proto::peer::ipam::Founding;
+use weave_proto::{Cidr, Names};
+use weave_settings::DEFAULT_RANGE;
+use weave_settings::table::{IPV6_PREFIX, RANGE};
+
+use super::error::{JoinError, WaitReason};
+use crate::nodes::Nodes;
+use crate::pod_cidr::{self, PodCidrChoice};
+use crate::universe::{self, Decision, DecisionError};
+use crate::{Cluster, api};
+
+/// What these steps depend on. They keep no state.
+pub(super) struct RangeSteps<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) choice: PodCidrChoice,
+    /// The agent's own devices, which are no other network.
+    pub(super) names: &'a Names,
+}
+
+impl RangeSteps<'_> {
+    /// Returns the pod CIDR of the mesh, or else that of the cluster. `None` if that of the settings applies.
+    pub(super) async fn find_pod_cidr(&self, nodes: &Nodes) -> Result<Option<Cidr>, JoinError> {
+        if self.choice == PodCidrChoice::Settings {
+            return Ok(None);
+        }
+
+        let api: Api<ConfigMap> = self.cluster.objects();
+        let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
+        if let Some(object) = &found
+            && let Some(decision) = Decision::read_any(object)?
+        {
+            if let Err(reason) = (RANGE.normalise)(&decision.range.to_string()) {
+                return Err(DecisionError::Malformed(reason.to_string()).into());
+            }
+            return Ok(Some(decision.range));
+        }
+
+        if self.choice == PodCidrChoice::MeshOrDefault {
+            return Ok(None);
+        }
+        if found.is_none() {
+            return Err(WaitReason::NoObject(universe::NAME).into());
+        }
+        if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
+            return Err(WaitReason::OtherAgents(reason).into());
+        }
+        self.pod_cidr_for_new_mesh(nodes).await
+    }
+
+    /// Returns the cluster's pod CIDR, or else the default.
+    async fn pod_cidr_for_new_mesh(&self, nodes: &Nodes) -> Result<Option<Cidr>, JoinError> {
+        let stated = self.cluster.stated_pod_cidrs().await?;
+        let cidr = pod_cidr::decide(&stated, nodes)?.or_else(|| DEFAULT_RANGE.parse().ok());
+        if let Some(cidr) = cidr {
+            pod_cidr::check_running_pods(cidr)?;
+        }
+        Ok(cidr)
+    }
+
+    /// Checks that the ranges of pods contain no Service and no other network. An automatic IPv6 prefix is
+    /// derived from the first split, so its range is checked only if `founding` is given.
+    pub(super) async fn check_overlaps(
+        &self,
+        range: Cidr,
+        founding: Option<&Founding>,
+    ) -> Result<(), JoinError> {
+        let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
+        let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
+        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
+        let mut ranges = vec![range];
+        if let Some(ipv6) = ipv6 {
+            ranges.push(ipv6.into());
+        }
+
+        if !has_ring {
+            for &range in &ranges {
+                self.check_other_networks(range)?;
+            }
+        }
+        match self.cluster.find_service_overlap(&ranges).await? {
+            Some(refusal) => Err(WaitReason::Overlap(refusal).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that no other network of this node uses addresses of `range`.
+    fn check_other_networks(&self, range: Cidr) -> Result<(), JoinError> {
+        let found = overlap::find(self.names, range).map_err(|error| WaitReason::Networks(error.into()))?;
+        let Some(overlap) = found else { return Ok(()) };
+        let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+        Err(WaitReason::Overlap(format!("{overlap}. For another range, {}", setting.advice("CIDR", false)))
+            .into())
+    }
+}
