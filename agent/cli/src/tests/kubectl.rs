@@ -5,7 +5,7 @@ use super::*;
 /// Lists three pods: the Node of one is deleted, and one crashes. For other commands, prints its arguments and its input.
 const KUBECTL: &str = r#"#!/bin/sh
 case $* in
-    *'get pods'*go-template*) printf '\nnode3: CrashLoopBackOff\n  "INFO: starting\\nweave: wrong value\\n"' ;;
+    *'get pods'*go-template*) printf '\nnode3: CrashLoopBackOff\n  "INFO: starting\\nerror: wrong value\\n\\nTry --help.\\n\\n  note: its source\\n"' ;;
     *'get pods'*node3*) echo 'node3 crashing <none>' ;;
     *'get pods'*) echo node1 agent 12:00; echo node2 orphan 12:00; echo 'node3 crashing <none>' ;;
     *'get node node2'*) ;;
@@ -66,7 +66,8 @@ fn reset_is_refused_unless_it_leaves_the_agent_running() {
 fn agent_that_crashes_is_named_with_its_last_error() {
     let output = shell("kubectl-weave --on node3 status 2>&1; echo $?");
     assert!(output.starts_with("kubectl weave: no agent runs on the node node3"), "{output}");
-    assert!(output.ends_with("\nnode3: CrashLoopBackOff\n  weave: wrong value\n3\n"), "{output}");
+    let end = "\nnode3: CrashLoopBackOff\n  error: wrong value\n  Try --help.\n  note: its source\n3\n";
+    assert!(output.ends_with(end), "{output}");
 }
 
 #[test]
