@@ -42,7 +42,8 @@ impl Machine {
     fn shell(&self, line: &str) -> std::process::Command {
         let mut shell =
             command::line(&format!("nsenter --target {} --mount --net --uts sh -ec", self.processes[0].id()));
-        shell.arg(format!("cd /opt; {line}")).stdin(Stdio::null());
+        // The manual installs the programs there. On some systems, sudo leaves that directory out of the PATH.
+        shell.arg(format!("PATH=/usr/local/bin:$PATH; cd /opt; {line}")).stdin(Stdio::null());
         shell
     }
 
