@@ -21,9 +21,8 @@ const RUN: Duration = Duration::from_millis(500);
 /// Smallest MTU of IPv6 (RFC 8200).
 const SMALL: u32 = 1280;
 const JUMBO: u32 = 9000;
-/// Time between two searches of QUIC for a larger MTU. The first search after a drop starts sooner, but may end before
-/// the MTU grows again.
-const QUIC_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// The devices get their new MTU one after the other. A search in that time may end too low, and is repeated after this delay.
+const RAISE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns how many bytes a path adds to a pod's packet. With QUIC, the search for the largest packet is not exact, and
 /// starts again at 1200 bytes if the path's MTU has shrunk.
@@ -151,9 +150,10 @@ fn underlay_mtu_change_is_followed_with_sleeve() {
     run_in_lab(|lab| changes(lab, PathKind::Sleeve));
 }
 
+/// The MTU must grow before the end of the search that QUIC starts five seconds after the drop. The next one is ten minutes later.
 #[test]
 #[ignore = "needs root: make test"]
-fn underlay_mtu_change_is_followed_with_quic() {
+fn timed_underlay_mtu_change_is_followed_with_quic() {
     run_in_lab(|lab| changes(lab, PathKind::Quic));
 }
 
@@ -161,6 +161,25 @@ fn underlay_mtu_change_is_followed_with_quic() {
 #[ignore = "needs root: make test"]
 fn underlay_mtu_change_is_followed_with_relay() {
     run_in_lab(|lab| changes(lab, PathKind::Relay));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn pod_mtu_follows_the_uplink_although_no_path_changes() {
+    run_in_lab(|lab| {
+        let host = lab.host("alone")?;
+        host.launch(&AgentOptions::founder(1, &[]))?;
+        host.wait_ready()?;
+        for mtu in [SMALL, JUMBO] {
+            host.ns()?.ip(&format!("link set {UPLINK} mtu {mtu}"))?;
+            eventually(TIMEOUT, &format!("the node follows the MTU {mtu}"), || {
+                let shown = &host.status(&[])?["node"]["mtu"];
+                ensure!(*shown == mtu - overhead_of_pods(PathKind::Fastdp), "the MTU is {shown}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    });
 }
 
 fn changes(lab: &Lab, path: PathKind) -> Result<()> {
@@ -173,7 +192,7 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     wait_largest_packet(&pair, path, SMALL)?;
     pair.transfer(1 << 20)?;
     set_underlay_mtu(lab, &pair, JUMBO)?;
-    let timeout = if path == PathKind::Quic { QUIC_SEARCH_INTERVAL + TIMEOUT } else { TIMEOUT };
+    let timeout = RAISE_INTERVAL + TIMEOUT;
     let expected = JUMBO - overhead_of_pods(path);
     let jumbo_pod = |host: &Host, name: &str| -> Result<Pod> {
         eventually(timeout, &format!("{} has jumbo frames", host.name()), || {

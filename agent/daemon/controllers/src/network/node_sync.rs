@@ -68,6 +68,8 @@ pub struct NodeSync {
     pub presence: Presence,
     /// The operator's MTU. With `None`, it is derived from the underlay.
     pub mtu: Option<u32>,
+    /// The MTU of the last spec. `None` before the first one.
+    pub applied_mtu: Option<u32>,
     /// Whether packets are encrypted. The MTU then leaves room for that from the start.
     pub encrypts: bool,
     /// Whether the node has the TUN device for encrypted tunnels.
@@ -128,7 +130,7 @@ impl NodeSync {
                 _ = interval.tick() => {
                     self.read_traffic(&mut counters).await;
                     counters.top_senders = self.top_senders(&mut counters.send_rates).await;
-                    if self.ipv6.is_outdated() {
+                    if self.ipv6.is_outdated() || self.has_outdated_mtu() {
                         self.apply().await;
                     }
                 }
@@ -176,6 +178,7 @@ impl NodeSync {
         self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
         self.ipv6.block_other_ranges(&mut spec, wanted_ipv6, other_ipv6);
         self.options.clone_from(&spec.options);
+        self.applied_mtu = Some(spec.mtu);
 
         if self.ends_multicast {
             self.ends_multicast = false;
@@ -203,6 +206,18 @@ impl NodeSync {
         }
     }
 
+    /// Returns whether the underlay's MTU has changed. That causes a snapshot only if a path's MTU follows.
+    fn has_outdated_mtu(&self) -> bool {
+        let snapshot = self.snapshots.borrow().clone();
+        snapshot.map(|snapshot| self.pod_mtu(&underlay_addresses(&snapshot.table))) != self.applied_mtu
+    }
+
+    /// Returns the MTU for new pods, if the peers have these underlay addresses.
+    fn pod_mtu(&self, underlay: &[IpAddr]) -> u32 {
+        let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
+        self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, underlay) - overhead)
+    }
+
     fn has_outdated_translations(&self) -> bool {
         let snapshot = self.snapshots.borrow().clone();
         snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations
@@ -221,9 +236,8 @@ impl NodeSync {
     }
 
     fn spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
-        let underlay: Vec<IpAddr> = snapshot.table.routes.iter().filter_map(|route| route.underlay).collect();
-        let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
-        let mtu = self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, &underlay) - overhead);
+        let underlay = underlay_addresses(&snapshot.table);
+        let mtu = self.pod_mtu(&underlay);
         let is_listed =
             |address: &IpAddr| self.options.no_masquerade.iter().any(|range| range.contains(*address));
         let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
@@ -342,6 +356,10 @@ fn dropped_label((pod, claimed): &(PodPort, Option<IpAddr>)) -> String {
 /// Returns the name and the address of a pod. Other containers are named by their port.
 pub(crate) fn pod_label(pod: &PodPort) -> String {
     format!("{} at {}", pod.pod.as_ref().unwrap_or(&pod.host_interface), pod.address)
+}
+
+fn underlay_addresses(table: &ForwardingTable) -> Vec<IpAddr> {
+    table.routes.iter().filter_map(|route| route.underlay).collect()
 }
 
 /// Returns how the kernel reaches the peers of the forwarding table.

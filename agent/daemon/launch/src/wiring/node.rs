@@ -64,6 +64,7 @@ impl Wiring {
             data_dir: settings.paths.data_dir.clone(),
             presence: parts.presence,
             mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
+            applied_mtu: None,
             encrypts: derived::carries_packets(settings),
             has_tun: parts.has_tun,
             ends_multicast: !settings.network.multicast
