@@ -96,6 +96,18 @@ impl Batch {
         }
     }
 
+    /// Gives existing chains the rules that they have in `table`, in place of their own.
+    pub fn replace_rules(&mut self, table: &Table) {
+        for chain in &table.chains {
+            self.push(DELETE_RULE, table.table_family, table.name, |message| {
+                message.text(NFTA_RULE_CHAIN, &chain.name);
+            });
+        }
+        for rule in table.objects().iter().filter(|object| object.kind == kind::RULE) {
+            self.create(rule, NLM_F_APPEND);
+        }
+    }
+
     /// Inserts a rule at the start of a chain.
     pub fn insert_rule(&mut self, rule: &Object) {
         self.create(rule, PREPEND);

@@ -15,6 +15,8 @@
 //!   connection. So chains return instead of accepting.
 //! - `input` sees packets of pods to their own node. No chain in `output` judges packets: a node can always
 //!   reach its pods.
+//! - While no policy applies to a pod of the node, `forward` and `input` have no rules for policies. Each of
+//!   them would slow down all packets.
 //! - Packets without connection tracking are judged one by one, in both directions.
 //! - Policies with domain names add chains that show DNS packets to the agent (`domains.rs`).
 //! - With IPv6, each set and map with addresses has a *twin* for IPv6 addresses ([`set_name`]), and each rule
@@ -240,8 +242,8 @@ fn common_sets(families: &[IpFamily]) -> Vec<Set> {
 fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let families = families(ruleset);
     let mut chains = vec![
-        forward_chain(families),
-        input_chain(families),
+        forward_chain(ruleset),
+        input_chain(ruleset),
         count_and_deny(Direction::Egress, families),
         count_and_deny(Direction::Ingress, families),
         drop_uncovered_ipv6(ruleset),
@@ -264,27 +266,38 @@ fn rules_for_open_connections() -> Vec<Rule> {
 }
 
 /// Returns the base chain that applies the policies of both ends to routed packets.
-fn forward_chain(families: &[IpFamily]) -> Chain {
+fn forward_chain(ruleset: &Ruleset) -> Chain {
+    let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
+    let note_untracked = flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned()));
+    if !ruleset.restricts_pods() {
+        return Chain { name: "forward".into(), hook, rules: vec![note_untracked] };
+    }
+
     let mut rules = rules_for_open_connections();
-    rules.push(flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned())));
-    for &family in families {
+    rules.push(note_untracked);
+    for &family in families(ruleset) {
         rules.push(jump_to_sender(family));
         rules.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
     }
-    Chain { name: "forward".into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules }
+    Chain { name: "forward".into(), hook, rules }
 }
 
 /// Returns the base chain that applies the sender's policies to packets for the node itself.
-fn input_chain(families: &[IpFamily]) -> Chain {
+fn input_chain(ruleset: &Ruleset) -> Chain {
+    let hook = Some(BaseHook::filter(Hook::Input, PRIORITY));
+    if !ruleset.restricts_pods() {
+        return Chain { name: "input".into(), hook, rules: Vec::new() };
+    }
+
     let mut rules = rules_for_open_connections();
-    for &family in families {
+    for &family in families(ruleset) {
         if family == IpFamily::V6 {
             // A pod may always find its gateway, as it may with ARP.
             rules.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
         }
         rules.push(jump_to_sender(family));
     }
-    Chain { name: "input".into(), hook: Some(BaseHook::filter(Hook::Input, PRIORITY)), rules }
+    Chain { name: "input".into(), hook, rules }
 }
 
 /// Returns the chain [`deny_chain`], which first counts the connection for the flow log.

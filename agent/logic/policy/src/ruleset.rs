@@ -189,6 +189,11 @@ impl Ruleset {
         true
     }
 
+    /// Returns whether a policy applies to a pod of this node.
+    pub fn restricts_pods(&self) -> bool {
+        !self.egress.is_empty() || !self.ingress.is_empty()
+    }
+
     /// Returns whether the agent reads the DNS packets of some pods.
     pub fn watches_dns(&self) -> bool {
         !self.domain_sets.is_empty() && !self.resolvers.is_empty()

@@ -12,8 +12,8 @@ use weave_proto::{Ipv6Range, Names};
 
 use super::compiled::{kernel_chain, kernel_sets};
 use super::{
-    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, ipv6_prefix, multicast,
-    multicast_blocks, new_table, set_id, set_name, table, table_families,
+    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, forward_chain, input_chain,
+    ipv6_prefix, multicast, multicast_blocks, new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
@@ -66,6 +66,10 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     }
 
     let mut batch = Batch::new();
+    if new.restricts_pods() != old.restricts_pods() {
+        let base_chains = vec![forward_chain(new), input_chain(new)];
+        batch.replace_rules(&new_table(TableFamily::Inet, Vec::new(), base_chains));
+    }
     if new.watches_dns() && !old.watches_dns() {
         start_watching_dns(&mut batch, new);
     }
@@ -84,7 +88,7 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// Returns whether the fixed chains change, or the type of a set's key. The kernel cannot change that type.
+/// Returns whether the families or multicast change, or the type of a set's key. The kernel cannot change that type.
 fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
     if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
         return true;

@@ -91,6 +91,22 @@ fn isolated() -> Ruleset {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn packets_meet_rules_only_while_a_policy_applies() {
+    let _lab = lab();
+    let network = network();
+    let mut table = network.table();
+    for ruleset in [Ruleset::default(), isolated(), Ruleset::default(), isolated()] {
+        table.apply(&ruleset).unwrap();
+        assert!(!table.verify().unwrap(), "the change gives another table than a replacement");
+        for address in ["10.2.0.2", "10.1.0.1"] {
+            assert_eq!(network.client.ping(address), !ruleset.restricts_pods());
+        }
+        assert_eq!(network.list().contains("established"), ruleset.restricts_pods());
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn denied_connections_fail_and_are_listed() {
     let _lab = lab();
     let network = network();
