@@ -52,7 +52,10 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     for (prefix, measurement, paths) in of_pods.into_iter().chain(of_services) {
         let ((name, unit, goal), values) =
             (measurement.rows()[0], &take_turns(measurement, &paths, &[], rounds)?[0]);
-        rows.push(Row::paired(&format!("{prefix}_{name}_to_handmade"), unit, goal, &values[0], &values[2]));
+        let is_short = matches!(measurement, Connections | Requests);
+        let goal_to_handmade = if is_short { Goal::AtLeast(1.0 - COST) } else { goal };
+        let row_name = format!("{prefix}_{name}_to_handmade");
+        rows.push(Row::paired(&row_name, unit, goal_to_handmade, &values[0], &values[2]));
         let goal = if matches!(goal, Goal::AtMost(_)) {
             Goal::AtMost(1.0 + COST)
         } else {

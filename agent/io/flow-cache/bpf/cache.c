@@ -4,42 +4,23 @@
 // creates an entry for each. `weave_witness` notes in the entry what the ordinary way has done to one packet. For the time of
 // a *lease*, `weave_repeat` does the same to the following packets, and sends them directly to their output device.
 //
-// The *shortcut* extends a lease to the outer headers of VXLAN (../src/shortcut.rs). `weave_wrapped` notes those of a packet
-// that leaves, and `weave_repeat` adds them. `weave_unwrap` notes those of a packet that arrives, and removes them.
-// A *ticket* proves that the packet on the uplink and the one on `weave-vx` are the same. It is a random number in `tc_index`,
-// a field that is not on the wire, and that no firewall reads.
+// The *shortcut* does the same for the outer headers of VXLAN, whether or not the inner flow has a lease (shortcut.h).
 
-#include "outer.h"
-#include "packet.h"
+#include "busy.h"
+#include "shortcut.h"
 
-// How long the cache repeats what happened to a packet, in nanoseconds.
-#define LEASE 100000000
-// A flow is reported after so many packets within 2^WINDOW_BITS nanoseconds, and again whenever the number has doubled.
-#define BUSY_PACKETS 64
-#define WINDOW_BITS 31
 // A flow is reported again after 2^RENEWAL_BITS bytes. Connection tracking compares sequence numbers of 32 bits.
 #define RENEWAL_BITS 30
-#define SLOT_BITS 12
 // MAX_FLOWS in ../src/admission.rs.
 #define MAX_FLOWS 8192
 // PORT_GROUPS in ../src/layout.rs.
 #define PORT_GROUPS 16384
-// Keeps clang from moving reads and writes across this place.
-#define KEEP_ORDER() asm volatile("" : : : "memory")
-// Each ticket has this bit, because 0 means none.
-#define TICKET_BIT 0x8000
 
-// The verdicts of TCX.
-enum { NEXT = -1, DROP = 2 };
 enum { PACKET_HOST = 0 };
 
-static long (*const report)(void *ring, const void *data, __u64 len, __u64 flags) = (void *)BPF_FUNC_ringbuf_output;
-static long (*const redirect)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect;
 static long (*const redirect_to_peer)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
 static long (*const set_packet_type)(struct __sk_buff *, __u32 type) = (void *)BPF_FUNC_skb_change_type;
 static long (*const prepend)(struct __sk_buff *, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
-static __u32 (*const random_number)(void) = (void *)BPF_FUNC_get_prandom_u32;
-static __u32 (*const flow_hash)(struct __sk_buff *) = (void *)BPF_FUNC_get_hash_recalc;
 static __s64 (*const checksum_difference)(const void *from, __u32 from_len, const void *to, __u32 to_len, __u32 seed) =
     (void *)BPF_FUNC_csum_diff;
 
@@ -51,26 +32,6 @@ static __s64 (*const checksum_difference)(const void *from, __u32 from_len, cons
 //   RESET   The connection is closed, and the last packet was a reset.
 // The order matters: packets of flows in the states above OPEN take the ordinary way.
 enum { NEW = 0, OPEN = 1, STRAY = 2, CLOSED = 3, RESET = 4 };
-
-// The outer headers of a flow between a pod and `weave-vx`.
-struct shortcut {
-    __u64 packets;
-    // The agent sets this to the index of the device that leads to the peer. 0 if the flow has no shortcut.
-    __u32 uplink;
-    // The number of leases in a row that did not cover the outer headers.
-    __u32 misses;
-    // Receiving: when other headers may replace `outer`.
-    __u64 kept_until;
-    // Sending: the hash from which the VXLAN device has derived the source port, and the outer packet's priority.
-    __u32 hash, priority;
-    struct outer outer;
-    // The ticket of the packets with these headers, and that of the packet that has begun the lease.
-    volatile __u16 ticket, witnessed_ticket;
-    // Sending: the identification of the next IP header.
-    __u16 next_id;
-    // Receiving: whether a packet waits in the queue of `weave-vx`. Later ones must not overtake it.
-    __u64 is_queued;
-};
 
 struct entry {
     __u64 packets, bytes;
@@ -93,23 +54,6 @@ struct entry {
     __u16 is_translated;
     // This describes the flow, not the packet.
     __u16 state;
-    struct shortcut shortcut;
-};
-
-// A processor forwards one packet after the other. So `witness` sees the packet that `repeat` has passed on last.
-struct scratch {
-    struct packet arrived, later;
-    __u32 awaits_witness;
-    // The key of an array.
-    __u32 index;
-    // The tickets with which the packet has arrived by `weave-vx`, or has left by it.
-    __u16 arrived_ticket, left_ticket;
-    // The `port_and_len` of a segment that waits in the queue of `weave-vx`, to be merged with the following ones.
-    __u32 merging;
-};
-
-struct slot {
-    __u32 hash, packets;
 };
 
 // The offset and the size of each field that the agent uses. A test in ../src/layout.rs requires these lines.
@@ -128,26 +72,24 @@ SHARED(entry, bytes, 8, 8);
 SHARED(entry, translated, 16, 36);
 SHARED(entry, skipped_port, 56, 4);
 SHARED(entry, state, 102, 2);
-SHARED(entry, shortcut.packets, 104, 8);
-SHARED(entry, shortcut.uplink, 112, 4);
-SHARED(entry, shortcut.misses, 116, 4);
+SHARED(peer, uplink, 0, 4);
+SHARED(peer, sending_misses, 4, 4);
+SHARED(peer, receiving_misses, 8, 4);
+SHARED(peer, sending, 16, 6144);
+SHARED(peer, receiving, 6160, 5632);
+SHARED(sending, packets, 0, 8);
+SHARED(receiving, packets, 0, 8);
 SHARED(node, tun, 0, 4);
 SHARED(node, vxlan, 4, 4);
 SHARED(node, vxlan_port, 8, 2);
-_Static_assert(sizeof(struct flow) == 56 && sizeof(struct entry) == 200, "see layout.rs");
+SHARED(node, is_open, 10, 2);
+_Static_assert(sizeof(struct flow) == 56 && sizeof(struct entry) == 104 && sizeof(struct peer) == 11792, "see layout.rs");
 _Static_assert(offsetof(struct packet, v4) - offsetof(struct packet, macs) == ETHERNET_LEN, "no gap in the headers");
 
 struct map SECTION("maps") weave_flows = {
     BPF_MAP_TYPE_HASH, sizeof(struct flow), sizeof(struct entry), MAX_FLOWS, BPF_F_NO_PREALLOC};
-struct map SECTION("maps") weave_slots = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(struct slot), 1 << SLOT_BITS, 0};
-struct map SECTION("maps") weave_scratch = {BPF_MAP_TYPE_PERCPU_ARRAY, sizeof(__u32), sizeof(struct scratch), 1, 0};
-struct map SECTION("maps") weave_reports = {BPF_MAP_TYPE_RINGBUF, 0, 0, 1 << 16, 0};
 // The agent counts the entries of `weave_flows` here, by their ports.
 struct map SECTION("maps") weave_ports = {BPF_MAP_TYPE_ARRAY, sizeof(__u32), sizeof(__u32), PORT_GROUPS, 0};
-
-INLINE struct scratch *own_scratch(void) {
-    return lookup(&weave_scratch, &weave_node.zero);
-}
 
 // Returns whether a packet opens or closes a connection that certainly has no entry. That is much cheaper than a search.
 INLINE int is_of_short_connection(struct __sk_buff *skb, struct scratch *scratch) {
@@ -157,23 +99,6 @@ INLINE int is_of_short_connection(struct __sk_buff *skb, struct scratch *scratch
     scratch->index = BIG_ENDIAN16(ports ^ ports >> 16) % PORT_GROUPS;
     const __u32 *entries = lookup(&weave_ports, &scratch->index);
     return entries && !*entries;
-}
-
-// Reports a busy flow to the agent. Flows that share a slot reset each other's count, but only for one window.
-INLINE void count(struct scratch *scratch, const struct flow *flow) {
-    const struct addresses *addresses = &flow->ends.addresses;
-    __u32 hash = ((__u32)(coarse_time() >> WINDOW_BITS) * GOLDEN_RATIO ^ flow->ends.ports) * GOLDEN_RATIO;
-    hash = (__builtin_bswap32(hash) ^ addresses->source[0] ^ addresses->source[3]) * GOLDEN_RATIO;
-    hash = (__builtin_bswap32(hash) ^ addresses->destination[0] ^ addresses->destination[3]) * GOLDEN_RATIO;
-    hash = (hash ^ flow->device) * GOLDEN_RATIO;
-    scratch->index = hash >> (32 - SLOT_BITS);
-    struct slot *slot = lookup(&weave_slots, &scratch->index);
-    if (!slot)
-        return;
-    const __u32 packets = slot->hash == hash ? slot->packets + 1 : 1;
-    *slot = (struct slot){hash, packets};
-    if (packets >= BUSY_PACKETS && !(packets & (packets - 1)))
-        report(&weave_reports, flow, sizeof(*flow), 0);
 }
 
 // Follows the sequence numbers of a TCP flow. Connection tracking has lost them, and believes each FIN and reset.
@@ -267,40 +192,15 @@ INLINE int forward(struct __sk_buff *skb, const struct entry *entry, __u64 now) 
     return redirect(entry->device, 0);
 }
 
-INLINE __u16 new_ticket(void) {
-    return random_number() | TICKET_BIT;
-}
-
-// Replaces the outer headers. Other processors read the ticket before and after the headers, and so notice a change.
-INLINE void set_outer(struct shortcut *shortcut, const struct outer *outer, __u16 ticket) {
-    shortcut->ticket = 0;
-    KEEP_ORDER();
-    shortcut->outer = *outer;
-    KEEP_ORDER();
-    shortcut->ticket = ticket;
-}
-
-// Notes the outer headers of an arriving packet. They may be forged, and count only when their ticket reaches `weave_witness`.
-// They change at most once per lease, so a flood cannot try all tickets while a true packet waits in a queue.
-INLINE void propose_outer(struct shortcut *shortcut, const struct outer *outer, __u64 now) {
-    if (now < shortcut->kept_until || are_alike(outer, &shortcut->outer))
-        return;
-    shortcut->kept_until = now + LEASE;
-    shortcut->witnessed_ticket = 0;
-    set_outer(shortcut, outer, shortcut->ticket ? (shortcut->ticket + 1) | TICKET_BIT : new_ticket());
-}
-
-// Copies the outer headers into `packet`, and returns whether they apply to it. A packet that is still to be segmented needs the
-// VXLAN device, because BPF cannot ask for an outer checksum in each segment.
-INLINE int copy_outer(struct __sk_buff *skb, struct packet *packet, const struct shortcut *shortcut) {
-    if (!shortcut->witnessed_ticket || skb->gso_size || !has_stated_len(skb, packet) || !has_whole_checksum(packet) ||
-        flow_hash(skb) != shortcut->hash)
-        return 0;
-    const __u16 ticket = shortcut->witnessed_ticket;
-    KEEP_ORDER();
-    packet->outer = shortcut->outer;
-    KEEP_ORDER();
-    return ticket && ticket == shortcut->ticket;
+// Sends a packet for `weave-vx` directly to the uplink. Returns NEXT if its outer flow has no lease.
+INLINE int forward_wrapped(struct __sk_buff *skb, struct packet *packet, const struct entry *entry, __u64 now) {
+    if (entry->device != weave_node.vxlan || !can_wrap(skb, packet))
+        return NEXT;
+    struct peer *peer = lookup(&weave_peers, &packet->macs.destination);
+    if (!peer)
+        return NEXT;
+    skb->priority = entry->priority;
+    return wrap(skb, packet, peer, now);
 }
 
 // Runs where packets arrive from a pod or a peer.
@@ -310,24 +210,18 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
         return NEXT;
     struct packet *packet = &scratch->arrived;
     scratch->awaits_witness = 0;
-    scratch->arrived_ticket = 0;
-    scratch->left_ticket = 0;
-    scratch->merging = 0;
+    if (skb->ifindex == weave_node.vxlan)
+        arrive_by_vxlan(skb, scratch);
     if (is_of_short_connection(skb, scratch) || !read_packet(skb, packet))
         return NEXT;
     struct entry *entry = lookup(&weave_flows, &packet->flow);
-    if (entry && entry->shortcut.uplink && skb->ifindex == weave_node.vxlan) {
-        scratch->arrived_ticket = skb->tc_index;
-        skb->tc_index = 0;
-        entry->shortcut.is_queued = 0;
-    }
     if (entry && packet->flow.protocol == TCP)
         follow(entry, packet);
     if (packet->flags & FIN_SYN_RST)
         return NEXT;
     // The entry of an ended connection is not used, because the next one with these ends has its own verdict and translation.
     if (!entry || entry->state > OPEN) {
-        count(scratch, &packet->flow);
+        count_flow(scratch, &packet->flow);
         return NEXT;
     }
     if (packet->ttl <= 1 || skb->mark)
@@ -340,96 +234,58 @@ SECTION("classifier") int weave_repeat(struct __sk_buff *skb) {
     if (rewrite(skb, packet, entry))
         return DROP;
     account(skb, packet, entry);
-    struct shortcut *shortcut = &entry->shortcut;
-    if (entry->device != weave_node.vxlan || !copy_outer(skb, packet, shortcut) || make_room(skb))
-        return forward(skb, entry, now);
-    if (write_outer(skb, packet, shortcut->next_id++))
-        return DROP;
-    __sync_fetch_and_add(&shortcut->packets, 1);
-    skb->priority = shortcut->priority;
-    return redirect(shortcut->uplink, 0);
+    const int verdict = forward_wrapped(skb, packet, entry, now);
+    return verdict == NEXT ? forward(skb, entry, now) : verdict;
 }
 
-// Returns whether more data follows a TCP segment that the uplink has not merged. `weave-vx` merges such segments.
-INLINE int awaits_merging(struct __sk_buff *skb, const struct packet *packet) {
-    return packet->flow.protocol == TCP && packet->data_len && !(packet->flags & PSH) && !skb->gso_size;
+// Returns the entry whose lease covers an unwrapped packet, or NULL.
+INLINE struct entry *covering_entry(const struct packet *packet, __u64 now) {
+    if (packet->flags & FIN_SYN_RST || packet->ttl <= 1)
+        return NULL;
+    struct entry *entry = lookup(&weave_flows, &packet->flow);
+    return entry && entry->state <= OPEN && is_covered(entry, packet, now) ? entry : NULL;
 }
 
-// Runs where packets arrive by an uplink. It changes a flow's state only for a packet that the lease covers.
+// Runs where packets arrive by an uplink. It changes an inner flow's state only for a packet that both leases cover.
 SECTION("classifier") int weave_unwrap(struct __sk_buff *skb) {
-    if (!is_vxlan(skb) || opening_or_closing(skb, OUTER_LEN))
+    if (!is_vxlan(skb) || !weave_node.is_open)
         return NEXT;
     struct scratch *scratch = own_scratch();
     if (!scratch)
         return NEXT;
-    // A search for each further segment would cost such a stream a tenth of its speed.
-    if ((scratch->merging && scratch->merging == port_and_len(skb)) || !read_vxlan(skb, &scratch->later))
-        return NEXT;
     struct packet *packet = &scratch->later;
-    struct entry *entry = lookup(&weave_flows, &packet->flow);
-    if (!entry || entry->shortcut.uplink != skb->ifindex || entry->state > OPEN || packet->flags & FIN_SYN_RST)
+    // A search for each further segment would cost such a stream a tenth of its speed.
+    if ((scratch->merging && scratch->merging == port_and_len(skb)) || !read_vxlan(skb, packet))
         return NEXT;
-    struct shortcut *shortcut = &entry->shortcut;
     const __u64 now = coarse_time();
-    if (!is_covered(entry, packet, now))
-        propose_outer(shortcut, &packet->outer, now);
-    const __u16 ticket = shortcut->ticket;
-    if (!ticket || !are_alike(&packet->outer, &shortcut->outer) || ticket != shortcut->ticket)
+    struct receiving *outer_flow = unwrap(skb, scratch, packet, now);
+    if (!outer_flow)
         return NEXT;
-    if (ip_checksum(&packet->outer) || !is_udp_checksum_verified(skb, &packet->outer)) {
-        shortcut->is_queued = 1;
-        return NEXT;
-    }
-    // Only the ordinary way copies a router's mark of congestion to the inner header.
-    if (ticket != shortcut->witnessed_ticket || shortcut->is_queued || !is_covered(entry, packet, now) || packet->ttl <= 1 ||
-        (packet->outer.tos ^ outer_tos(packet)) & ECN_BITS || awaits_merging(skb, packet) || remove_outer(skb, packet)) {
-        skb->tc_index = ticket;
-        shortcut->is_queued = 1;
-        scratch->merging = awaits_merging(skb, packet) ? port_and_len(skb) : 0;
-        return NEXT;
-    }
+    struct entry *entry = outer_flow->waiting ? NULL : covering_entry(packet, now);
+    if (!entry)
+        return deliver_to_vxlan(skb, packet, outer_flow);
+    skb->tc_index = 0;
     scratch->awaits_witness = 0;
     if (packet->flow.protocol == TCP)
         follow(entry, packet);
     if (rewrite(skb, packet, entry))
         return DROP;
     account(skb, packet, entry);
-    __sync_fetch_and_add(&shortcut->packets, 1);
     return forward(skb, entry, now);
 }
 
-// Lets a new lease cover the outer headers with which its packet has arrived, or asks `weave_wrapped` for those of a leaving one.
-INLINE void renew_shortcut(struct __sk_buff *skb, struct scratch *scratch, struct shortcut *shortcut) {
-    const int is_received = scratch->arrived.flow.device == weave_node.vxlan, is_sent = skb->ifindex == weave_node.vxlan;
-    shortcut->witnessed_ticket = 0;
-    if (!shortcut->uplink || is_received == is_sent)
-        return;
-    shortcut->misses++;
-    if (is_sent) {
-        scratch->left_ticket = new_ticket();
-        skb->tc_index = scratch->left_ticket;
-    } else if (scratch->arrived_ticket) {
-        shortcut->witnessed_ticket = scratch->arrived_ticket;
-        shortcut->misses = 0;
-    }
-}
-
-// Runs where packets leave to a pod or a peer. It grants a lease if nothing but the expected has happened to the packet.
-SECTION("classifier") int weave_witness(struct __sk_buff *skb) {
-    struct scratch *scratch = own_scratch();
-    if (!scratch || !scratch->awaits_witness)
-        return NEXT;
+// Grants a lease if nothing but the expected has happened to the packet since `weave_repeat` has seen it.
+INLINE void witness(struct __sk_buff *skb, struct scratch *scratch) {
     const struct packet *arrived = &scratch->arrived;
     struct packet *left = &scratch->later;
     struct entry *entry = lookup(&weave_flows, &arrived->flow);
     scratch->awaits_witness = 0;
     if (!entry || !read_packet(skb, left) || !are_equal(&left->flow.ends, &entry->translated))
-        return NEXT;
+        return;
     const __u32 hops = arrived->ttl - left->ttl;
     if (left->flow.protocol != arrived->flow.protocol || left->segment != arrived->segment || hops > 1 ||
         left->dscp != arrived->dscp || skb->mark)
-        return NEXT;
-    renew_shortcut(skb, scratch, &entry->shortcut);
+        return;
     const struct addresses *from = &arrived->flow.ends.addresses, *to = &left->flow.ends.addresses;
     entry->difference = checksum_difference(from, sizeof(*from), to, sizeof(*to), 0);
     entry->is_translated = !are_equal(&arrived->flow.ends, &left->flow.ends);
@@ -440,37 +296,28 @@ SECTION("classifier") int weave_witness(struct __sk_buff *skb) {
     entry->dscp = left->dscp;
     entry->max_segment = left->segment;
     entry->lease_end = coarse_time() + LEASE;
-    return NEXT;
 }
 
-// Runs where packets leave by an uplink. It extends a new lease to the outer headers, if `weave_repeat` would write the same.
+// Runs where packets leave to a pod or a peer.
+SECTION("classifier") int weave_witness(struct __sk_buff *skb) {
+    struct scratch *scratch = own_scratch();
+    if (!scratch)
+        return NEXT;
+    if (scratch->awaits_witness)
+        witness(skb, scratch);
+    return skb->ifindex == weave_node.vxlan ? leave_by_vxlan(skb, scratch) : NEXT;
+}
+
+// Runs where packets leave by an uplink.
 SECTION("classifier") int weave_wrapped(struct __sk_buff *skb) {
     if (!skb->tc_index)
         return NEXT;
     struct scratch *scratch = own_scratch();
-    if (!scratch || skb->tc_index != scratch->left_ticket)
+    if (!scratch || skb->tc_index != scratch->leaving_ticket)
         return NEXT;
-    const __u16 ticket = scratch->left_ticket;
-    scratch->left_ticket = 0;
+    scratch->leaving_ticket = 0;
     skb->tc_index = 0;
-    struct packet *left = &scratch->later;
-    struct entry *entry = lookup(&weave_flows, &scratch->arrived.flow);
-    if (!entry || entry->shortcut.uplink != skb->ifindex || !is_vxlan(skb) || !read_vxlan(skb, left))
-        return NEXT;
-    if (!are_equal(&left->flow.ends, &entry->translated) || differing_bits(&left->macs, &entry->macs, 6) ||
-        left->segment != entry->max_segment || left->outer.tos != outer_tos(left))
-        return NEXT;
-    // The checksum differs if `weave-vx` has no checksum offload. Operators switch that off for cards that get it wrong.
-    if (!skb->gso_size && left->outer.udp_checksum != udp_checksum(left))
-        return NEXT;
-    struct shortcut *shortcut = &entry->shortcut;
-    shortcut->hash = skb->hash;
-    shortcut->priority = skb->priority;
-    // Routers may fragment the packets. With the kernel's number, all flows to a peer would count from the same start.
-    shortcut->next_id = random_number();
-    shortcut->misses = 0;
-    set_outer(shortcut, &left->outer, ticket);
-    shortcut->witnessed_ticket = ticket;
+    witness_sent(skb, scratch);
     return NEXT;
 }
 
@@ -480,6 +327,6 @@ SECTION("classifier") int weave_notice(struct __sk_buff *skb) {
         return NEXT;
     struct scratch *scratch = own_scratch();
     if (scratch && read_packet(skb, &scratch->later) && !(scratch->later.flags & FIN_SYN_RST))
-        count(scratch, &scratch->later.flow);
+        count_flow(scratch, &scratch->later.flow);
     return NEXT;
 }

@@ -9,16 +9,26 @@
 // Keeps clang from merging the reads of two branches into one with a variable offset. Older verifiers allow that only with CAP_PERFMON.
 #define READ_HERE(field) ({ __u32 value = (field); asm volatile("" : "+r"(value)); value; })
 
+// How long the programs repeat what happened to a packet, in nanoseconds.
+#define LEASE 100000000
+
+// The verdicts of TCX.
+enum { NEXT = -1, DROP = 2 };
 enum { ETHERNET_LEN = 14, UDP_LEN = 8, TCP_LEN = 20, UDP_CHECKSUM = 6, TCP_CHECKSUM = 16 };
 enum { MAX_HEADERS_LEN = offsetof(struct ipv6, transport.flags) + 1 };
 
+static long (*const redirect)(__u32 device, __u64 flags) = (void *)BPF_FUNC_redirect;
 static long (*const store)(struct __sk_buff *, __u32 at, const void *from, __u32 len, __u64 flags) =
     (void *)BPF_FUNC_skb_store_bytes;
 static long (*const update_checksum)(struct __sk_buff *, __u32 at, __u64 from, __u64 to, __u64 flags) =
     (void *)BPF_FUNC_l4_csum_replace;
 
+struct mac {
+    __u16 words[3];
+};
+
 struct macs {
-    __u16 words[6];
+    struct mac destination, source;
 };
 
 struct ends {
@@ -69,9 +79,11 @@ struct packet {
 struct node {
     // The index of `weave-tun`.
     __u32 tun;
-    // The index of `weave-vx`. 0 ends the shortcut at once.
+    // The index of `weave-vx`. 0 if the operator has switched the shortcut off.
     __u32 vxlan;
-    __u16 vxlan_port, padding;
+    __u16 vxlan_port;
+    // 0 ends the shortcut at once.
+    __u16 is_open;
     // The key of a map with one entry. On the stack, it would cost a barrier.
     __u32 zero;
 };
@@ -118,7 +130,7 @@ INLINE int copy_start(struct __sk_buff *skb, void *to, __u32 max_len) {
 INLINE int copy_headers(struct __sk_buff *skb, struct packet *packet) {
     if (weave_node.tun == skb->ifindex) {
         packet->link_len = 0;
-        packet->macs = (struct macs){0};
+        __builtin_memset(&packet->macs, 0, sizeof(packet->macs));
         packet->type = skb->protocol;
         return copy_start(skb, &packet->v6, MAX_HEADERS_LEN);
     }

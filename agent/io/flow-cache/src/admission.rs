@@ -32,18 +32,18 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 use weave_kernel::Netlink;
 use weave_kernel::conntrack::{Connection, Tuple};
+use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_proto::Names;
 
+use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port_with};
-use crate::layout::{Entry, Flow, State};
+use crate::layout::{Entry, Flow, Report, State};
 use crate::programs::{Program, Programs};
 use crate::published::{Origin, Published};
-use crate::shortcut::{Shortcut, Underlay};
+use crate::shortcut::Shortcut;
 
 /// The size of the programs' map of flows. Further flows are not cached.
 pub(crate) const MAX_FLOWS: usize = 8192;
-/// After this time, a flow must be busy again, and still meet the requirements.
-const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
 /// The interval between two *ticks*, at which permits end, counters are read, and new devices get their programs.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// The interval between two ticks while there are no permits.
@@ -58,8 +58,8 @@ const TOO_MANY: &str = "there are too many busy flows, and some take the ordinar
 struct Permit {
     expires_at: Instant,
     origin: Origin,
-    /// `None` unless the shortcut is on, and the flow is between a pod and a VXLAN device.
-    underlay: Option<Underlay>,
+    /// Whether the flow arrives or leaves by VXLAN over IPv6, which has no shortcut.
+    has_ipv6_underlay: bool,
     /// The entry as it was last read.
     last_read: Entry,
 }
@@ -105,8 +105,10 @@ pub(crate) struct Admission<'a> {
     bridge: Option<u32>,
     /// `None` if the operator has switched it off.
     shortcut: Option<Shortcut>,
-    /// The number of reports since the last tick, by device.
-    report_counts: BTreeMap<u32, usize>,
+    /// The number of reports since the last tick.
+    report_count: usize,
+    /// Those of them that are about flows, by device.
+    flow_reports: BTreeMap<u32, usize>,
     /// Whether `end_leftover_gaps` has succeeded. It is needed only once.
     has_ended_leftover_gaps: bool,
 }
@@ -127,7 +129,8 @@ impl<'a> Admission<'a> {
             permits: BTreeMap::new(),
             bridge: None,
             shortcut,
-            report_counts: BTreeMap::new(),
+            report_count: 0,
+            flow_reports: BTreeMap::new(),
             has_ended_leftover_gaps: false,
         })
     }
@@ -159,10 +162,12 @@ impl<'a> Admission<'a> {
     }
 
     fn wait(&self, stop_pipe: &PipeReader, ticked_at: Instant) -> Result<Wake> {
-        let is_idle = self.permits.is_empty() && self.report_counts.is_empty() && self.bridge.is_some();
+        let has_permits =
+            !self.permits.is_empty() || self.shortcut.as_ref().is_some_and(Shortcut::has_permits);
+        let is_idle = !has_permits && self.report_count == 0 && self.bridge.is_some();
         let next_tick = ticked_at + if is_idle { IDLE_TICK } else { TICK };
         let until_tick = next_tick.saturating_duration_since(Instant::now());
-        let takes_reports = self.report_counts.values().sum::<usize>() < MAX_REPORTS;
+        let takes_reports = self.report_count < MAX_REPORTS;
 
         let mut files = vec![PollFd::new(stop_pipe, PollFlags::IN)];
         let ipsec = self.shortcut.as_ref().and_then(Shortcut::ipsec);
@@ -225,33 +230,31 @@ impl<'a> Admission<'a> {
     }
 
     fn tick(&mut self, now: Instant) -> Result<()> {
-        self.report_counts.clear();
+        self.report_count = 0;
+        self.flow_reports.clear();
         let attached = self.attach_to_node(now);
-        self.review_uplinks(now);
-        let ended = self.end_permits(now);
+        let ended_peers = self.tick_shortcut(now);
+        let ended_flows = self.end_permits(now);
         self.programs.detach_unused(now);
-        attached.and(ended)
+        attached.and(ended_peers).and(ended_flows)
     }
 
-    /// Checks the uplinks of all permits, and publishes why a flow does not take the shortcut.
-    fn review_uplinks(&mut self, now: Instant) {
-        let Some(shortcut) = &mut self.shortcut else { return };
-        shortcut.clear_findings();
-        for permit in self.permits.values() {
-            if let Some(Underlay::Uplink(uplink)) = permit.underlay {
-                shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
-            }
+    /// Checks the uplinks, publishes the shortcut's status, and ends the expired permits of peers.
+    fn tick_shortcut(&mut self, now: Instant) -> Result<()> {
+        let Some(shortcut) = &mut self.shortcut else { return Ok(()) };
+        shortcut.refresh(&mut self.devices, &mut self.programs, now);
+
+        let mut status = shortcut.status();
+        if status.reason.is_none() && self.permits.values().any(|permit| permit.has_ipv6_underlay) {
+            status.reason = Some("VXLAN to a peer uses IPv6".to_owned());
         }
-        let reason = self
-            .permits
-            .values()
-            .find_map(|permit| shortcut.obstacle(permit.underlay?, permit.last_read.shortcut_misses));
         self.published.send_if_modified(|published| {
-            let Some(status) = &mut published.status.shortcut else { return false };
-            let is_new = status.reason.as_deref() != reason;
-            status.reason = reason.map(str::to_owned);
-            is_new
+            let has_new_reason =
+                published.status.shortcut.as_ref().is_none_or(|old| old.reason != status.reason);
+            published.status.shortcut = Some(status);
+            has_new_reason
         });
+        shortcut.end_permits(&mut self.programs, now)
     }
 
     /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching a program delays all changes of
@@ -268,6 +271,11 @@ impl<'a> Admission<'a> {
         }
         for tunnel in TUNNELS.into_iter().filter_map(Device::named) {
             self.programs.attach(Program::Repeat, &tunnel, now)?;
+            if let Some(shortcut) = &self.shortcut
+                && tunnel.name == VXLAN
+            {
+                shortcut.watch(&tunnel, &mut self.programs, now)?;
+            }
         }
         if !self.has_ended_leftover_gaps {
             self.end_leftover_gaps()?;
@@ -278,14 +286,23 @@ impl<'a> Admission<'a> {
 
     /// Reads the next report, if there is one, and answers it.
     fn read_report(&mut self, now: Instant) -> Result<()> {
-        let Some(flow) = self.programs.next_report() else { return Ok(()) };
-        self.count_report(flow.device)?;
-        self.admit(flow, now)
+        let Some(report) = self.programs.next_report() else { return Ok(()) };
+        self.report_count += 1;
+        match (report, &mut self.shortcut) {
+            (Report::Flow(flow), _) => {
+                self.count_flow_report(flow.device)?;
+                self.admit(flow, now)
+            }
+            (Report::Peer(peer), Some(shortcut)) => {
+                shortcut.admit(peer, &mut self.devices, &mut self.programs, now)
+            }
+            (Report::Peer(_), None) => Ok(()),
+        }
     }
 
     /// Returns an error if the device has exceeded its share of this tick's reports.
-    fn count_report(&mut self, device: u32) -> Result<()> {
-        let reports = self.report_counts.entry(device).or_default();
+    fn count_flow_report(&mut self, device: u32) -> Result<()> {
+        let reports = self.flow_reports.entry(device).or_default();
         *reports += 1;
         ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
         Ok(())
@@ -346,31 +363,17 @@ impl<'a> Admission<'a> {
     fn grant_permit(&mut self, flow: Flow, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
         let Passage { translated, output, .. } = passage;
         let skips_port = self.may_skip_port(output)?;
-        let mut entry = Entry::new(*translated, skips_port.then_some(output.index));
-        let underlay = self.underlay_of(flow, input, passage);
-        if let Some(shortcut) = &mut self.shortcut
-            && let Some(Underlay::Uplink(uplink)) = underlay
-        {
-            shortcut.review(uplink, &mut self.devices, &mut self.programs, now);
-            entry.uplink = uplink;
-        }
-
+        let entry = Entry::new(*translated, skips_port.then_some(output.index));
         self.programs.insert(flow, entry)?;
-        let origin = if input.is_vxlan() { Origin::Vxlan(flow.peer()) } else { Origin::Other };
-        let expires_at = now + PERMIT_LIFETIME;
-        self.permits.insert(flow, Permit { expires_at, origin, underlay, last_read: entry });
-        Ok(())
-    }
 
-    fn underlay_of(&mut self, flow: Flow, input: &Device, passage: &Passage) -> Option<Underlay> {
-        let shortcut = self.shortcut.as_mut()?;
-        if input.is_port && passage.output.is_vxlan() {
-            Some(shortcut.underlay_to(&self.devices, &passage.output, passage.translated.destination))
-        } else if input.is_vxlan() && passage.output.is_port {
-            Some(shortcut.underlay_to(&self.devices, input, flow.tuple().source))
-        } else {
-            None
-        }
+        let permit = Permit {
+            expires_at: now + PERMIT_LIFETIME,
+            origin: if input.is_vxlan() { Origin::Vxlan(flow.peer()) } else { Origin::Other },
+            has_ipv6_underlay: input.name == VXLAN6 || output.name == VXLAN6,
+            last_read: entry,
+        };
+        self.permits.insert(flow, permit);
+        Ok(())
     }
 
     fn connection_of(&self, flow: Flow) -> Result<Option<Connection>> {

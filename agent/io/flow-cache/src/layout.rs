@@ -1,6 +1,6 @@
-//! The key (`Flow`) and the value (`Entry`) of the flow cache's BPF map, as `bpf/cache.c` declares them.
+//! The keys and values of the flow cache's BPF maps, as the programs declare them.
 //!
-//! That file asserts the place of each shared field when it is compiled, and a test compares its assertions with these types.
+//! `bpf/cache.c` asserts the place of each shared field when it is compiled, and a test compares its assertions with these types.
 
 #![expect(unsafe_code, reason = "the kernel copies keys and values as bytes")]
 
@@ -17,16 +17,21 @@ const IPV4: [u8; 2] = [8, 0];
 /// The size of the map that counts the entries by their ports. Even a full cache leaves most groups empty.
 const PORT_GROUPS: u16 = 16384;
 
+/// The number of leases for outer headers that a peer has in each direction.
+const OUTER_FLOWS: usize = 64;
+
 /// What the programs know about the node.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 pub(crate) struct Node {
     /// The index of the TUN device, whose packets have no Ethernet header.
     pub(crate) tun: u32,
-    /// The index of the VXLAN device. 0 while no flow may take the shortcut.
+    /// The index of the VXLAN device. 0 if the operator has switched the shortcut off.
     pub(crate) vxlan: u32,
     pub(crate) vxlan_port: [u8; 2],
-    _zero: [u8; 6],
+    /// 1 while packets may take the shortcut, and otherwise 0.
+    pub(crate) is_open: u16,
+    _zero: u32,
 }
 
 // SAFETY: the type has only integers, and no padding between or behind them.
@@ -77,13 +82,6 @@ pub(crate) struct Flow {
 unsafe impl Pod for Flow {}
 
 impl Flow {
-    /// Reads a report of the programs. `None` if it has another length.
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let bytes: [u8; size_of::<Self>()] = bytes.try_into().ok()?;
-        // SAFETY: any bytes are a valid value of a `Pod`.
-        Some(unsafe { std::mem::transmute::<[u8; size_of::<Self>()], Self>(bytes) })
-    }
-
     /// Returns the sender of a flow that arrives by VXLAN.
     pub(crate) fn peer(&self) -> PeerName {
         PeerName::from_bits(self.macs[1])
@@ -110,6 +108,27 @@ impl Flow {
     fn address(&self, octets: [u8; 16]) -> IpAddr {
         let [a, b, c, d, ..] = octets;
         if self.ether_type == IPV4 { IpAddr::from([a, b, c, d]) } else { IpAddr::from(octets) }
+    }
+}
+
+/// What the programs have found to be busy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Report {
+    Flow(Flow),
+    /// Many VXLAN packets come from this peer, or go to it.
+    Peer(PeerName),
+}
+
+impl Report {
+    /// Returns `None` if the bytes have the length of no report, or a MAC address that no peer can have.
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        if let Ok(mac) = bytes.try_into() {
+            return PeerName::from_mac(mac).map(Self::Peer);
+        }
+        let bytes: [u8; size_of::<Flow>()] = bytes.try_into().ok()?;
+        // SAFETY: any bytes are a valid value of a `Pod`.
+        let flow = unsafe { std::mem::transmute::<[u8; size_of::<Flow>()], Flow>(bytes) };
+        Some(Self::Flow(flow))
     }
 }
 
@@ -150,13 +169,6 @@ pub(crate) struct Entry {
     skipped_port: u32,
     _lease: [u16; 21],
     state: u16,
-    /// How many of the packets have taken the shortcut.
-    pub(crate) shortcut_packets: u64,
-    /// The index of the only device on which the flow may take the shortcut. 0 for none.
-    pub(crate) uplink: u32,
-    /// The number of leases in a row that did not cover the outer headers.
-    pub(crate) shortcut_misses: u32,
-    _outer: [u64; 10],
 }
 
 // SAFETY: the type has only integers, and no padding between or behind them.
@@ -179,18 +191,93 @@ impl Entry {
     }
 }
 
+/// An outer flow to a peer.
+#[derive(Debug, Clone, Copy, Default)]
+#[repr(C)]
+struct Sending {
+    packets: u64,
+    _lease: [u64; 11],
+}
+
+/// An outer flow from a peer.
+#[derive(Debug, Clone, Copy, Default)]
+#[repr(C)]
+struct Receiving {
+    packets: u64,
+    _lease: [u64; 10],
+}
+
+/// What the BPF programs know about a peer whose packets may take the shortcut.
+#[derive(Debug, Clone, Copy)]
+#[repr(C)]
+pub(crate) struct PeerEntry {
+    uplink: u32,
+    sending_misses: u32,
+    receiving_misses: u32,
+    _padding: u32,
+    sending: [Sending; OUTER_FLOWS],
+    receiving: [Receiving; OUTER_FLOWS],
+}
+
+// SAFETY: the type has only integers, and no padding between or behind them.
+unsafe impl Pod for PeerEntry {}
+
+/// The packets that have taken the shortcut.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ShortcutCounts {
+    pub(crate) sent: u64,
+    pub(crate) received: u64,
+}
+
+impl PeerEntry {
+    /// Creates an entry without leases. The programs grant them only on the device with the index `uplink`.
+    pub(crate) fn new(uplink: u32) -> Self {
+        Self {
+            uplink,
+            sending_misses: 0,
+            receiving_misses: 0,
+            _padding: 0,
+            sending: [Sending::default(); OUTER_FLOWS],
+            receiving: [Receiving::default(); OUTER_FLOWS],
+        }
+    }
+
+    pub(crate) fn counts(&self) -> ShortcutCounts {
+        ShortcutCounts {
+            sent: self.sending.iter().map(|flow| flow.packets).sum(),
+            received: self.receiving.iter().map(|flow| flow.packets).sum(),
+        }
+    }
+
+    /// Returns how many packets in a row should have begun a lease and did not, in the worse direction.
+    pub(crate) fn misses(&self) -> u32 {
+        self.sending_misses.max(self.receiving_misses)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::mem::offset_of;
 
+    use weave_kernel::names::VXLAN_SOURCE_PORTS;
+
     use super::*;
     use crate::BUSY_PACKETS;
     use crate::admission::MAX_FLOWS;
+    use crate::shortcut::MAX_PEERS;
+
+    const SOURCES: [&str; 3] =
+        [include_str!("../bpf/cache.c"), include_str!("../bpf/busy.h"), include_str!("../bpf/shortcut.h")];
+
+    fn size_of_field<T, F>(_field_of: fn(&T) -> &F) -> usize {
+        size_of::<F>()
+    }
 
     /// Returns the line by which the C source asserts the place of a field.
     macro_rules! shared {
         ($type:ident.$field:ident, $in_c:literal) => {{
-            let (offset, size) = (offset_of!($type, $field), size_of_val(&$type::default().$field));
+            let offset = offset_of!($type, $field);
+            let size = size_of_field(|value: &$type| &value.$field);
             format!("SHARED({}, {offset}, {size});", $in_c)
         }};
     }
@@ -212,23 +299,30 @@ mod tests {
             shared!(Entry.translated, "entry, translated"),
             shared!(Entry.skipped_port, "entry, skipped_port"),
             shared!(Entry.state, "entry, state"),
-            shared!(Entry.shortcut_packets, "entry, shortcut.packets"),
-            shared!(Entry.uplink, "entry, shortcut.uplink"),
-            shared!(Entry.shortcut_misses, "entry, shortcut.misses"),
+            shared!(PeerEntry.uplink, "peer, uplink"),
+            shared!(PeerEntry.sending_misses, "peer, sending_misses"),
+            shared!(PeerEntry.receiving_misses, "peer, receiving_misses"),
+            shared!(PeerEntry.sending, "peer, sending"),
+            shared!(PeerEntry.receiving, "peer, receiving"),
+            shared!(Sending.packets, "sending, packets"),
+            shared!(Receiving.packets, "receiving, packets"),
             shared!(Node.tun, "node, tun"),
             shared!(Node.vxlan, "node, vxlan"),
             shared!(Node.vxlan_port, "node, vxlan_port"),
-            format!(
-                "_Static_assert(sizeof(struct flow) == {} && sizeof(struct entry) == {},",
-                size_of::<Flow>(),
-                size_of::<Entry>()
-            ),
+            shared!(Node.is_open, "node, is_open"),
+            format!("sizeof(struct flow) == {} ", size_of::<Flow>()),
+            format!("sizeof(struct entry) == {} ", size_of::<Entry>()),
+            format!("sizeof(struct peer) == {},", size_of::<PeerEntry>()),
             format!("enum {{ {} }};", states.join(", ")),
             format!("#define BUSY_PACKETS {BUSY_PACKETS}\n"),
             format!("#define MAX_FLOWS {MAX_FLOWS}\n"),
             format!("#define PORT_GROUPS {PORT_GROUPS}\n"),
+            format!("#define MAX_PEERS {MAX_PEERS}\n"),
+            format!("#define FIRST_SOURCE_PORT {}\n", VXLAN_SOURCE_PORTS.start()),
+            format!("#define LAST_SOURCE_PORT {}\n", VXLAN_SOURCE_PORTS.end()),
+            format!("#define OUTER_FLOWS {OUTER_FLOWS}\n"),
         ] {
-            assert!(include_str!("../bpf/cache.c").contains(&line), "bpf/cache.c lacks {line}");
+            assert!(SOURCES.iter().any(|source| source.contains(&line)), "the programs lack {line}");
         }
     }
 
@@ -246,10 +340,17 @@ mod tests {
             let start =
                 [&7u32.to_ne_bytes()[..], &[1; 6], &[2; 6], &ether_type, &6u16.to_ne_bytes()].concat();
             let report = [start, padded(source), padded(destination), vec![0x12, 0x34, 0, 80]].concat();
-            let flow = Flow::from_bytes(&report).unwrap();
+            let Some(Report::Flow(flow)) = Report::from_bytes(&report) else { panic!("no flow") };
             assert_eq!((flow.device, flow.peer(), flow.tuple()), (7, PeerName::from_bits([2; 6]), tuple));
             assert_eq!(Entry::new(tuple, None).translated, flow.ends);
-            assert_eq!(Flow::from_bytes(&report[1..]), None);
+            assert_eq!(Report::from_bytes(&report[1..]), None);
         }
+    }
+
+    #[test]
+    fn report_of_a_peer_needs_the_address_of_one() {
+        let peer = PeerName::from_bits([2; 6]);
+        assert_eq!(Report::from_bytes(&peer.mac()), Some(Report::Peer(peer)));
+        assert_eq!(Report::from_bytes(&weave_kernel::names::probe_mac(peer).0), None);
     }
 }

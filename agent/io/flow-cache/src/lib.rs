@@ -15,7 +15,8 @@
 //!    After the lease, step 3 follows again.
 //!
 //! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the agent's process.
-//! docs/adr/0023 has the reasons. Between nodes, a lease can also cover the outer headers of VXLAN ([`shortcut`]).
+//! docs/adr/0023 has the reasons. The outer headers of VXLAN have leases of their own, which also serve short
+//! connections ([`shortcut`]).
 //!
 //! The crate also loads the agent's only other program, which serves encrypted tunnels ([`steering`]).
 
@@ -50,8 +51,11 @@ use self::programs::Programs;
 use self::published::Published;
 use self::shortcut::Shortcut;
 
-/// A flow can be busy only after its pod has sent or received this many packets. `bpf/cache.c` has the same constant.
+/// A flow can be busy only after its pod has sent or received this many packets. `bpf/busy.h` has the same constant.
 const BUSY_PACKETS: u64 = 64;
+
+/// After this time, a flow or a peer must be busy again, and still meet the requirements.
+const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// How long a node without a busy pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
 /// lock for devices. A new node needs both to join the mesh and to attach its first pods.

@@ -11,9 +11,10 @@ use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
 use weave_kernel::sys::{self, TcxHook};
+use weave_proto::PeerName;
 
 use crate::devices::Device;
-use crate::layout::{Entry, Flow, Node};
+use crate::layout::{Entry, Flow, Node, PeerEntry, Report};
 
 /// How long a program stays on a device after it was last needed.
 const PROGRAM_LIFETIME: Duration = Duration::from_secs(60);
@@ -23,13 +24,13 @@ const PROGRAM_LIFETIME: Duration = Duration::from_secs(60);
 pub(crate) enum Program {
     /// Counts the arriving packets of each flow, and forwards those with a lease.
     Repeat,
-    /// Gives a flow its lease when a packet leaves as expected.
+    /// Gives a flow its lease when a packet leaves as expected. On `weave-vx`, it also adds the outer headers that have a lease.
     Witness,
     /// Runs on the bridge, and reports busy flows of the pods whose ports have no program yet.
     Notice,
-    /// Runs on an uplink, removes the outer headers of packets with a lease, and forwards them.
+    /// Runs on an uplink, and removes the outer headers that have a lease.
     Unwrap,
-    /// Runs on an uplink, and notes the outer headers of a packet that `Witness` has seen.
+    /// Runs on an uplink, and gives the outer headers of a packet that `Witness` has seen their lease.
     Wrapped,
 }
 
@@ -67,8 +68,10 @@ pub(crate) struct Programs {
     flows: HashMap<MapData, Flow, Entry>,
     /// The number of entries by [`Flow::port_group`].
     ports: Array<MapData, u32>,
+    /// The entries of busy peers, by the address of their VXLAN device.
+    peers: HashMap<MapData, [u8; 6], PeerEntry>,
     node: Array<MapData, Node>,
-    /// The busy flows.
+    /// The busy flows and peers.
     pub(crate) reports: RingBuf<MapData>,
     /// The attached programs by the device's index.
     attached: BTreeMap<(u32, Program), Attachment>,
@@ -87,14 +90,15 @@ impl Programs {
         let flows = map("weave_flows")?.try_into()?;
         let reports = map("weave_reports")?.try_into()?;
         let ports = map("weave_ports")?.try_into()?;
+        let peers = map("weave_peers")?.try_into()?;
         let node = map(".data.weave")?.try_into()?;
         check_support()?;
-        Ok(Self { object, flows, ports, node, reports, attached: BTreeMap::new() })
+        Ok(Self { object, flows, ports, peers, node, reports, attached: BTreeMap::new() })
     }
 
-    /// Returns the next busy flow. `None` if no report waits.
-    pub(crate) fn next_report(&mut self) -> Option<Flow> {
-        Flow::from_bytes(&self.reports.next()?)
+    /// Returns `None` if no report waits, or the next one is invalid.
+    pub(crate) fn next_report(&mut self) -> Option<Report> {
+        Report::from_bytes(&self.reports.next()?)
     }
 
     /// Returns `None` if the flow has no entry, which is the only way in which this lookup fails.
@@ -119,6 +123,19 @@ impl Programs {
         let group = flow.port_group();
         let entries = self.ports.get(&group, 0)?.saturating_add_signed(change);
         self.ports.set(group, entries, 0).context("cannot count a flow")
+    }
+
+    /// Returns `None` if the peer has no entry, which is the only way in which this lookup fails.
+    pub(crate) fn peer_entry(&self, peer: PeerName) -> Option<PeerEntry> {
+        self.peers.get(&peer.mac(), 0).ok()
+    }
+
+    pub(crate) fn insert_peer(&mut self, peer: PeerName, entry: &PeerEntry) -> Result<()> {
+        self.peers.insert(peer.mac(), entry, 0).context("cannot add a peer")
+    }
+
+    pub(crate) fn remove_peer(&mut self, peer: PeerName) -> Result<()> {
+        self.peers.remove(&peer.mac()).context("cannot remove a peer")
     }
 
     /// Changes what the programs know about the node.

@@ -38,15 +38,8 @@ impl Published {
     pub(crate) fn add_traffic(&mut self, origin: Origin, before: &Entry, after: &Entry) {
         let packets = after.traffic().packets.saturating_sub(before.traffic().packets);
         let bytes = after.traffic().bytes.saturating_sub(before.traffic().bytes);
-        let shortcut_packets = after.shortcut_packets.saturating_sub(before.shortcut_packets);
 
         self.status.packets += packets;
-        if let Some(shortcut) = &mut self.status.shortcut {
-            match origin {
-                Origin::Vxlan(_) => shortcut.received += shortcut_packets,
-                Origin::Other => shortcut.sent += shortcut_packets,
-            }
-        }
         if let Origin::Vxlan(peer) = origin
             && packets > 0
         {

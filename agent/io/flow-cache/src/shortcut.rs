@@ -1,13 +1,19 @@
-//! Decides where cached packets may take the *shortcut*: between a pod and the uplink, past `weave-vx` and the outer IP layer.
+//! Decides where packets may take the *shortcut*: past the VXLAN device and the outer IP layer.
 //!
 //! ```text
-//!   port ── repeat ─┬─ … witness ── weave-vx ── routes, firewall, IPsec ── wrapped ─┬─ qdisc ── uplink
-//!                   └─ lease: adds the outer headers that `wrapped` has seen ───────┘
-//!   uplink ── unwrap ─┬─ firewall, IPsec, UDP ── weave-vx ── repeat … witness ─┬─ pod
-//!                     └─ lease: removes the same outer headers ────────────────┘
+//!   … ── witness ─┬─ weave-vx ── routes, firewall, IPsec ── wrapped ─┬─ qdisc ── uplink
+//!                 └─ lease: adds the headers that `wrapped` has seen ┘
+//!   uplink ── unwrap ─┬─ firewall, IPsec, UDP, VXLAN ───┬─ weave-vx ── repeat ── …
+//!                     └─ lease: removes the same headers ┘
 //! ```
-//! The packet that begins a lease passes all of the upper line. So routes, neighbours and firewalls decide about the outer headers,
-//! too. This module checks what that packet cannot show. An uplink has the two programs only while all of this holds:
+//! A lease belongs to an *outer flow*: the VXLAN packets to or from one peer that have the same source port. `weave-vx` has few source
+//! ports, so short connections share these leases. Their inner packets take the ordinary way. If the inner flow has a lease, too,
+//! `repeat` and `unwrap` apply both, and the packet passes directly between the pod and the uplink.
+//!
+//! The programs (`bpf/shortcut.h`) report each peer with many packets, and this module answers with a *permit* for ten seconds.
+//!
+//! The packet that begins a lease passes all of the upper line. So routes, neighbours and firewalls decide about the outer headers.
+//! This module checks what that packet cannot show. An uplink has its two programs only while all of this holds:
 //!
 //! - The node has no IPsec policy. A card may encrypt a packet after `wrapped`, and a decrypted one passes `unwrap` like a plain one.
 //! - The uplink is plain Ethernet.
@@ -15,29 +21,36 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_kernel::names::VXLAN;
+use weave_proto::PeerName;
+use weave_proto::local::status::ShortcutStatus;
 
+use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs};
 use crate::ipsec::Ipsec;
+use crate::layout::{PeerEntry, ShortcutCounts};
 use crate::notifications::Notifications;
 use crate::programs::{Program, Programs};
 use crate::uplink;
 
+/// The size of the programs' map of peers. The packets of further peers pass `weave-vx`.
+pub(crate) const MAX_PEERS: usize = 1024;
+/// The programs of an uplink.
 const PROGRAMS: [Program; 2] = [Program::Unwrap, Program::Wrapped];
-/// After so many leases without the outer headers, the status reports a flow. A changed route costs one or two.
-const MAX_MISSES: u32 = 5;
+/// If more packets in a row have failed to begin a lease, the status says so. A changed route costs a few.
+const MAX_MISSES: u32 = 64;
 
-/// How the VXLAN packets of a flow reach the other node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Underlay {
-    /// By IPv4, and the device with this index.
-    Uplink(u32),
-    Ipv6,
-    Unknown,
+/// What the agent knows about a busy peer.
+struct Permit {
+    expires_at: Instant,
+    /// The index of the device that leads to the peer. `None` if it is unknown. The peer then has no entry in the programs' map.
+    uplink: Option<u32>,
+    /// The counters of the peer's entry, as they were last read.
+    counts: ShortcutCounts,
+    misses: u32,
 }
 
 /// The result of checking an uplink.
@@ -48,25 +61,30 @@ enum Review {
     Closed { reason: String },
 }
 
-/// The two devices between which the shortcut runs.
-struct Ends {
-    vxlan: Device,
-    uplink: Device,
-}
-
 pub(crate) struct Shortcut {
     vxlan_port: u16,
     /// An error closes the shortcut on all uplinks, and is reported for each.
     ipsec: io::Result<Ipsec>,
-    /// The underlays that were found since the last tick, by the peer's gateway.
-    underlays: BTreeMap<Ipv4Addr, Underlay>,
-    /// The uplinks that were checked since the last tick.
+    permits: BTreeMap<PeerName, Permit>,
+    /// The uplinks that were checked at the last tick or since, by index.
     reviews: BTreeMap<u32, Review>,
+    /// The packets of all peers since the agent's start.
+    totals: ShortcutCounts,
 }
 
 impl Shortcut {
     pub(crate) fn new(vxlan_port: u16) -> Self {
-        Self { vxlan_port, ipsec: Ipsec::open(), underlays: BTreeMap::new(), reviews: BTreeMap::new() }
+        Self {
+            vxlan_port,
+            ipsec: Ipsec::open(),
+            permits: BTreeMap::new(),
+            reviews: BTreeMap::new(),
+            totals: ShortcutCounts::default(),
+        }
+    }
+
+    pub(crate) fn has_permits(&self) -> bool {
+        !self.permits.is_empty()
     }
 
     /// Returns what becomes readable when [`Self::suspend`] must be called.
@@ -74,44 +92,106 @@ impl Shortcut {
         self.ipsec.as_ref().ok().map(|ipsec| &ipsec.changes)
     }
 
-    /// Ends the shortcut of all flows, also within their leases, until an uplink passes the checks again.
+    /// Ends the shortcut of all peers, also within their leases, until an uplink passes the checks again.
     pub(crate) fn suspend(&self, programs: &mut Programs) -> Result<()> {
-        let suspended = programs.update_node(|node| node.vxlan = 0);
+        let suspended = programs.update_node(|node| node.is_open = 0);
         if let Some(ipsec) = self.ipsec() {
             ipsec.discard();
         }
         suspended
     }
 
-    /// Makes the next calls ask the kernel again.
-    pub(crate) fn clear_findings(&mut self) {
-        self.underlays.clear();
-        self.reviews.clear();
+    /// Makes the programs on `weave-vx` report busy peers. `Repeat` is there already.
+    pub(crate) fn watch(&self, vxlan: &Device, programs: &mut Programs, now: Instant) -> Result<()> {
+        programs.attach(Program::Witness, vxlan, now)?;
+        programs.update_node(|node| {
+            node.vxlan = vxlan.index;
+            node.vxlan_port = self.vxlan_port.to_be_bytes();
+        })
     }
 
-    /// Returns the underlay to a pod behind a VXLAN device.
-    pub(crate) fn underlay_to(&mut self, devices: &Devices, vxlan: &Device, pod: IpAddr) -> Underlay {
-        if vxlan.name != VXLAN {
-            return Underlay::Ipv6;
-        }
-        let route = devices.netlink();
-        let Some(gateway) = uplink::gateway_to(route, pod) else { return Underlay::Unknown };
-        let find = || uplink::index_for(route, vxlan, gateway).map_or(Underlay::Unknown, Underlay::Uplink);
-        *self.underlays.entry(gateway).or_insert_with(find)
-    }
-
-    /// Gives an uplink its programs if it passes the checks, and takes them away otherwise. Does so once per tick.
-    pub(crate) fn review(
+    /// Gives a busy peer a permit, unless it has one.
+    pub(crate) fn admit(
         &mut self,
-        uplink: u32,
+        peer: PeerName,
         devices: &mut Devices,
         programs: &mut Programs,
         now: Instant,
-    ) {
+    ) -> Result<()> {
+        if self.permits.contains_key(&peer) {
+            return Ok(());
+        }
+        ensure!(self.permits.len() < MAX_PEERS, "there are too many busy peers, and some have no shortcut");
+        let Some(vxlan) = Device::named(VXLAN) else { return Ok(()) };
+
+        let uplink = uplink::index_for(devices.netlink(), &vxlan, peer);
+        if let Some(uplink) = uplink {
+            self.review(uplink, devices, programs, now);
+            programs.insert_peer(peer, &PeerEntry::new(uplink))?;
+        }
+        let expires_at = now + PERMIT_LIFETIME;
+        self.permits
+            .insert(peer, Permit { expires_at, uplink, counts: ShortcutCounts::default(), misses: 0 });
+        Ok(())
+    }
+
+    /// Checks the uplinks of all permits again, and reads the peers' counters.
+    pub(crate) fn refresh(&mut self, devices: &mut Devices, programs: &mut Programs, now: Instant) {
+        self.reviews.clear();
+        let uplinks: Vec<u32> = self.permits.values().filter_map(|permit| permit.uplink).collect();
+        for uplink in uplinks {
+            self.review(uplink, devices, programs, now);
+        }
+
+        for (&peer, permit) in &mut self.permits {
+            let Some(entry) = programs.peer_entry(peer) else { continue };
+            let counts = entry.counts();
+            self.totals.sent += counts.sent.saturating_sub(permit.counts.sent);
+            self.totals.received += counts.received.saturating_sub(permit.counts.received);
+            permit.counts = counts;
+            permit.misses = entry.misses();
+        }
+    }
+
+    /// Ends the permits that have expired. The programs report a peer again if it is still busy.
+    pub(crate) fn end_permits(&mut self, programs: &mut Programs, now: Instant) -> Result<()> {
+        let mut result = Ok(());
+        for (peer, permit) in self.permits.extract_if(.., |_, permit| permit.expires_at <= now) {
+            if permit.uplink.is_some() {
+                let removed = programs.remove_peer(peer);
+                result = result.and(removed);
+            }
+        }
+        result
+    }
+
+    /// Returns the counters, and the first reason why a busy peer has no shortcut.
+    pub(crate) fn status(&self) -> ShortcutStatus {
+        let reason = self.permits.values().find_map(|permit| self.obstacle(permit));
+        ShortcutStatus {
+            reason: reason.map(str::to_owned),
+            sent: self.totals.sent,
+            received: self.totals.received,
+        }
+    }
+
+    fn obstacle(&self, permit: &Permit) -> Option<&str> {
+        const CHANGED: &str =
+            "a rule or a route marks, changes or diverts VXLAN packets, or checksum offload is off";
+        let Some(uplink) = permit.uplink else { return Some("the uplink to a peer is unknown") };
+        match self.reviews.get(&uplink)? {
+            Review::Closed { reason } => Some(reason),
+            Review::Open if permit.misses > MAX_MISSES => Some(CHANGED),
+            Review::Open => None,
+        }
+    }
+
+    /// Gives an uplink its programs if it passes the checks, and takes them away otherwise. Does so once per tick.
+    fn review(&mut self, uplink: u32, devices: &mut Devices, programs: &mut Programs, now: Instant) {
         if self.reviews.contains_key(&uplink) {
             return;
         }
-        let opened = self.check(uplink, devices, programs).and_then(|ends| self.open(&ends, programs, now));
+        let opened = self.check(uplink, devices, programs).and_then(|device| open(&device, programs, now));
         let review = match opened {
             Ok(()) => Review::Open,
             Err(error) => {
@@ -124,23 +204,8 @@ impl Shortcut {
         self.reviews.insert(uplink, review);
     }
 
-    /// Returns why a flow does not take the shortcut. `misses` is from its entry.
-    pub(crate) fn obstacle(&self, underlay: Underlay, misses: u32) -> Option<&str> {
-        const CHANGED: &str =
-            "a rule or a route marks, changes or diverts VXLAN packets, or checksum offload is off";
-        match underlay {
-            Underlay::Ipv6 => Some("VXLAN to a peer uses IPv6"),
-            Underlay::Unknown => Some("the uplink to a peer is unknown"),
-            Underlay::Uplink(index) => match self.reviews.get(&index)? {
-                Review::Closed { reason } => Some(reason),
-                Review::Open if misses > MAX_MISSES => Some(CHANGED),
-                Review::Open => None,
-            },
-        }
-    }
-
-    /// Returns the devices of an uplink's shortcut, or an error with the first requirement that they do not meet.
-    fn check(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Ends> {
+    /// Returns the uplink with this index, or an error with the first requirement that is not met.
+    fn check(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Device> {
         const UNREADABLE: &str = "cannot read the IPsec policies";
         let ipsec = self.ipsec.as_ref().map_err(|error| anyhow!("{UNREADABLE}: {error}"))?;
         ensure!(!ipsec.has_policies().context(UNREADABLE)?, "the node has IPsec policies");
@@ -151,17 +216,14 @@ impl Shortcut {
         for device in [&vxlan, &uplink] {
             ensure!(!programs.has_others_on(device)?, "{} has another BPF program", device.name);
         }
-        Ok(Ends { vxlan, uplink })
+        Ok(uplink)
     }
+}
 
-    /// Attaches the programs to the uplink, and lets flows take the shortcut.
-    fn open(&self, ends: &Ends, programs: &mut Programs, now: Instant) -> Result<()> {
-        for program in PROGRAMS {
-            programs.attach(program, &ends.uplink, now)?;
-        }
-        programs.update_node(|node| {
-            node.vxlan = ends.vxlan.index;
-            node.vxlan_port = self.vxlan_port.to_be_bytes();
-        })
+/// Attaches the programs to an uplink, and lets packets take the shortcut.
+fn open(uplink: &Device, programs: &mut Programs, now: Instant) -> Result<()> {
+    for program in PROGRAMS {
+        programs.attach(program, uplink, now)?;
     }
+    programs.update_node(|node| node.is_open = 1)
 }

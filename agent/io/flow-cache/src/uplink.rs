@@ -1,8 +1,8 @@
-//! Finds the *uplink* for a pod of another node: the device by which the VXLAN packets for that pod leave.
+//! Finds the *uplink* for a peer: the device by which the VXLAN packets for that peer leave.
 //!
-//! A failed lookup gives `None`, whatever its cause. The flow then takes no shortcut, and the status reports an unknown uplink.
+//! A failed lookup gives `None`, whatever its cause. The peer then has no shortcut, and the status reports an unknown uplink.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,75 +10,36 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerTyp
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::Netlink;
+use weave_proto::PeerName;
 
 use crate::devices::Device;
 
-/// Returns the gateway of the route to a pod. Each peer has its own.
-pub(crate) fn gateway_to(route: &Netlink, pod: IpAddr) -> Option<Ipv4Addr> {
-    // A pod's IPv6 address ends with its IPv4 address.
-    let pod = match pod {
-        IpAddr::V4(address) => address,
-        IpAddr::V6(address) => Ipv4Addr::from_bits(address.to_bits() as u32),
-    };
-    let mut request = RouteMessage::default();
-    request.header.address_family = AddressFamily::Inet;
-    request.header.destination_prefix_length = 32;
-    request.attributes.push(RouteAttribute::Destination(RouteAddress::Inet(pod)));
-    let Ok(RouteNetlinkMessage::NewRoute(found)) = route.find(RouteNetlinkMessage::GetRoute(request)) else {
-        return None;
-    };
-    found.attributes.into_iter().find_map(|attribute| {
-        let RouteAttribute::Gateway(RouteAddress::Inet(gateway)) = attribute else { return None };
-        Some(gateway)
-    })
+/// Returns the index of a peer's uplink. Follows its FDB entry, and the route to the address in that entry.
+pub(crate) fn index_for(route: &Netlink, vxlan: &Device, peer: PeerName) -> Option<u32> {
+    let endpoint = tunnel_endpoint_of(route, vxlan, peer)?;
+    route.output_index(None, endpoint.into()).ok().flatten()
 }
 
-/// Returns the index of the uplink for a gateway. Follows its neighbour entry, the FDB entry, and the route to the peer.
-pub(crate) fn index_for(route: &Netlink, vxlan: &Device, gateway: Ipv4Addr) -> Option<u32> {
-    let mac = mac_of(route, vxlan, gateway)?;
-    let peer = tunnel_endpoint_of(route, vxlan, mac)?;
-    route.output_index(None, peer.into()).ok().flatten()
-}
-
-/// Returns the MAC address in the neighbour entry of a gateway.
-fn mac_of(route: &Netlink, vxlan: &Device, gateway: Ipv4Addr) -> Option<Vec<u8>> {
-    let mut request = NeighbourMessage::default();
-    request.header.family = AddressFamily::Inet;
-    request.header.ifindex = vxlan.index;
-    request.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(gateway)));
-
-    for attribute in find_neighbour(route, request)?.attributes {
-        if let NeighbourAttribute::LinkLayerAddress(mac) = attribute {
-            return Some(mac);
-        }
-    }
-    None
-}
-
-/// Returns the peer's address in the FDB entry of a MAC address.
-fn tunnel_endpoint_of(route: &Netlink, vxlan: &Device, mac: Vec<u8>) -> Option<Ipv4Addr> {
+/// Returns the address in a peer's FDB entry.
+fn tunnel_endpoint_of(route: &Netlink, vxlan: &Device, peer: PeerName) -> Option<Ipv4Addr> {
     let mut request = NeighbourMessage::default();
     request.header.family = AddressFamily::Bridge;
     request.header.flags = NeighbourFlags::Own;
     request.header.ifindex = vxlan.index;
-    request.attributes.push(NeighbourAttribute::LinkLayerAddress(mac));
+    request.attributes.push(NeighbourAttribute::LinkLayerAddress(peer.mac().to_vec()));
 
-    for attribute in find_neighbour(route, request)?.attributes {
+    let Ok(RouteNetlinkMessage::NewNeighbour(found)) = route.find(RouteNetlinkMessage::GetNeighbour(request))
+    else {
+        return None;
+    };
+    for attribute in found.attributes {
         if let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute {
             return <[u8; 4]>::try_from(octets).ok().map(Ipv4Addr::from);
         }
     }
     None
-}
-
-fn find_neighbour(route: &Netlink, request: NeighbourMessage) -> Option<NeighbourMessage> {
-    match route.find(RouteNetlinkMessage::GetNeighbour(request)) {
-        Ok(RouteNetlinkMessage::NewNeighbour(found)) => Some(found),
-        _ => None,
-    }
 }
 
 /// Returns the uplink with this index, or an error unless it is an Ethernet card or a veth that stands alone.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use weave_proto::Names;
 
@@ -48,6 +49,9 @@ pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
 
 /// The VXLAN network identifier. Any value would do, because no other program uses the port.
 pub const VXLAN_ID: u32 = 6784;
+/// The UDP source ports of [`VXLAN`]. They are enough to spread flows over routers' paths and cards' queues. And they are so few that
+/// short connections share the flow cache's leases for outer headers. Older kernels leave out the last one.
+pub const VXLAN_SOURCE_PORTS: RangeInclusive<u16> = 49152..=49184;
 
 /// The network identifier of [`MULTICAST_VXLAN`].
 pub const MULTICAST_VXLAN_ID: u32 = VXLAN_ID + 1;

@@ -252,11 +252,12 @@ fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
             let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
             wait_cached(&pair.hosts[1], &flow)?;
             eventually(TIMEOUT, &format!("the port sends {expected:?} of what the pod receives"), || {
-                let (received, sent) =
-                    (packets(pair.other.ns(), "eth0", "rx")?, packets(&node, &port, "tx")?);
+                // The port counts for longer than the pod. On a busy machine, the difference is most of the time.
+                let sent_before = packets(&node, &port, "tx")?;
+                let received_before = packets(pair.other.ns(), "eth0", "rx")?;
                 flow.wait_echoes(SAMPLE)?;
-                let sent = packets(&node, &port, "tx")? - sent;
-                let received = packets(pair.other.ns(), "eth0", "rx")? - received;
+                let received = packets(pair.other.ns(), "eth0", "rx")? - received_before;
+                let sent = packets(&node, &port, "tx")? - sent_before;
                 ensure!(
                     received >= SAMPLE as f64 && expected.contains(&(sent / received)),
                     "{sent} of {received}"
@@ -266,7 +267,7 @@ fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
         };
         wait_share(0.0..=0.3)?;
         node.run(&format!("tc qdisc add dev {port} root pfifo"))?;
-        wait_share(0.9..=1.0)
+        wait_share(1.0..=f64::INFINITY)
     });
 }
 
@@ -590,7 +591,7 @@ fn vm_kernels_of_debian_12_and_13_accept_the_programs() {
         printf '#!/bin/sh\\necho requested $3 > /dev/console' > /requested && chmod +x /requested
         echo /requested > /proc/sys/kernel/modprobe
         /setpriv --bounding-set=-all,+{} weave launch --open-to-anyone --machine-id=vm --nickname=vm &
-        is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$agent/fd | grep -c bpf.link) = 3 ]; }}
+        is_decided() {{ weave status | grep -q 'FlowCache: unavailable' || [ $(ls -l /proc/$agent/fd | grep -c bpf.link) = 4 ]; }}
         agent=$!
         modprobe veth
         unshare -n sleep 600 &

@@ -20,7 +20,9 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use weave_kernel::names::{MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID};
+use weave_kernel::names::{
+    MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS,
+};
 use weave_kernel::netlink::route::{self, family_of};
 use weave_kernel::uapi::RTAX_MTU;
 use weave_proto::{Cidr, Names};
@@ -172,10 +174,18 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
             let set_mtu = set_link(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
             vec![new_link(name, device, info, device.mtu - 1), set_mtu]
         }
-        DeviceKind::Vxlan => vec![new_link(name, device, vxlan_info(names, None), device.mtu)],
+        DeviceKind::Vxlan => {
+            let source_ports = InfoVxlan::PortRange(VXLAN_SOURCE_PORTS.into_inner());
+            vec![new_link(name, device, vxlan_info(names, source_ports), device.mtu)]
+        }
         // The local address `::` makes the device use an IPv6 socket.
         DeviceKind::Vxlan6 => {
-            vec![new_link(name, device, vxlan_info(names, Some(Ipv6Addr::UNSPECIFIED)), device.mtu)]
+            vec![new_link(
+                name,
+                device,
+                vxlan_info(names, InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED)),
+                device.mtu,
+            )]
         }
         // The data plane creates it. A plan has no step for it.
         DeviceKind::Tun => Vec::new(),
@@ -214,9 +224,9 @@ pub(crate) fn vxlan_settings(names: &Names, id: u32) -> Vec<InfoVxlan> {
     ]
 }
 
-fn vxlan_info(names: &Names, local: Option<Ipv6Addr>) -> LinkAttribute {
+fn vxlan_info(names: &Names, further_setting: InfoVxlan) -> LinkAttribute {
     let mut settings = vxlan_settings(names, VXLAN_ID);
-    settings.extend(local.map(InfoVxlan::Local6));
+    settings.push(further_setting);
     device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
 }
 

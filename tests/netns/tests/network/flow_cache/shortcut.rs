@@ -1,7 +1,8 @@
 //! The shortcut sends and accepts the same VXLAN packets as the kernel, and only where it skips nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use weave_netns::HostOptions;
 use weave_netns::host::wire;
@@ -14,6 +15,7 @@ const VNI: u32 = 6784;
 const OUTER_IP: usize = 14;
 const OUTER_UDP: usize = 34;
 const INNER_IP: usize = 64;
+const INNER_UDP: usize = 84;
 
 /// Counts the VXLAN packets that do not take the shortcut.
 const OUTER_COUNTERS: &str = "table inet other {
@@ -25,9 +27,17 @@ const OUTER_COUNTERS: &str = "table inet other {
 
 /// Starts two nodes on one cable, with VXLAN as their only method. Only the second one gets `flags`.
 fn wired_pair(lab: &Lab, flags: &[&str]) -> Result<Pair> {
+    launch_pair(wired_hosts(lab)?, flags)
+}
+
+fn wired_hosts(lab: &Lab) -> Result<Vec<Arc<Host>>> {
     let host = |name| lab.host_with(HostOptions::new(name).without_uplink());
     let hosts = vec![host("a")?, host("b")?];
     wire(&hosts[0], &hosts[1])?;
+    Ok(hosts)
+}
+
+fn launch_pair(hosts: Vec<Arc<Host>>, flags: &[&str]) -> Result<Pair> {
     for (host, flags) in hosts.iter().zip([&[][..], flags]) {
         let options = AgentOptions::founder(2, &others(&hosts, host)).capabilities(&SHIPPED_CAPABILITIES);
         host.launch(&options.flag("--methods=fastdp").flags(flags))?;
@@ -147,6 +157,122 @@ fn captures_are_equal_with_and_without_the_shortcut(family: Family) {
             "{with:x?}\n{without:x?}"
         );
         Ok(())
+    });
+}
+
+/// Waits until most packets of short connections take the shortcut on both nodes, while their inner packets pass the firewalls.
+fn wait_short_connections_take_it(pair: &Pair) -> Result<()> {
+    /// The handshake, a greeting and a FIN.
+    const MIN_PACKETS: u64 = 5;
+    eventually(TIMEOUT, "short connections take the shortcut", || {
+        for host in &pair.hosts {
+            host.ns()?.run("nft reset counters")?;
+        }
+        for _ in 0..SAMPLE {
+            probe::ask_tcp(pair.one.ns(), pair.other.service())?;
+        }
+        for host in &pair.hosts {
+            let inner = counter(host, "ordinary")?;
+            ensure!(inner >= MIN_PACKETS * SAMPLE, "only {inner} inner packets pass the firewall");
+            for direction in ["input", "output"] {
+                let outer = counter(host, direction)?;
+                ensure!(
+                    outer < inner / 4,
+                    "{outer} of {inner} packets pass {direction}: {}",
+                    cache_status(host)?
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+in_both_families!(short_connections_take_the_shortcut_and_meet_all_rules);
+fn short_connections_take_the_shortcut_and_meet_all_rules(family: Family) {
+    family.run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        // The receivers then verify all checksums.
+        set_offloads(&pair, "tx off gro on")?;
+        let node = pair.hosts[1].ns()?;
+        for (hook, rule, delay) in [
+            ("forward", "ct state new drop", Duration::ZERO),
+            ("input", "udp dport 6784 @th,224,16 != 0x88b5 drop", Duration::from_millis(200)),
+            ("output", "udp dport 6784 @th,224,16 != 0x88b5 drop", Duration::from_millis(200)),
+        ] {
+            wait_short_connections_take_it(&pair)?;
+            node.nft(&format!(
+                "table inet late {{ chain late {{ type filter hook {hook} priority 0; {rule}; }}; }}"
+            ))?;
+            pause(delay);
+            let answer = probe::ask_tcp(pair.one.ns(), pair.other.service());
+            ensure!(answer.is_err(), "a connection passes `{rule}` in {hook}");
+            node.nft("delete table inet late")?;
+        }
+        for ns in [pair.one.ns(), pair.other.ns(), &*pair.hosts[0].ns()?, &*node] {
+            let errors = ns.run("nstat -as *CsumErrors *InHdrErrors")?;
+            ensure!(!errors.contains("Errors"), "{}: {errors}", ns.name());
+        }
+        Ok(())
+    });
+}
+
+/// Sends short flows until most of their packets take the shortcut. Checks that each has one outer source port, and returns these.
+fn outer_ports_of_flows(pair: &Pair) -> Result<BTreeSet<u16>> {
+    const PACKETS_PER_FLOW: u64 = 6;
+    let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
+    let receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
+    receiver.set_read_timeout(Some(TIMEOUT))?;
+    let on_cable = RawLink::listen(&*pair.hosts[1].ns()?, UPLINK)?;
+    let port_at = |frame: &[u8], at: usize| u16::from_be_bytes([frame[at], frame[at + 1]]);
+
+    let ports_by_flow = eventually(TIMEOUT, "the flows take the shortcut", || {
+        let mut ports_by_flow = BTreeMap::<u16, BTreeSet<u16>>::new();
+        let before = counter(&pair.hosts[0], "output")?;
+        for _ in 0..SAMPLE {
+            let sender = pair.one.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+            for _ in 0..PACKETS_PER_FLOW {
+                sender.send_to(b"xxxx", to)?;
+                receiver.recv(&mut [0])?;
+            }
+            for frame in captured_frames(&on_cable, &[])? {
+                ports_by_flow
+                    .entry(port_at(&frame, INNER_UDP))
+                    .or_default()
+                    .insert(port_at(&frame, OUTER_UDP));
+            }
+        }
+        let passed = counter(&pair.hosts[0], "output")? - before;
+        ensure!(passed < SAMPLE * PACKETS_PER_FLOW / 2, "{passed} packets pass the firewall");
+        Ok(ports_by_flow)
+    })?;
+    ensure!(ports_by_flow.values().all(|ports| ports.len() == 1), "{ports_by_flow:?}");
+    Ok(ports_by_flow.into_values().flatten().collect())
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn flows_spread_over_few_source_ports_and_each_keeps_its_own() {
+    run_in_lab(|lab| {
+        let ports = outer_ports_of_flows(&wired_pair(lab, &[])?)?;
+        ensure!(ports.len() > 24 && ports.iter().all(|port| (49152..=49184).contains(port)), "{ports:?}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn device_of_an_older_agent_stays_and_has_the_shortcut() {
+    run_in_lab(|lab| {
+        let hosts = wired_hosts(lab)?;
+        hosts[0].ns()?.ip(&format!(
+            "link add weave-vx type vxlan id {VNI} dstport {VXLAN_PORT} nolearning udpcsum tos inherit"
+        ))?;
+        let pair = launch_pair(hosts, &[])?;
+        let ports = outer_ports_of_flows(&pair)?;
+        ensure!(ports.len() > 128, "{ports:?}");
+
+        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        pair.hosts.iter().try_for_each(|host| wait_outer_per_echo(host, &flow, 0))
     });
 }
 
