@@ -3,8 +3,8 @@
 //! A *block* is one of 256 equal parts of the mesh's range (`sources.rs`).
 //!
 //! - VXLAN packets are accepted only from peers, before connection tracking. So other hosts can neither
-//!   inject packets nor fill the table of connections. VXLAN packets are not tracked: each inner connection
-//!   has a different outer source port, so tracking would double the entries.
+//!   inject packets nor fill the table of connections. VXLAN packets are not tracked, which saves time
+//!   and entries.
 //! - Pods cannot reach the agents' ports: `input` drops their packets to this node, and `to_other_agents`
 //!   those to other nodes. Both hooks see the packet after DNAT, so no Service or hostPort of this node leads
 //!   there. A Service that leads to an agent can still be reached through another node's port, because that
@@ -110,15 +110,17 @@ impl SkeletonInputs {
         let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
         let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
         let from_port = rule().equals(Field::INPUT_NAME, self.names.port_prefix);
+        let tunnel_to_pods = equals_network(from_group(TUNNEL_GROUP), DESTINATION, self.mesh_range);
+        // Inner packets come first, because most outer ones take the flow cache's shortcut.
         let mut rules = vec![
-            // VXLAN from peers comes first: of flows in the flow cache, only these outer packets still pass
-            // this chain.
+            icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
+            // Sender and type are one value, as in the guard. So this accepts only IPv4.
+            tunnel_to_pods.within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
             to_vxlan(self.names, rule().differs(our_groups, BRIDGE_GROUP.to_ne_bytes()))
                 .ipv4()
                 .within([SOURCE], Set::Peers4.name())
                 .untrack()
                 .accept(),
-            icmp::is_other_protocol(unicast_from_bridge, self.ipv6.is_some()).accept(),
         ];
 
         for PodFamily { ip, range, .. } in self.families() {
@@ -127,8 +129,6 @@ impl SkeletonInputs {
             rules.push(count_and_drop(to_other_network, DropReason::OutsideRange));
         }
         rules.extend([
-            // Sender and type are one value, as in the guard.
-            from_group(TUNNEL_GROUP).within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
             from_group(BRIDGE_GROUP).goto("from_bridge"),
             from_group(TUNNEL_GROUP).goto("from_tunnel"),
             rule().map(Field::INPUT_NAME, Set::Origins.name()),

@@ -1,7 +1,7 @@
 use std::net::IpAddr;
 
 use weave_kernel::names::Mac;
-use weave_nftables::{Expression, Object};
+use weave_nftables::{Expression, Object, Verdict};
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 
@@ -116,8 +116,13 @@ fn destinations_are_checked_before_tunnel_packets_are_accepted() {
         let rules = &routed.chains.iter().find(|chain| chain.name == "prerouting").unwrap().rules;
         let position =
             |wanted: Expression| rules.iter().position(|rule| rule.expressions().contains(&wanted));
+        let accepting = &rules[position(Expression::Within(Set::Blocks.name().to_owned())).unwrap()];
+        let to_pods = common::equals_network(common::rule(), common::DESTINATION, spec.mesh_range);
+        let check = to_pods.expressions();
+        assert!(accepting.expressions().windows(check.len()).any(|part| part == check), "{accepting:?}");
+
         let checked = position(Expression::Count(DropReason::OutsideRange.name().to_owned())).unwrap();
-        let accepted = position(Expression::Within(Set::Blocks.name().to_owned())).unwrap();
-        assert!(checked < accepted);
+        let others = position(Expression::Verdict(Verdict::Goto("from_tunnel".to_owned()))).unwrap();
+        assert!(checked < others);
     }
 }
