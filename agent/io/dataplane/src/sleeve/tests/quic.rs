@@ -154,7 +154,8 @@ fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
     let deadline = Instant::now() + Duration::from_secs(20);
     while connections[0].max_datagram() > 1340 {
         assert!(Instant::now() < deadline, "{:?}", connections[0].stats());
-        from.send_to(&[0; 1350], (inner(Side::B), 7000)).unwrap();
+        // This size fits each MTU that `has_large_mtu` accepts. The search may have ended there, below the old MTU.
+        from.send_to(&[0; 1320], (inner(Side::B), 7000)).unwrap();
         std::thread::yield_now();
     }
     bulk(&lab, 2 << 20);
