@@ -38,9 +38,12 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
 fn tables_are_identical_to_those_of_the_golden_file() {
     let _lab = lab();
     for mesh_range in ["10.32.0.0/12", "10.0.0.0/8"] {
-        let golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", mesh_range);
-        let mask = if mesh_range.ends_with("/8") { "0xffff0000" } else { "0xfffff000" };
-        let golden = golden.replace("0xfffff000", mask);
+        let mut golden = firewall::render::tests::GOLDEN.replace("10.32.0.0/12", mesh_range);
+        if mesh_range == "10.0.0.0/8" {
+            // Raw matches hold the mask of a block, and the range, as numbers.
+            golden = golden.replace("0xfffff000", "0xffff0000");
+            golden = golden.replace("@nh,128,32 & 0xfff00000 == 0x0a200000", "@nh,128,8 0x0a");
+        }
         let by_nft = loaded(|host| drop(host.shell(&format!("nft -f - <<'end'\n{golden}\nend"))));
         let spec = crate::spec::NodeSpec { mesh_range: cidr(mesh_range), ..firewall::render::tests::spec() };
         let desired = firewall::desired(&spec);
