@@ -1,6 +1,7 @@
 //! Decides which flows a filter selects.
 //!
-//! The unknown parts of a remainder meet every condition, because the wanted connections may be among them.
+//! A *remainder* is the sum of connections that did not fit into the log, so an end or the port is unknown.
+//! Its unknown parts meet every condition, because the wanted connections may be among them.
 
 use std::net::IpAddr;
 
@@ -53,22 +54,25 @@ pub(crate) fn is_address(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok() || text.parse::<Cidr>().is_ok()
 }
 
+/// Like [`is_called`], but a group of outside hosts may also have any address.
 fn may_be(end: &End, text: &str) -> bool {
     is_called(end, text) || (matches!(end, End::Hosts { .. }) && is_address(text))
 }
 
 /// Returns whether `text` is a name or the address of the end, or a network with its address.
 pub fn is_called(end: &End, text: &str) -> bool {
-    let names_workload = end.workload().is_some_and(|Workload { namespace, name, .. }| {
-        text == name || text.split_once('/') == Some((namespace, name))
-    });
     match end {
-        End::Workload(_) => names_workload,
-        End::Container { name, .. } => {
-            names_workload || text == name || name.split([',', '/']).any(|part| part == text)
+        End::Workload(workload) => names_workload(text, workload),
+        End::Container { name, workload } => {
+            // The name may be a list of DNS names, or have the form `NAMESPACE/NAME`.
+            let is_part_of_name = name.split([',', '/']).any(|part| part == text);
+            let is_workload = workload.as_ref().is_some_and(|workload| names_workload(text, workload));
+            text == name || is_part_of_name || is_workload
         }
         End::Node { name, address } => {
-            text.trim_start_matches("node ") == name || address.is_some_and(|address| covers(text, address))
+            // The operator may copy `node NAME` from the output.
+            let host_name = text.trim_start_matches("node ");
+            host_name == name || address.is_some_and(|address| covers(text, address))
         }
         End::Outside { address, .. } => covers(text, *address) || end.domains().any(|name| name == text),
         End::Hosts { .. } => end.domains().any(|name| name == text) || text == end.to_string(),
@@ -77,6 +81,13 @@ pub fn is_called(end: &End, text: &str) -> bool {
     }
 }
 
+/// Returns whether `text` is the workload's `NAME` or `NAMESPACE/NAME`.
+fn names_workload(text: &str, workload: &Workload) -> bool {
+    let Workload { namespace, name, .. } = workload;
+    text == name || text.split_once('/') == Some((namespace, name))
+}
+
+/// Returns whether `text` is the address, or a network that contains it.
 fn covers(text: &str, address: IpAddr) -> bool {
     text.parse() == Ok(address) || text.parse::<Cidr>().is_ok_and(|network| network.contains(address))
 }

@@ -69,6 +69,13 @@ pub enum GapKind {
     OldAgent,
 }
 
+impl Gap {
+    /// Returns whether a node lacks only its latest connections, which wait for the names of their ends.
+    fn is_wait_for_names(&self) -> bool {
+        self.kind == GapKind::Incomplete && self.node.is_some()
+    }
+}
+
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, kind, message } = self;
@@ -88,7 +95,7 @@ impl fmt::Display for Gap {
 impl FlowReport {
     /// Returns whether no connections are missing, apart from the latest ones, which wait for their names.
     pub fn is_complete(&self) -> bool {
-        self.gaps.iter().all(|gap| gap.kind == GapKind::Incomplete && gap.node.is_some())
+        self.gaps.iter().all(Gap::is_wait_for_names)
     }
 
     /// Replaces each container by its workload, and sums the flows that are equal then.
@@ -97,17 +104,10 @@ impl FlowReport {
         let mut ends = EndPool::default();
         let mut merged = BTreeMap::<FlowKey, Flow>::new();
         for mut flow in self.flows {
-            for end in [&mut flow.key.source, &mut flow.key.destination] {
-                if let End::Container { workload: Some(workload), .. } = &**end {
-                    *end = ends.share(&Arc::new(End::Workload(workload.as_ref().clone())));
-                }
-            }
+            flow.key.source = workload_end(&flow.key.source, &mut ends);
+            flow.key.destination = workload_end(&flow.key.destination, &mut ends);
             if let Some(other) = merged.remove(&flow.key) {
-                flow.connections = flow.connections.saturating_add(other.connections);
-                flow.first = flow.first.min(other.first);
-                flow.last = flow.last.max(other.last);
-                flow.has_late_replies |= other.has_late_replies;
-                flow.nodes = flow.nodes.union(&other.nodes).take(MAX_NAMED_NODES).cloned().collect();
+                add_connections(&mut flow, &other);
             }
             merged.insert(flow.key.clone(), flow);
         }
@@ -136,4 +136,19 @@ impl FlowReport {
         }
         warnings
     }
+}
+
+/// Returns the workload of a container as an end. Returns any other end unchanged.
+fn workload_end(end: &Arc<End>, pool: &mut EndPool) -> Arc<End> {
+    let End::Container { workload: Some(workload), .. } = end.as_ref() else { return Arc::clone(end) };
+    pool.share(&Arc::new(End::Workload(workload.as_ref().clone())))
+}
+
+/// Adds the connections of `other`, which has the same key.
+fn add_connections(flow: &mut Flow, other: &Flow) {
+    flow.connections = flow.connections.saturating_add(other.connections);
+    flow.first = flow.first.min(other.first);
+    flow.last = flow.last.max(other.last);
+    flow.has_late_replies |= other.has_late_replies;
+    flow.nodes = flow.nodes.union(&other.nodes).take(MAX_NAMED_NODES).cloned().collect();
 }

@@ -1,4 +1,7 @@
 //! Records the present and the recent holders of this node's addresses.
+//!
+//! A *holder* is the pod, container or node that has an address. A container can connect before Docker or the
+//! API server has reported its name. Until then its name is *provisional*, and its connections wait.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,7 +42,7 @@ struct Tenancy {
     occupant: Occupant,
     /// `None` if it had the address when the agent started.
     since_ms: Option<u64>,
-    /// When a provisional name begins to count.
+    /// When connections stop waiting for a better name, and get the provisional one.
     named_by_ms: u64,
 }
 
@@ -48,6 +51,12 @@ struct FormerTenancy {
     address: IpAddr,
     tenancy: Tenancy,
     until_ms: u64,
+}
+
+impl FormerTenancy {
+    fn bytes(&self) -> usize {
+        self.tenancy.occupant.end.bytes()
+    }
 }
 
 impl Tenancy {
@@ -90,13 +99,19 @@ impl Holders {
 
     /// Forgets the former holders that have left long ago, and the oldest ones beyond the memory limit.
     fn forget_former(&mut self, now_ms: u64) {
-        let mut bytes: usize = self.former.iter().map(|former| former.tenancy.occupant.end.bytes()).sum();
-        self.former.retain(|former| {
-            let is_recent = former.until_ms > now_ms.saturating_sub(FORMER_HOLDER_LIFETIME_MS);
-            let fits = bytes <= MAX_FORMER_BYTES;
-            bytes -= former.tenancy.occupant.end.bytes();
-            is_recent && fits
-        });
+        let mut bytes: usize = self.former.iter().map(FormerTenancy::bytes).sum();
+        let mut excess = 0;
+        for oldest in &self.former {
+            if bytes <= MAX_FORMER_BYTES {
+                break;
+            }
+            bytes -= oldest.bytes();
+            excess += 1;
+        }
+        self.former.drain(..excess);
+
+        let expired_until_ms = now_ms.saturating_sub(FORMER_HOLDER_LIFETIME_MS);
+        self.former.retain(|former| former.until_ms > expired_until_ms);
     }
 
     /// Gives a former holder its proper name, if it had left before that was known. Returns whether it still
@@ -126,7 +141,7 @@ impl Holders {
     }
 
     /// Returns the holders of an address, the oldest first. `None` while the name of one is pending.
-    fn of(&self, address: IpAddr, now_ms: u64) -> Option<Vec<Holder>> {
+    fn holders_of(&self, address: IpAddr, now_ms: u64) -> Option<Vec<Holder>> {
         if !self.is_started {
             return None;
         }
@@ -148,7 +163,7 @@ impl Holders {
 
     /// Returns who had the address at `time_ms`.
     pub fn name(&self, address: IpAddr, time_ms: u64, now_ms: u64) -> Naming {
-        match self.of(address, now_ms) {
+        match self.holders_of(address, now_ms) {
             Some(holders) => holder_at(&holders, time_ms),
             None => Naming::Pending,
         }
@@ -158,7 +173,7 @@ impl Holders {
     pub fn answer(&self, addresses: &[IpAddr], now_ms: u64) -> HoldersAnswer {
         let mut answer = HoldersAnswer { now_ms, ..HoldersAnswer::default() };
         for &address in addresses {
-            if let Some(holders) = self.of(address, now_ms) {
+            if let Some(holders) = self.holders_of(address, now_ms) {
                 answer.holders.insert(address, holders);
             }
         }

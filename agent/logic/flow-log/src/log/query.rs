@@ -1,4 +1,7 @@
 //! Answers a query for flows from the log of this node.
+//!
+//! A *group* is one flow for many outside hosts with the same names and port. A *loss* is a time in which the
+//! log has missed connections.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,24 +28,12 @@ impl FlowLog {
         let mut flows = Vec::new();
         let mut late_replies = BTreeSet::new();
         for (LoggedFlow { key, history, .. }, last) in self.flows_since(since) {
-            let mut key = match host_group(key) {
-                Some(group) if groups.contains(&group) => group,
-                Some(_) | None => key.clone(),
-            };
-            if !selects(filter, &key) {
-                continue;
-            }
-            if !filter.details {
-                key.source = Arc::new(key.source.without_details());
-                key.destination = Arc::new(key.destination.without_details());
-            }
-            if history.late_reply >= Some(since) {
+            let Some(key) = shown_key(key, filter, &groups) else { continue };
+            if history.late_reply.is_some_and(|time| time >= since) {
                 late_replies.insert(flows.len());
             }
-            flows.push((
-                key,
-                Sum { connections: history.connections_since(since), first: history.first, last },
-            ));
+            let sum = Sum { connections: history.connections_since(since), first: history.first, last };
+            flows.push((key, sum));
         }
 
         let mut losses = self.coverage.losses(since, filter.namespace.as_deref(), now);
@@ -50,15 +41,23 @@ impl FlowLog {
             losses.push(LossRecord::new(Loss::Unlabelled, time));
         }
 
-        let start = self.coverage.known_since.unwrap_or(self.started).max(retained_since);
         NodeFlows {
-            started: start.saturating_add(self.coverage.downtime(start, now)).min(now),
+            started: self.effective_start(retained_since, now),
             flows: flows.into_iter().collect(),
             late_replies,
+            // The log does not know the connections that wait for a name. The caller adds their number.
             pending: 0,
             now: Some(now),
             losses,
         }
+    }
+
+    /// Returns the start of the log, moved forward by the time in which it has seen nothing. So the period
+    /// from then until `now` is as long as the log has really watched.
+    fn effective_start(&self, retained_since: u64, now: u64) -> u64 {
+        let start = self.coverage.known_since.unwrap_or(self.started).max(retained_since);
+        let downtime = self.coverage.downtime(start, now);
+        start.saturating_add(downtime).min(now)
     }
 
     /// Returns the flows that were in use at or after `since`, each with the time of its latest connection.
@@ -90,4 +89,22 @@ impl FlowLog {
         }
         latest
     }
+}
+
+/// Returns the key under which the answer lists a flow: that of its group, if this is one of `groups`. `None`
+/// if the filter rejects the flow.
+fn shown_key(logged: &FlowKey, filter: &FlowFilter, groups: &BTreeSet<&FlowKey>) -> Option<FlowKey> {
+    let mut key = match host_group(logged) {
+        Some(group) if groups.contains(&group) => group,
+        Some(_) | None => logged.clone(),
+    };
+    if !selects(filter, &key) {
+        return None;
+    }
+
+    if !filter.details {
+        key.source = Arc::new(key.source.without_details());
+        key.destination = Arc::new(key.destination.without_details());
+    }
+    Some(key)
 }
