@@ -37,6 +37,7 @@ mod deadline;
 mod donation;
 mod effects;
 mod election;
+mod encoder;
 mod hash;
 mod ipam;
 mod paxos;
@@ -55,6 +56,6 @@ pub use api::{
 };
 pub use hash::{digest, universe_id};
 pub use ipam::{Ipam, Membership, REQUEST_TIMEOUT, ReachablePeer};
-pub use rejection::{RejectedUpdate, Rejection, RestoreError};
+pub use rejection::{RejectedUpdate, Rejection, RestoreError, Statement};
 pub use signature::Notary;
 pub use waiting::WaitingFor;

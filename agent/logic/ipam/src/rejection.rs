@@ -1,6 +1,7 @@
 //! Describes why a message of another peer was rejected, and counts the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 
 use weave_proto::local::cni::AttachmentKey;
@@ -63,8 +64,8 @@ pub enum Rejection {
         CommaSeparated(.by)
     )]
     Removal { peer: PeerName, heir: PeerName, by: Vec<PeerName> },
-    #[error("the signature of {by} on {what} is wrong")]
-    Forged { by: PeerName, what: &'static str },
+    #[error("the signature of {by} on {statement} is wrong")]
+    Forged { by: PeerName, statement: Statement },
     /// The mesh has two rings, or a malicious member has made a checkpoint.
     #[error(
         "other peers use checkpoint {number} of the ring, which lacks the consent of {}",
@@ -75,6 +76,27 @@ pub enum Rejection {
     CheckpointNumber(u64),
     #[error("it has more candidates than fit into a message")]
     TooManyCandidates,
+}
+
+/// What a peer can sign, apart from a donation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Statement {
+    /// Its approval of a checkpoint.
+    Checkpoint,
+    /// Its consent to the removal of another peer.
+    Removal,
+    /// Its vote on the next checkpoint.
+    Vote,
+}
+
+impl fmt::Display for Statement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Checkpoint => "a checkpoint",
+            Self::Removal => "a removal",
+            Self::Vote => "a vote",
+        })
+    }
 }
 
 /// Why the allocator cannot start.

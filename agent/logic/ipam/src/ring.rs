@@ -29,6 +29,7 @@
 //!   addresses from others.
 
 mod base;
+mod imported;
 mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +41,7 @@ use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::{AddressRange, Cidr, PeerName};
 
 pub use base::MalformedRing;
-pub(crate) use base::merge_imported;
+pub(crate) use imported::merge_imported;
 pub use merge::{Added, Merged, Refused};
 
 use crate::signature::Notary;
@@ -158,12 +159,6 @@ impl Ring {
     }
 
     /// Gives `block` from this peer to `taker`. After an error, the ring is unchanged.
-    ///
-    /// To take effect, the donation's number must exceed those by which this peer got `block`, and those of
-    /// its own earlier donations. It also exceeds the other known numbers, except *unusual* ones: those in
-    /// the upper half of the numbers for this checkpoint, which counting by one does not reach. So a
-    /// malicious owner that jumps to the last number blocks only addresses that it owned itself, until the
-    /// next checkpoint.
     pub(crate) fn grant(
         &mut self,
         block: Cidr,
@@ -176,24 +171,39 @@ impl Ring {
             return Err(GrantError::NotOwned);
         }
 
-        let base_number = self.base.number * NUMBERS_PER_CHECKPOINT;
-        let of_block = self.entries_in(block).map(|entry| entry.number);
-        let counted = self
-            .donations()
-            .filter(|known| known.giver == giver || self.is_usual_number(known.number))
-            .map(|known| known.number);
-        let highest = of_block.chain(counted).fold(base_number, u64::max);
-        if highest - base_number >= NUMBERS_PER_CHECKPOINT - 1 {
-            return Err(GrantError::NumbersUsedUp);
-        }
-
-        let donation = notary.donate(highest + 1, block, taker);
+        let number = self.next_number(giver, block)?;
+        let donation = notary.donate(number, block, taker);
         let granted = self.with_donations(&[donation]);
         if granted.is_full() {
             return Err(GrantError::Full);
         }
         *self = granted;
         Ok(donation)
+    }
+
+    /// Returns the number for a new donation of `block`.
+    ///
+    /// To take effect, the donation's number must exceed those by which this peer got `block`, and those of
+    /// its own earlier donations. It also exceeds the other known numbers, except *unusual* ones: those in
+    /// the upper half of the numbers for this checkpoint, which counting by one does not reach. So a
+    /// malicious owner that jumps to the last number blocks only addresses that it owned itself, until the
+    /// next checkpoint.
+    fn next_number(&self, giver: PeerName, block: Cidr) -> Result<u64, GrantError> {
+        let base_number = self.base.number * NUMBERS_PER_CHECKPOINT;
+        let mut highest = base_number;
+        for entry in self.entries_in(block) {
+            highest = highest.max(entry.number);
+        }
+        for known in self.donations() {
+            if known.giver == giver || self.is_usual_number(known.number) {
+                highest = highest.max(known.number);
+            }
+        }
+
+        if highest - base_number >= NUMBERS_PER_CHECKPOINT - 1 {
+            return Err(GrantError::NumbersUsedUp);
+        }
+        Ok(highest + 1)
     }
 
     /// Returns the entries that overlap with `block`.
@@ -334,8 +344,10 @@ pub(crate) fn heirs_of(
     peer: PeerName,
 ) -> impl Iterator<Item = PeerName> {
     let line = std::iter::successors(heirs.get(&peer), |heir| heirs.get(heir)).copied();
+    // A line with more steps than there are removed peers has come back to one of them, and never ends.
     let is_cycle = line.clone().nth(heirs.len()).is_some();
-    line.take(if is_cycle { 0 } else { heirs.len() })
+    let max_steps = if is_cycle { 0 } else { heirs.len() };
+    line.take(max_steps)
 }
 
 /// Returns the address after `address`, which must not be the last of the range.

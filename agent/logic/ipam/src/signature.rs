@@ -17,7 +17,7 @@ use weave_proto::peer::ipam::{Donation, Signature};
 use weave_proto::peer::{Signer, UniverseId};
 use weave_proto::{Cidr, PeerName};
 
-use crate::hash::Bytes;
+use crate::encoder::Encoder;
 
 /// Signs and verifies the statements of one universe.
 #[derive(Debug, Clone)]
@@ -89,34 +89,35 @@ impl Notary {
 
     fn donation_text(&self, number: u64, giver: PeerName, block: Cidr, taker: PeerName) -> Vec<u8> {
         let mut text = self.begin(b"weave donation");
-        text.donation(number, giver, block, taker);
-        text.0
+        text.put_donation(number, giver, block, taker);
+        text.into_bytes()
     }
 
     fn removal_text(&self, removed: PeerName, heir: PeerName) -> Vec<u8> {
         let mut text = self.begin(b"weave removal");
-        text.peer(removed);
-        text.peer(heir);
-        text.0
+        text.put_peer(removed);
+        text.put_peer(heir);
+        text.into_bytes()
     }
 
     fn checkpoint_text(&self, checkpoint: &Checkpoint) -> Vec<u8> {
         let mut text = self.begin(b"weave checkpoint");
-        text.checkpoint(checkpoint);
-        text.0
+        text.put_checkpoint(checkpoint);
+        text.into_bytes()
     }
 
     fn stance_text(&self, base: u64, version: u64, stance: &Stance) -> Vec<u8> {
         let mut text = self.begin(b"weave stance");
-        text.number(base);
-        text.number(version);
-        text.stance(stance);
-        text.0
+        text.put_number(base);
+        text.put_number(version);
+        text.put_stance(stance);
+        text.into_bytes()
     }
 
-    fn begin(&self, kind: &[u8]) -> Bytes {
-        let mut text = Bytes(kind.to_vec());
-        text.number(self.universe.0);
+    fn begin(&self, kind: &[u8]) -> Encoder {
+        let mut text = Encoder::default();
+        text.put_bytes(kind);
+        text.put_number(self.universe.0);
         text
     }
 }

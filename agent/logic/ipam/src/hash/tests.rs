@@ -1,6 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_proto::peer::ipam::{Decision, Donation, UniverseState};
+use weave_proto::PeerName;
+use weave_proto::peer::ipam::{Decision, Donation, Removal, UniverseState};
 use weave_simnet::Named;
 
 use super::*;

@@ -30,30 +30,39 @@ pub(super) const MAX_MOVED_ADDRESSES: usize = 1024;
 
 impl Ipam {
     /// Returns the reply to a claim if this peer can decide it. Otherwise asks the owner of the address.
+    /// Returns `None` for a request that is no claim.
     pub(super) fn claim(&mut self, waiting: &mut Pending, now: Instant) -> Option<Reply> {
-        let &Operation::Address { ref key, claimed: Some(address), ref port } = &waiting.operation else {
-            return None;
-        };
+        let Operation::Address { key, claimed, port } = &waiting.operation else { return None };
+        let address = (*claimed)?;
+
         if let Some(reason) = self.claim_conflict(key, address) {
             // An earlier request of the same key may have got the address just now.
-            let conflict = Err(RequestError::Conflict { address, reason });
-            return Some(self.renew(&waiting.operation).unwrap_or(conflict));
+            if let Some(renewed) = self.renew(&waiting.operation) {
+                return Some(renewed);
+            }
+            return Some(Err(RequestError::Conflict { address, reason }));
         }
         if self.allocations.space.owns(address) {
             let allocation = self.allocations.allocate(key.clone(), address, port.clone());
             return Some(Ok(Answer::Allocated { allocation, fresh: true }));
         }
 
-        let owner = self.owner_of(address)?;
+        self.ask_owner(address, &mut waiting.asked, now);
+        None
+    }
+
+    /// Asks the owner of `address` to donate it, if the owner is in reach and the `last` request to it has
+    /// timed out.
+    fn ask_owner(&mut self, address: IpAddr, last: &mut Option<OpenRequest>, now: Instant) {
+        let Some(owner) = self.owner_of(address) else { return };
         if !self.peers.contains_key(&owner) {
-            return None;
+            return;
         }
+
         let want = SpaceNeed::Address(address);
-        if let Some(request) = OpenRequest::repeat_if_due(&mut waiting.asked, owner, want, &mut self.rng, now)
-        {
+        if let Some(request) = OpenRequest::repeat_if_due(last, owner, want, &mut self.rng, now) {
             self.send_request(request);
         }
-        None
     }
 
     /// Returns why `key` cannot have the address. `None` if it is free, or if its owner must decide.

@@ -1,5 +1,7 @@
 //! Explains what a request waits for, in the status and in the error after its timeout.
 
+use std::net::IpAddr;
+
 use super::requests::Operation;
 use super::{Ipam, Phase};
 use crate::api::RequestError;
@@ -11,17 +13,16 @@ impl Ipam {
     pub(super) fn timeout_error(&self, operation: &Operation) -> RequestError {
         let waiting_for = self.waiting_for(operation);
         let object = match operation {
-            Operation::Address { key, .. } if self.founded().is_none() => {
-                return RequestError::NotReady { object: key.to_string(), waiting_for };
-            }
-            Operation::Address { key, claimed: None, .. }
-                if self.space_requester.pending_donor().is_none() =>
-            {
-                return RequestError::NoSpace { object: key.to_string(), waiting_for };
-            }
-            Operation::Address { key, claimed: None, .. } => format!("an address for {key}"),
-            Operation::Address { key, claimed: Some(address), .. } => {
-                format!("the claim of {address} for {key}")
+            Operation::Address { key, claimed, .. } => {
+                if self.founded().is_none() {
+                    return RequestError::NotReady { object: key.to_string(), waiting_for };
+                }
+                let awaits_donor = self.space_requester.pending_donor().is_some();
+                match claimed {
+                    Some(address) => format!("the claim of {address} for {key}"),
+                    None if awaits_donor => format!("an address for {key}"),
+                    None => return RequestError::NoSpace { object: key.to_string(), waiting_for },
+                }
             }
             Operation::Remove(peer) => format!("the removal of {peer}"),
             Operation::Leave => "the handover of this peer's addresses".to_owned(),
@@ -34,16 +35,21 @@ impl Ipam {
         match operation {
             Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
             Operation::Leave => WaitingFor::Ring,
-            Operation::Address { claimed, .. } => match claimed.and_then(|address| self.owner_of(address)) {
-                Some(owner) if owner == self.config.me => self.waiting_for_address(),
-                Some(owner) if self.reaches(owner) => WaitingFor::Donor(owner),
-                Some(owner) => WaitingFor::Owner(owner),
-                None => self.waiting_for_address(),
-            },
+            Operation::Address { claimed: Some(address), .. } => self.waiting_for_claim(*address),
+            Operation::Address { claimed: None, .. } => self.waiting_for_address(),
         }
     }
 
-    /// Returns what a request for an address waits for.
+    /// Returns what the request for one certain address waits for.
+    fn waiting_for_claim(&self, address: IpAddr) -> WaitingFor {
+        match self.owner_of(address) {
+            Some(owner) if !self.reaches(owner) => WaitingFor::Owner(owner),
+            Some(owner) if owner != self.config.me => WaitingFor::Donor(owner),
+            Some(_) | None => self.waiting_for_address(),
+        }
+    }
+
+    /// Returns what a request for any address waits for. Of several obstacles, it is the one that must go first.
     pub(super) fn waiting_for_address(&self) -> WaitingFor {
         let founded = match &self.phase {
             Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),

@@ -3,7 +3,7 @@
 //! A peer leaves by donating all its addresses to one other peer, its *heir*. That needs no vote. A removal
 //! needs one: it is for an owner that is out of reach, and makes the requesting peer the heir.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use weave_proto::peer::SpaceMessage;
@@ -15,6 +15,20 @@ use super::requests::{Operation, Pending, Reply};
 use super::{Ipam, Phase, saturate};
 use crate::api::{Answer, LeaveError, RequestError, RequestId};
 use crate::donation::OpenRequest;
+
+/// A request for this address makes the heir reply with its state, because the heir does not own the address.
+/// The protocol has no other request for a state.
+const STATE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+/// The token of a grant that answers no request. The receiver of a grant reads only its state.
+const UNREQUESTED_TOKEN: u64 = 0;
+
+/// How well a peer is suited as the heir. The fields decide in turn, and the lowest rank is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HeirRank {
+    is_outside_cluster: bool,
+    owns_nothing: bool,
+    owned: Option<u128>,
+}
 
 /// The handover of all addresses of this peer.
 #[derive(Debug, Clone, Copy)]
@@ -71,12 +85,13 @@ impl Ipam {
             return Some(Ok(Answer::Removed { heir, addresses }));
         }
 
-        // Send the heir this peer's state, which has the donations. Then request 0.0.0.0 to get a
-        // confirmation: a peer that does not own a requested address replies with its state.
-        let want = SpaceNeed::Address(Ipv4Addr::UNSPECIFIED.into());
-        let request = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now)?;
-        self.send(heir, SpaceMessage::SpaceGranted { token: 0, state: Box::new(self.state()) });
-        self.send_request(request);
+        // This peer's state has the donations. The heir's reply to the probe confirms that it has them, too.
+        let want = SpaceNeed::Address(STATE_PROBE);
+        if let Some(probe) = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now) {
+            let state = Box::new(self.state());
+            self.send(heir, SpaceMessage::SpaceGranted { token: UNREQUESTED_TOKEN, state });
+            self.send_request(probe);
+        }
         None
     }
 
@@ -84,15 +99,17 @@ impl Ipam {
     /// the cluster would keep the addresses while it is offline. So it is the last choice, and only for
     /// another such machine.
     pub(super) fn choose_heir(&self) -> Result<PeerName, LeaveError> {
-        let heir = self.peers.keys().copied().min_by_key(|peer| {
-            let owned = self.donors.get(peer).map(|donor| donor.owned);
-            (self.outside.contains(peer), owned.is_none(), owned)
-        });
-        let heir = heir.ok_or(LeaveError::NoPeer)?;
+        let best = self.peers.keys().copied().min_by_key(|&peer| self.heir_rank(peer));
+        let heir = best.ok_or(LeaveError::NoPeer)?;
         if self.outside.contains(&heir) && !self.outside.contains(&self.config.me) {
             return Err(LeaveError::OnlyExternalNodes);
         }
         Ok(heir)
+    }
+
+    fn heir_rank(&self, peer: PeerName) -> HeirRank {
+        let owned = self.donors.get(&peer).map(|donor| donor.owned);
+        HeirRank { is_outside_cluster: self.outside.contains(&peer), owns_nothing: owned.is_none(), owned }
     }
 
     /// Gives all addresses that this peer still owns to its heir.

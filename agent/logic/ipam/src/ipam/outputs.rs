@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
+use weave_proto::peer::ipam::IpamState;
 
 use super::{Ipam, Phase, saturate};
 use crate::api::{Notice, Output, StoreOp};
-use crate::effects::Inheritance;
+use crate::effects::{Effects, Inheritance};
 use crate::hash;
 
 /// The number of free addresses is reported again when it has changed by more than the last report divided by
@@ -22,21 +23,13 @@ impl Ipam {
     pub(super) fn flush(&mut self, from: Option<PeerName>) {
         let effects = std::mem::take(self.effects_mut());
 
-        let mut changes = self.allocations.take_changes();
-        if let Some(&Inheritance { heir, .. }) = effects.removed.get(&self.config.me) {
-            changes.push(StoreOp::PutRemoved { peer: self.config.me, heir });
+        let mut new_state = None;
+        if effects.changed || effects.learned {
+            let state = Box::new(self.state());
+            self.digest = hash::digest(&state);
+            new_state = Some(state);
         }
-        if effects.unsaved_changed {
-            changes.push(StoreOp::PutUnsaved(self.unsaved.clone()));
-        }
-        let new_state = if effects.changed || effects.learned { Some(Box::new(self.state())) } else { None };
-        if let Some(state) = &new_state {
-            self.digest = hash::digest(state);
-            changes.push(StoreOp::PutState(state.clone()));
-        }
-        if !changes.is_empty() {
-            self.outputs.push_back(Output::Persist(changes));
-        }
+        self.queue_persist(&effects, new_state.clone());
 
         if effects.ring_changed {
             self.outputs.push_back(Output::RangesChanged);
@@ -58,20 +51,43 @@ impl Ipam {
         }
     }
 
-    /// Reports the number of free addresses if it has changed much, or has crossed zero or the reserve.
+    /// Queues all changes for the store, if there are any.
+    fn queue_persist(&mut self, effects: &Effects, new_state: Option<Box<IpamState>>) {
+        let mut changes = self.allocations.take_changes();
+        if let Some(&Inheritance { heir, .. }) = effects.removed.get(&self.config.me) {
+            changes.push(StoreOp::PutRemoved { peer: self.config.me, heir });
+        }
+        if effects.unsaved_changed {
+            changes.push(StoreOp::PutUnsaved(self.unsaved.clone()));
+        }
+        if let Some(state) = new_state {
+            changes.push(StoreOp::PutState(state));
+        }
+
+        if !changes.is_empty() {
+            self.outputs.push_back(Output::Persist(changes));
+        }
+    }
+
+    /// Reports the number of free addresses, unless the last report is still good enough.
     pub(super) fn publish_free_hint(&mut self) {
         let free = saturate(self.allocations.space.free());
-        // Other peers cut the reported number down to what this one owns, so a donation rarely needs a new
-        // report.
-        let believed = self.last_free_hint.unwrap_or(0).min(saturate(self.allocations.space.owned()));
-        let has_changed_much = free.abs_diff(believed) > believed / FREE_HINT_DIVISOR;
-        let is_outdated = has_changed_much
-            || crosses(believed, free, 0)
-            || crosses(believed, free, self.mesh_counts().reserve());
-        if is_outdated || self.last_free_hint.is_none() {
+        if self.last_free_hint.is_none_or(|reported| self.is_hint_outdated(reported, free)) {
             self.last_free_hint = Some(free);
             self.effects_mut().outputs.push(Output::FreeHint(free));
         }
+    }
+
+    /// Returns true if `free` differs much from the `reported` number, or has crossed zero or the number that a
+    /// donor keeps for its own pods.
+    fn is_hint_outdated(&self, reported: u64, free: u64) -> bool {
+        // Other peers cut the reported number down to what this one owns, so a donation rarely needs a new
+        // report.
+        let believed = reported.min(saturate(self.allocations.space.owned()));
+        let has_changed_much = free.abs_diff(believed) > believed / FREE_HINT_DIVISOR;
+        has_changed_much
+            || crosses(believed, free, 0)
+            || crosses(believed, free, self.mesh_counts().reserve())
     }
 
     /// Returns the earliest timeout, with its reason for the log.
@@ -81,16 +97,18 @@ impl Ipam {
             Phase::Founded(founded) => (None, founded.deadline()),
         };
         let quarantine = if self.wants_address() { self.allocations.space.next_release(now) } else { None };
-        let repetitions = self.pending.iter().filter_map(|waiting| Some(waiting.asked?.until));
+        let request_timeout = self.pending.iter().map(|waiting| waiting.until).min();
+        let open_requests = self.pending.iter().filter_map(|waiting| waiting.asked);
+        let retry = open_requests.map(|request| request.until).filter(|until| *until > now).min();
 
         let reasons = [
-            (self.pending.iter().map(|waiting| waiting.until).min(), "a request times out"),
+            (request_timeout, "a request times out"),
             (election, "the election continues"),
             (universe, "a removal or a checkpoint continues"),
             (self.catch_up.state_deadline(), "no neighbour has sent its state"),
             (self.catch_up.routes_deadline(), "few owners are in reach"),
             (self.space_requester.deadline(), "a donor is asked"),
-            (repetitions.filter(|at| *at > now).min(), "an owner or an heir is asked again"),
+            (retry, "an owner or an heir is asked again"),
             (quarantine, "a quarantine ends"),
         ];
         reasons.into_iter().filter_map(|(deadline, reason)| Some((deadline?, reason))).min()

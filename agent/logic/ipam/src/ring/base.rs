@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_proto::peer::checkpoint::{Checkpoint, ImportedEntry, Owner};
+use weave_proto::peer::checkpoint::{Checkpoint, Owner};
 use weave_proto::{Cidr, PeerName};
 
 use super::{Entry, NUMBERS_PER_CHECKPOINT, Ring};
@@ -109,12 +109,18 @@ impl Ring {
             *first = entry.number.min(*first);
         }
 
-        let in_base =
-            self.base.owners.iter().map(|owner| owner.name).filter(|name| self.owners.contains(name));
-        let mut newer: Vec<_> =
-            first_numbers.into_iter().filter(|(name, _)| !self.settled.contains_key(name)).collect();
-        newer.sort_by_key(|&(name, first_number)| (first_number, name));
-        in_base.chain(newer.into_iter().map(|(name, _)| name)).collect()
+        let mut newer = Vec::new();
+        for (name, first_number) in first_numbers {
+            if !self.settled.contains_key(&name) {
+                newer.push((first_number, name));
+            }
+        }
+        newer.sort_unstable();
+
+        let mut owners: Vec<PeerName> = self.base.owners.iter().map(|owner| owner.name).collect();
+        owners.retain(|name| self.owners.contains(name));
+        owners.extend(newer.into_iter().map(|(_, name)| name));
+        owners
     }
 
     /// Returns this ring as a checkpoint with a higher `number`, without the removed peers. `heirs` maps each
@@ -216,27 +222,4 @@ impl Ring {
 /// Returns the owner of `entry` after the removed peers have been replaced by their `heirs`.
 fn next_owner(entry: &Entry, heirs: &BTreeMap<PeerName, PeerName>) -> PeerName {
     heirs.get(&entry.owner).copied().unwrap_or(entry.owner)
-}
-
-/// Merges two unsigned rings of the oldest store format. At each token of either ring, the entry that was
-/// inherited more often wins. Otherwise the entry that begins at this token wins, and then the one with the
-/// higher version.
-pub(crate) fn merge_imported(one: &[ImportedEntry], other: &[ImportedEntry]) -> Vec<ImportedEntry> {
-    let tokens: BTreeSet<IpAddr> = one.iter().chain(other).map(|entry| entry.token).collect();
-    tokens.into_iter().filter_map(|token| latest_entry(one, other, token)).collect()
-}
-
-/// Returns the latest of the entries that cover `token` in two imported rings, if it begins at `token`.
-fn latest_entry(one: &[ImportedEntry], other: &[ImportedEntry], token: IpAddr) -> Option<ImportedEntry> {
-    let covering = covering_entry(one, token).into_iter().chain(covering_entry(other, token));
-    let winner =
-        covering.max_by_key(|entry| (entry.takeovers, entry.token == token, entry.version, entry.owner))?;
-    // If an entry that begins earlier wins, its heir has taken over this token's addresses too.
-    if winner.token == token { Some(winner) } else { None }
-}
-
-/// Returns the last entry that begins at `token` or before it.
-fn covering_entry(ring: &[ImportedEntry], token: IpAddr) -> Option<ImportedEntry> {
-    let following = ring.partition_point(|entry| entry.token <= token);
-    ring.get(following.checked_sub(1)?).copied()
 }

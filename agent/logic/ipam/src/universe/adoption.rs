@@ -17,12 +17,13 @@ use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{Base, Checkpoint, MAX_SIGNATURES, SignedCheckpoint};
 use weave_proto::peer::ipam::{Donation, Signature};
 
+use super::merge::TheirBase;
 use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::vote::FORCED_SKIP;
 use super::{Universe, VOTERS};
 use crate::effects::Inheritance;
 use crate::paxos::Proposer;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, Statement};
 use crate::ring::Ring;
 
 /// How far a checkpoint's number may be ahead of this peer's. Otherwise malicious voters could use up all
@@ -50,25 +51,20 @@ pub(super) struct Offer {
 }
 
 impl Universe {
-    /// Merges another peer's checkpoint, which is not earlier than this one's. Returns true if this peer has
-    /// the same one afterwards.
+    /// Merges another peer's checkpoint, which is not earlier than this one's. Returns how the two relate
+    /// afterwards.
     pub(super) fn merge_checkpoint(
         &mut self,
         mut theirs: SignedCheckpoint,
         donations: &[Donation],
-    ) -> Result<bool, Rejection> {
+    ) -> Result<TheirBase, Rejection> {
         let number = theirs.checkpoint.number;
         if number == 0 || number - self.checkpoint_number() > MAX_LEAD {
             return Err(Rejection::CheckpointNumber(number));
         }
 
         let known = self.verified_signatures(&theirs.checkpoint);
-        for (&by, signature) in &theirs.signatures {
-            let is_verified = known.get(&by) == Some(signature);
-            if !is_verified && !self.notary.has_approved(by, &theirs.checkpoint, signature) {
-                return Err(Rejection::Forged { by, what: "a checkpoint" });
-            }
-        }
+        self.verify_new_signatures(&theirs, &known)?;
 
         let received = theirs.signatures.clone();
         theirs.signatures.extend(known);
@@ -79,9 +75,24 @@ impl Universe {
             self.effects.learned |= ours.signatures != theirs.signatures;
             self.effects.peer_is_behind |= !received.keys().eq(theirs.signatures.keys());
             ours.signatures = theirs.signatures;
-            return Ok(true);
+            return Ok(TheirBase::Same);
         }
         self.adopt_or_keep(theirs, donations)
+    }
+
+    /// Verifies the signatures of a checkpoint, except the `known` ones.
+    fn verify_new_signatures(
+        &self,
+        signed: &SignedCheckpoint,
+        known: &BTreeMap<PeerName, Signature>,
+    ) -> Result<(), Rejection> {
+        for (&by, signature) in &signed.signatures {
+            let is_verified = known.get(&by) == Some(signature);
+            if !is_verified && !self.notary.has_approved(by, &signed.checkpoint, signature) {
+                return Err(Rejection::Forged { by, statement: Statement::Checkpoint });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the signatures of the checkpoint that this peer has already, in its base or its offer.
@@ -93,8 +104,12 @@ impl Universe {
         }
     }
 
-    /// Adopts a later checkpoint, or keeps it as an offer. Returns true if it is adopted.
-    fn adopt_or_keep(&mut self, signed: SignedCheckpoint, donations: &[Donation]) -> Result<bool, Rejection> {
+    /// Adopts a later checkpoint, or keeps it as an offer.
+    fn adopt_or_keep(
+        &mut self,
+        signed: SignedCheckpoint,
+        donations: &[Donation],
+    ) -> Result<TheirBase, Rejection> {
         let now = self.presence.now;
         let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
         // Refused donations have no effect. The caller merges `donations` again, and reports them if the
@@ -107,12 +122,12 @@ impl Universe {
             self.offer = Some(Offer { signed, ring, since, received: now });
             return match self.conflict() {
                 Some(rejection) => Err(rejection),
-                None => Ok(false),
+                None => Ok(TheirBase::Offered),
             };
         }
         self.adopt(signed, ring);
         self.effects.learned = true;
-        Ok(true)
+        Ok(TheirBase::Same)
     }
 
     /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not

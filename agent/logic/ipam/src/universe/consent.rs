@@ -3,6 +3,7 @@
 //! Signatures alone protect nobody, because a malicious member can invent owners, and these become voters in
 //! time. So a peer that has stayed connected also checks who loses addresses. Each such owner must have been
 //! *away* (out of reach for some seconds), or must consent: by signing, or by [yielding](super::adoption).
+//! A peer is *steady* if it has been connected for long enough to know [who was away](super::presence).
 
 use std::collections::BTreeSet;
 
@@ -20,6 +21,35 @@ enum Consent {
     Missing,
     /// The voter counts neither for nor against.
     Abstained,
+}
+
+/// The consent of one group of voters.
+#[derive(Default)]
+struct Tally {
+    signers: usize,
+    missing: BTreeSet<PeerName>,
+}
+
+impl Tally {
+    fn add(&mut self, voter: PeerName, consent: Consent) {
+        match consent {
+            Consent::Given => self.signers += 1,
+            Consent::Missing => {
+                self.missing.insert(voter);
+            }
+            Consent::Abstained => {}
+        }
+    }
+
+    /// Returns the voters whose consent is lacking, which are none if most have signed. `None` if all abstain.
+    fn into_objectors(self) -> Option<BTreeSet<PeerName>> {
+        let voters = self.signers + self.missing.len();
+        if voters == 0 {
+            return None;
+        }
+        let has_majority = self.signers >= majority(voters);
+        Some(if has_majority { BTreeSet::new() } else { self.missing })
+    }
 }
 
 impl Universe {
@@ -102,8 +132,7 @@ impl Universe {
 
         // If all of the oldest owners abstain, the next oldest decide.
         for group in owners.chunks(VOTERS) {
-            let mut signers = 0;
-            let mut missing = BTreeSet::new();
+            let mut tally = Tally::default();
             for &peer in group {
                 let consent = if is_dropped(&peer) {
                     self.consent_of_dropped(peer, has_signed(&peer))
@@ -112,18 +141,10 @@ impl Universe {
                 } else {
                     self.consent_without_signature(peer, knows_voters)
                 };
-                match consent {
-                    Consent::Given => signers += 1,
-                    Consent::Missing => {
-                        missing.insert(peer);
-                    }
-                    Consent::Abstained => {}
-                }
+                tally.add(peer, consent);
             }
-
-            let voters = signers + missing.len();
-            if voters > 0 {
-                return if signers >= majority(voters) { BTreeSet::new() } else { missing };
+            if let Some(objectors) = tally.into_objectors() {
+                return objectors;
             }
         }
         BTreeSet::new()

@@ -11,7 +11,7 @@ use weave_proto::peer::ipam::{Decision, Removal};
 
 use super::Universe;
 use crate::effects::Inheritance;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, Statement};
 use crate::ring::heirs_of;
 
 /// The result of [`Universe::merge_decisions`].
@@ -103,7 +103,7 @@ impl Universe {
         let signatures = &decision.acknowledged;
         for (&by, signature) in signatures {
             if !self.notary.has_acknowledged(by, peer, heir, signature) {
-                return Err(Rejection::Forged { by, what: "a removal" });
+                return Err(Rejection::Forged { by, statement: Statement::Removal });
             }
         }
 

@@ -12,7 +12,7 @@ use crate::ring::{self, MalformedRing, Refused};
 
 /// How another peer's base relates to this peer's, after the two were merged.
 #[derive(Debug, Clone, Copy)]
-enum TheirBase {
+pub(super) enum TheirBase {
     Same,
     /// An earlier base, or an imported one that this peer does not trust.
     Earlier,
@@ -46,8 +46,7 @@ impl Universe {
     fn merge_base(&mut self, theirs: Base, donations: &[Donation]) -> Result<TheirBase, Rejection> {
         match theirs {
             Base::Checkpoint(signed) if signed.checkpoint >= *self.ring.base() => {
-                let is_adopted = self.merge_checkpoint(signed, donations)?;
-                Ok(if is_adopted { TheirBase::Same } else { TheirBase::Offered })
+                self.merge_checkpoint(signed, donations)
             }
             Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => {
                 Ok(self.merge_earlier_base(theirs)?)
@@ -133,21 +132,16 @@ impl Universe {
     /// Returns the donations that turn an `earlier` state into this one. `None` if more than donations
     /// differ.
     pub(crate) fn donations_since(&self, earlier: &IpamPhase) -> Option<Vec<Donation>> {
+        let no_opinions = BTreeMap::new();
         let (universe, base, opinions) = match earlier {
             IpamPhase::Electing(_) => return None,
-            IpamPhase::Founded(universe) => (&**universe, &Base::FirstSplit, &BTreeMap::new()),
+            IpamPhase::Founded(universe) => (universe.as_ref(), &Base::FirstSplit, &no_opinions),
             IpamPhase::Checkpointed(state) => (&state.universe, &state.base, &state.opinions),
         };
 
-        let is_same_base = match (base, &self.base) {
-            // The field `evidence` may differ between peers with the same checkpoint.
-            (Base::Checkpoint(one), Base::Checkpoint(other)) => {
-                one.checkpoint == other.checkpoint && one.signatures == other.signatures
-            }
-            (one, other) => one == other,
-        };
+        let has_same_start = universe.founding == self.founding && is_same_base(base, &self.base);
         let has_removals = !universe.removals.is_empty() || !self.decisions.is_empty();
-        if !is_same_base || *opinions != self.opinions || has_removals || universe.founding != self.founding {
+        if !has_same_start || has_removals || *opinions != self.opinions {
             return None;
         }
         Some(self.ring.donations_since(&universe.donations))
@@ -161,6 +155,14 @@ impl Universe {
         self.effects.peer_is_behind |= merged.peer_is_behind;
         merged.refused
     }
+}
+
+/// Compares two bases without a checkpoint's `evidence`, which may differ between peers.
+fn is_same_base(one: &Base, other: &Base) -> bool {
+    if let (Base::Checkpoint(one), Base::Checkpoint(other)) = (one, other) {
+        return one.checkpoint == other.checkpoint && one.signatures == other.signatures;
+    }
+    one == other
 }
 
 /// Returns true if the refusal is a fault even of a sender with another base or other removals. A giver that

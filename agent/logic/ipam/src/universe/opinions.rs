@@ -9,7 +9,7 @@ use weave_proto::peer::checkpoint::Opinion;
 use weave_proto::peer::ipam::{Accepted, Signature};
 
 use super::Universe;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, Statement};
 
 /// The most names and entries in the opinions of peers that are no voters. An opinion itself counts as
 /// [`OPINION_SIZE`].
@@ -40,7 +40,7 @@ impl Universe {
             }
 
             if !self.notary.has_opinion(peer, self.checkpoint_number(), &opinion) {
-                return Err(Rejection::Forged { by: peer, what: "a vote" });
+                return Err(Rejection::Forged { by: peer, statement: Statement::Vote });
             }
             self.opinions.insert(peer, opinion);
             total = new_total;
