@@ -1,4 +1,7 @@
-//! Compares two lists, and logs their differences.
+//! Shows the values of a member list as `KEY=VALUE` texts, and compares them.
+//!
+//! The operator sets values in this form, and reads them so in the log and in the warnings about lost changes.
+//! The settings are such texts already. As in `weave set`, an empty value means that a key is not set.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +10,7 @@ use weave_proto::peer::members::{MemberList, Stamp};
 
 use crate::merge::Values;
 
+/// The keys that [`values`] adds to the settings. The journal stores them, so they cannot change.
 pub(crate) const POLICIES: &str = "policies";
 pub(crate) const LOCKED: &str = "locked";
 
@@ -38,51 +42,7 @@ pub(crate) fn value<'a>(values: &'a Values, key: &str) -> &'a str {
     values.get(key).map_or("", String::as_str)
 }
 
+/// Returns the keys that have another value in `other`, or that only one side has.
 pub(crate) fn differing_keys<'a>(one: &'a Values, other: &'a Values) -> BTreeSet<&'a String> {
     one.keys().chain(other.keys()).filter(|key| one.get(*key) != other.get(*key)).collect()
-}
-
-/// Returns [`values`], with the admin node and the admin key.
-fn values_with_admin(list: &MemberList) -> Values {
-    let mut values = values(list);
-    values.insert("admin-node".to_owned(), list.admin_node.value.to_string());
-    values.insert("public-admin-key".to_owned(), bytes_to_hex(&list.admin_key.0));
-    values
-}
-
-/// Logs one line per difference.
-pub(crate) fn log(before: &MemberList, after: &MemberList) {
-    let old = values_with_admin(before);
-    let new = values_with_admin(after);
-    for key in differing_keys(&old, &new) {
-        tracing::info!(%key, new = %value(&new, key), old = %value(&old, key), "changed the mesh");
-    }
-
-    for open in &after.invitations {
-        if before.invitations.iter().all(|known| known.key != open.key) {
-            tracing::info!(id = %open.id(), uses = open.uses, expires_at = open.expires_at, "opened an invitation");
-        }
-    }
-    for member in &after.members {
-        if before.member(member.name).is_none() {
-            tracing::info!(peer = %member.name, nickname = %member.nickname, "admitted a member");
-        }
-    }
-
-    for ended in &after.ended {
-        if before.ended.iter().all(|known| known.id != ended.id) {
-            tracing::info!(id = %ended.id, reason = ?ended.reason, "ended an invitation");
-        }
-    }
-    for member in &before.members {
-        if after.member(member.name).is_none() && !after.is_revoked(member.name) {
-            tracing::info!(peer = %member.name, nickname = %member.nickname, "dropped a member");
-        }
-    }
-    for peer in &after.revoked {
-        if !before.is_revoked(peer.name) {
-            let nickname = peer.nickname.as_ref().map(tracing::field::display);
-            tracing::info!(peer = %peer.name, nickname, "revoked a node");
-        }
-    }
 }

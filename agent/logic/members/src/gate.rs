@@ -2,7 +2,8 @@
 //!
 //! * `exchange` fetches newer lists and the policies from neighbours.
 //! * `applicants` forwards the requests of unlisted keys, and refuses their connections after a few seconds.
-//! * `admin_node` signs the operator's changes, which count once they are stored, and decides the requests.
+//! * `admin_node` signs changes of the list, and decides the requests.
+//! * `proposals` prepares the operator's commands, which count once they are stored.
 //!
 //! A handler only notes its event. [`Gate::update`] then does what follows from it, and stores each list
 //! before it offers it.
@@ -11,6 +12,7 @@ mod admin_node;
 mod api;
 mod applicants;
 mod exchange;
+mod proposals;
 mod schedule;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +28,7 @@ pub use self::api::{
     Proposal,
 };
 use self::schedule::UpdateSchedule;
-use crate::differences;
+use crate::change_log::log_changes;
 use crate::lists::{Lists, policy_hash};
 
 /// How long an agent waits for a neighbour's lists after its start. The second of two peers dials after 2 s.
@@ -270,7 +272,7 @@ impl Gate {
             && let Some(after) = self.lists.current()
             && (self.view.is_admin || self.is_admin())
         {
-            differences::log(before, after);
+            log_changes(before, after);
         }
     }
 

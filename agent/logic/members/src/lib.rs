@@ -12,6 +12,7 @@
 //!   unlisted keys.
 
 mod admin;
+mod change_log;
 mod changes;
 mod differences;
 mod error;

@@ -1,9 +1,11 @@
 //! Signs and checks the requests to join, to name a successor and to leave.
+//!
+//! A member names a *successor* to replace its key. Peer names follow from keys, so it also gets a new name.
 
-use weave_proto::PeerName;
 use weave_proto::codec::member_request_text;
 use weave_proto::peer::members::{Denial, InvitationId, MemberAction, MemberList, MemberRequest};
 use weave_proto::peer::{MAX_PEERS, Signer};
+use weave_proto::{PeerKey, PeerName};
 
 /// The state of a valid request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,17 +42,36 @@ pub fn check_request(
         return Err(Denial::BadSignature);
     }
 
-    let name = verifier.name_of(&request.key());
-    let is_admitted = list.admits(name, &request.key());
+    // The request is about this key. Only a request to leave is signed with the same one.
+    let key = request.key();
+    let name = verifier.name_of(&key);
     match action {
-        MemberAction::Leave if is_admitted && list.locked.value => return Ok(RequestState::Pending),
-        MemberAction::Leave => return Ok(RequestState::Fulfilled),
-        _ if is_admitted => return Ok(RequestState::Fulfilled),
-        _ if list.is_revoked(name) => return Err(Denial::Revoked),
-        MemberAction::Join { .. } => check_invitation(list, request)?,
-        MemberAction::Succeed { .. } if list.admits(signer, &signature.key) => {}
-        MemberAction::Succeed { .. } => return Err(denial_for(list, signer)),
+        MemberAction::Join { .. } => {
+            check_admission(list, name, &key, check_invitation(list, &signature.key))
+        }
+        MemberAction::Succeed { .. } => {
+            check_admission(list, name, &key, check_member(list, signer, &signature.key))
+        }
+        MemberAction::Leave if list.locked.value && list.admits(name, &key) => Ok(RequestState::Pending),
+        MemberAction::Leave => Ok(RequestState::Fulfilled),
     }
+}
+
+/// Checks a request to admit `key` as the peer `name`. `authority` says whether its signer may ask for that.
+fn check_admission(
+    list: &MemberList,
+    name: PeerName,
+    key: &PeerKey,
+    authority: Result<(), Denial>,
+) -> Result<RequestState, Denial> {
+    // This comes first, because granting the request has used up the invitation or replaced the signer.
+    if list.admits(name, key) {
+        return Ok(RequestState::Fulfilled);
+    }
+    if list.is_revoked(name) {
+        return Err(Denial::Revoked);
+    }
+    authority?;
 
     if list.members.iter().any(|member| member.name == name || member.predecessor == Some(name)) {
         return Err(Denial::NameTaken);
@@ -58,8 +79,12 @@ pub fn check_request(
     Ok(RequestState::Pending)
 }
 
-fn check_invitation(list: &MemberList, request: &MemberRequest) -> Result<(), Denial> {
-    let key = &request.signature.key;
+fn check_member(list: &MemberList, name: PeerName, key: &PeerKey) -> Result<(), Denial> {
+    if list.admits(name, key) { Ok(()) } else { Err(denial_for(list, name)) }
+}
+
+/// Checks that the invitation with this key can admit one more node.
+fn check_invitation(list: &MemberList, key: &PeerKey) -> Result<(), Denial> {
     match list.invitations.iter().find(|invitation| invitation.key == *key) {
         Some(invitation) if invitation.used >= invitation.uses => Err(Denial::InvitationUsed),
         Some(_) if list.members.len() >= MAX_PEERS => Err(Denial::Full),

@@ -1,5 +1,5 @@
-//! Does the work of the admin node: signs the operator's changes at once, and decides the requests of nodes
-//! in batches.
+//! Does the work of the admin node, the one node that signs member lists. It decides the requests of other
+//! nodes in batches, ends expired invitations, and forgets old revoked peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,9 @@ use weave_proto::peer::members::{Change, ChangeOutcome, Denial, MAX_HISTORY, Mem
 use weave_proto::peer::{AdmissionMessage, RefusalCode, Signer};
 use weave_proto::{PeerKey, PeerName, RateLimit, TokenBucket};
 
-use super::{Gate, MembersCommand, MeshState, Proposal};
+use super::{Gate, MeshState};
 use crate::admin::Admin;
 use crate::error::ChangeError;
-use crate::lists::{Lists, policy_hash};
 use crate::requests::{RequestState, check_request};
 
 /// Limits the lists that the admin node publishes by itself, because every node verifies and stores each of
@@ -45,14 +44,16 @@ struct QueuedRequest {
 
 #[derive(Debug)]
 pub(super) struct AdminState {
-    identity: Option<Admin>,
+    /// `None` unless this node has an admin key.
+    pub(super) identity: Option<Admin>,
+    /// Makes the stamps of this run differ from those of earlier ones.
     seed: u64,
     wall_clock: WallClock,
     requests: BTreeMap<PeerKey, QueuedRequest>,
     batches: TokenBucket,
     next_prune: Instant,
     /// While a proposal is being stored, no other change may use its stamps.
-    has_proposal: bool,
+    pub(super) has_proposal: bool,
     /// The number of requests and merges that this agent has signed.
     pub(super) decisions: u64,
 }
@@ -72,7 +73,7 @@ impl AdminState {
         }
     }
 
-    fn unix_seconds(&self, now: Instant) -> u64 {
+    pub(super) fn unix_seconds(&self, now: Instant) -> u64 {
         self.wall_clock.unix_seconds + now.saturating_duration_since(self.wall_clock.read_at).as_secs()
     }
 }
@@ -89,7 +90,8 @@ impl Gate {
         self.updates.request();
     }
 
-    fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
+    /// Returns this node's identity with the admin key `signer`. `None` without one, or if the gate is disabled.
+    pub(super) fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
         if !self.is_enabled {
             return None;
         }
@@ -121,7 +123,12 @@ impl Gate {
         Ok(outcome)
     }
 
-    fn check_author<'a>(&self, admin: Option<&'a Admin>, change: &Change) -> Result<&'a Admin, ChangeError> {
+    /// Returns `admin` if this node may sign the change now.
+    pub(super) fn check_author<'a>(
+        &self,
+        admin: Option<&'a Admin>,
+        change: &Change,
+    ) -> Result<&'a Admin, ChangeError> {
         let Some(admin) = admin else {
             self.lists.check_admin_node(self.me.name)?;
             return Err(ChangeError::NoAdminKey);
@@ -140,77 +147,6 @@ impl Gate {
             return Err(ChangeError::Denied(Denial::NotMember));
         }
         Ok(admin)
-    }
-
-    /// Returns the state after a command. `signer` replaces this node's admin key. Other changes wait for
-    /// [`Self::conclude`].
-    ///
-    /// # Errors
-    /// As [`Self::change`], or if the policies are invalid.
-    pub fn propose(
-        &mut self,
-        command: MembersCommand,
-        signer: Option<Arc<dyn Signer>>,
-        now: Instant,
-    ) -> Result<Proposal, ChangeError> {
-        if !self.is_enabled {
-            return Err(ChangeError::NotLocked);
-        }
-
-        let admin = self.admin_with(signer).or_else(|| self.admin.identity.clone());
-        let mut lists = self.lists.clone();
-        let mut policies = None;
-        match command {
-            MembersCommand::Change(change) => self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?,
-            MembersCommand::Policies(bundle) => {
-                if !bundle.is_valid() {
-                    return Err(ChangeError::InvalidPolicies);
-                }
-                let change = Change::Policies(Some(policy_hash(&bundle)));
-                self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?;
-                policies = Some(Arc::new(bundle));
-            }
-            MembersCommand::Trust(key) => {
-                lists.trust(key);
-            }
-            MembersCommand::Accept => lists.journal_mut().accept(),
-        }
-
-        self.admin.has_proposal = true;
-        Ok(Proposal { lists: lists.stored().clone(), policies, admin })
-    }
-
-    /// Signs the operator's change in `lists`, the copy that a proposal is made of.
-    fn sign_proposed(
-        &self,
-        lists: &mut Lists,
-        admin: Option<&Admin>,
-        change: &Change,
-        now: Instant,
-    ) -> Result<(), ChangeError> {
-        let author = self.check_author(admin, change)?;
-        lists.change_and_restamp(author, change, self.admin.unix_seconds(now))?;
-        Ok(())
-    }
-
-    /// Puts the stored proposal in force. `None` drops the proposal, if there is one.
-    pub fn conclude(&mut self, stored: Option<Proposal>) {
-        if self.admin.has_proposal {
-            self.admin.has_proposal = false;
-            // After a failed write, this also makes the status report the disk.
-            self.note_changed_lists();
-        }
-
-        let Some(Proposal { lists, policies, admin }) = stored else { return };
-        self.admin.identity = admin;
-        let earlier = std::mem::replace(&mut self.lists, Lists::new(Arc::clone(&self.me.signer), lists));
-        for signed in earlier.signed() {
-            // A list may have arrived meanwhile. Those of a former admin key are refused.
-            let _ = self.lists.receive(signed.clone());
-        }
-        if let Some(bundle) = policies {
-            self.store_policies(policy_hash(&bundle), bundle);
-        }
     }
 
     pub(super) fn is_admin(&self) -> bool {

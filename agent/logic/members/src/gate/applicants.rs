@@ -29,6 +29,12 @@ pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// The most connections that wait. Beyond it, the oldest without a valid request are closed first.
 const MAX_APPLICANTS: usize = 128;
 
+// Why a wait can end without a decision. The applicant shows the text to its operator.
+const NO_LIST: Dismissal = Dismissal::Undecided("the peer has not yet received the member list");
+const NO_DECISION: Dismissal =
+    Dismissal::Undecided("the admin node has not answered; check that its agent runs and is connected");
+const NO_ROOM: Dismissal = Dismissal::Undecided("too many nodes wait for admission");
+
 /// The result of the last check of an applicant's request, here or on the admin node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
@@ -109,23 +115,23 @@ impl Applicant {
         }
     }
 
-    /// `list` is `None` while this node may lack the current one.
+    /// Returns when and how the wait of the peer `name` ends. `list` is `None` while this node may lack the
+    /// current one.
     fn deadline(&self, name: PeerName, list: Option<&MemberList>) -> Deadline {
-        let Some(list) = list else {
-            let dismissal = Dismissal::Undecided("the peer has not yet received the member list");
-            return Deadline { at: self.since + LIST_TIMEOUT, dismissal };
-        };
-        let (timeout, dismissal) = match self.verdict {
-            Verdict::Unchecked => (IDLE_TIMEOUT, Dismissal::Denied(denial_for(list, name))),
-            Verdict::Denied(denial) => (Duration::ZERO, Dismissal::Denied(denial)),
-            Verdict::Unknown(denial) if self.is_denied_by_admin => (IDLE_TIMEOUT, Dismissal::Denied(denial)),
-            Verdict::Valid | Verdict::Unknown(_) => (
-                DECISION_TIMEOUT,
-                Dismissal::Undecided(
-                    "the admin node has not answered; check that its agent runs and is connected",
-                ),
-            ),
-        };
+        let Some(list) = list else { return self.deadline_after(LIST_TIMEOUT, NO_LIST) };
+        match self.verdict {
+            Verdict::Unchecked => {
+                self.deadline_after(IDLE_TIMEOUT, Dismissal::Denied(denial_for(list, name)))
+            }
+            Verdict::Denied(denial) => self.deadline_after(Duration::ZERO, Dismissal::Denied(denial)),
+            Verdict::Unknown(denial) if self.is_denied_by_admin => {
+                self.deadline_after(IDLE_TIMEOUT, Dismissal::Denied(denial))
+            }
+            Verdict::Valid | Verdict::Unknown(_) => self.deadline_after(DECISION_TIMEOUT, NO_DECISION),
+        }
+    }
+
+    fn deadline_after(&self, timeout: Duration, dismissal: Dismissal) -> Deadline {
         Deadline { at: self.since + timeout, dismissal }
     }
 }
@@ -156,7 +162,7 @@ impl Gate {
         let mut waiting = self.queue_of_applicants();
         let surplus = waiting.len().saturating_sub(MAX_APPLICANTS);
         for QueuePosition { id, .. } in waiting.drain(..surplus) {
-            self.refuse(id, Dismissal::Undecided("too many nodes wait for admission"));
+            self.refuse(id, NO_ROOM);
         }
 
         for QueuePosition { id, .. } in waiting {
