@@ -4,24 +4,23 @@
 //! the first address of each external range, and the first port of each range of ports. Such a pod or address
 //! is an *end* of a connection. [`candidates`](mod@candidates) avoids trying all pairs of ends.
 
+mod borders;
 mod candidates;
 mod index;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
-use weave_proto::addr::{address_at, position};
-
+use self::borders::{address_ranges, range_starts};
 use self::candidates::candidates;
 use self::index::EndIndex;
 use crate::domain::{DomainName, DomainPattern};
 use crate::evaluate::{Connection, decide};
 use crate::labels::Labels;
-use crate::model::{
-    ClusterState, Direction, Endpoint, IpBlock, NamedPort, Peer, Pod, Policy, PortMatch, WorkloadRef,
-};
+use crate::model::{ClusterState, Direction, Endpoint, NamedPort, Peer, Pod, Policy, PortMatch, WorkloadRef};
 use crate::ports::{PortRange, Ports, Protocol};
 
 /// The ports by which one workload or range of addresses may connect to another.
@@ -53,6 +52,13 @@ struct End<'a> {
     ingress: Vec<&'a Policy>,
 }
 
+impl<'a> End<'a> {
+    /// Returns an end that is no pod, so that no policy applies to it.
+    const fn without_policies(name: String, endpoint: Endpoint<'a>) -> Self {
+        Self { name, endpoint, egress: Vec::new(), ingress: Vec::new() }
+    }
+}
+
 /// Returns the pairs that may connect, sorted by name. Connections within a workload and between external
 /// addresses are left out.
 ///
@@ -62,12 +68,14 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
     let pods = pod_ends(cluster, &distinct_pods(cluster, None));
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
-    let lists = [(&pods, &pods), (&pods, &destinations), (&sources, &pods)];
     let names = domain_names(cluster);
     let domains = domain_ends(&names);
 
-    let pairs = lists.into_iter().flat_map(|(from, to)| candidates(cluster, from, to));
-    reachable(cluster, pairs.chain(pairs_with_domains(&pods, &domains)))
+    let pairs = candidates(cluster, &pods, &pods)
+        .chain(candidates(cluster, &pods, &destinations))
+        .chain(candidates(cluster, &sources, &pods))
+        .chain(pairs_with_domains(&pods, &domains));
+    reachable(cluster, pairs)
 }
 
 /// Returns who may connect to a pod, and to whom it may connect. See [`connectivity`].
@@ -80,14 +88,22 @@ pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> PodConnectivity {
     let others = pod_ends(cluster, &distinct_pods(cluster, Some(pod)));
     let sources = external_ranges(cluster, Direction::Ingress);
     let destinations = external_ranges(cluster, Direction::Egress);
-
-    let incoming = others.iter().chain(&sources).flat_map(|other| own.iter().map(move |own| (other, own)));
-    let outgoing =
-        others.iter().chain(&destinations).flat_map(|other| own.iter().map(move |own| (own, other)));
     let names = domain_names(cluster);
     let domains = domain_ends(&names);
-    let outgoing = outgoing.chain(pairs_with_domains(&own, &domains));
+
+    let incoming = all_pairs(&others, &own).chain(all_pairs(&sources, &own));
+    let outgoing = all_pairs(&own, &others)
+        .chain(all_pairs(&own, &destinations))
+        .chain(pairs_with_domains(&own, &domains));
     PodConnectivity { incoming: reachable(cluster, incoming), outgoing: reachable(cluster, outgoing) }
+}
+
+/// Pairs each source with each destination.
+fn all_pairs<'a>(
+    sources: &'a [End<'a>],
+    destinations: &'a [End<'a>],
+) -> impl Iterator<Item = (&'a End<'a>, &'a End<'a>)> {
+    sources.iter().flat_map(move |source| destinations.iter().map(move |destination| (source, destination)))
 }
 
 /// Returns one name for each domain name or wildcard in the policies.
@@ -96,11 +112,12 @@ fn domain_names(cluster: &ClusterState) -> BTreeSet<DomainName> {
 }
 
 fn domain_ends(names: &BTreeSet<DomainName>) -> BTreeMap<&DomainName, End<'_>> {
-    let ends = names.iter().map(|name| {
+    let mut ends = BTreeMap::new();
+    for name in names {
         let endpoint = Endpoint { names: std::slice::from_ref(name), ..Endpoint::default() };
-        (name, End { name: format!("{name}[Domain]"), endpoint, egress: Vec::new(), ingress: Vec::new() })
-    });
-    ends.collect()
+        ends.insert(name, End::without_policies(format!("{name}[Domain]"), endpoint));
+    }
+    ends
 }
 
 /// Pairs each pod with the domain names in its own policies. For other pods, a name is just an external
@@ -214,60 +231,14 @@ fn distinct_pods<'a>(cluster: &'a ClusterState, except: Option<&Pod>) -> Vec<&'a
     groups.into_values().collect()
 }
 
-/// Returns the first address of each range that policies may treat differently: where a family or a block
-/// begins or ends.
-fn range_starts(cluster: &ClusterState, direction: Direction) -> BTreeSet<IpAddr> {
-    let rules = cluster.policies.values().flat_map(|policy| policy.rules(direction).unwrap_or_default());
-    let mut has_ipv6 = cluster.pods.values().any(|pod| pod.addresses.iter().any(IpAddr::is_ipv6));
-    let mut starts = BTreeSet::from([Ipv4Addr::UNSPECIFIED.into()]);
-    for peer in rules.flat_map(|rule| rule.peers.iter().flatten()) {
-        let Peer::Block(block) = peer else { continue };
-        has_ipv6 |= block.cidr.is_ipv6();
-        starts.extend(block_borders(block));
-    }
-    if has_ipv6 {
-        starts.insert(Ipv6Addr::UNSPECIFIED.into());
-    }
-    starts
-}
-
-/// Returns each address that is in the block while its predecessor is not, or the other way round.
-fn block_borders(block: &IpBlock) -> Vec<IpAddr> {
-    let mut borders = Vec::new();
-    for network in block.except.iter().chain([&block.cidr]) {
-        borders.push(network.network());
-        let last = network.broadcast();
-        if last != last_of_family(last) {
-            borders.push(address_at(position(last) + 1, last));
-        }
-    }
-    borders.retain(|&start| {
-        position(start) > 0 && block.contains(Some(start)) != block.contains(Some(previous(start)))
-    });
-    borders
-}
-
-fn previous(address: IpAddr) -> IpAddr {
-    address_at(position(address) - 1, address)
-}
-
-fn last_of_family(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() { [u8::MAX; 4].into() } else { [u8::MAX; 16].into() }
-}
-
+/// Returns an end for each range of external addresses that the rules of this direction treat alike.
 fn external_ranges(cluster: &ClusterState, direction: Direction) -> Vec<End<'_>> {
-    let starts = range_starts(cluster, direction);
-    let ranges = starts.iter().map(|&first| {
-        let next = starts.range(first..).nth(1).filter(|next| next.is_ipv4() == first.is_ipv4());
-        let last = next.map_or_else(|| last_of_family(first), |&next| previous(next));
-        End {
-            name: format!("{first}-{last}[External]"),
-            endpoint: Endpoint { address: Some(first), ..Endpoint::default() },
-            egress: Vec::new(),
-            ingress: Vec::new(),
-        }
-    });
-    ranges.collect()
+    let mut ends = Vec::new();
+    for (first, last) in address_ranges(cluster, direction).into_iter().map(RangeInclusive::into_inner) {
+        let endpoint = Endpoint { address: Some(first), ..Endpoint::default() };
+        ends.push(End::without_policies(format!("{first}-{last}[External]"), endpoint));
+    }
+    ends
 }
 
 /// Evaluates one port of each range that the policies of both ends may treat differently.

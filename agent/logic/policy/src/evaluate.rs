@@ -10,7 +10,9 @@ use std::fmt;
 
 use crate::annotation::DOMAINS_ANNOTATION;
 use crate::domain::DomainPattern;
-use crate::model::{Action, ClusterState, Direction, Endpoint, Peer, Pod, Policy, PortMatch, Rule, Tier};
+use crate::model::{
+    Action, ClusterState, Direction, Endpoint, NamedPort, Peer, Pod, Policy, PortMatch, Rule, Tier,
+};
 use crate::ports::Protocol;
 
 /// A new connection. Its addresses are those after a Service address is translated, and before the source is
@@ -324,16 +326,10 @@ impl PortMatch {
             }
             Self::Name { protocol, name } => {
                 let Some(pod) = connection.destination.pod else { return false };
-                if names == NamedPorts::Ignore
-                    || protocol.is_some_and(|protocol| protocol != connection.protocol)
-                {
-                    return false;
-                }
-                pod.ports.iter().any(|port| {
-                    port.name == *name
-                        && port.protocol == connection.protocol
-                        && port.number == connection.port
-                })
+                let is_destination =
+                    |port: &NamedPort| port.protocol == connection.protocol && port.number == connection.port;
+                names == NamedPorts::Match
+                    && pod.ports.iter().any(|port| port.is_named(name, *protocol) && is_destination(port))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Converts the fields that both kinds of policies have: label selectors, networks and ranges of ports.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -34,17 +34,32 @@ fn kubernetes_network(address: &str, prefix: &str) -> Option<IpNetwork> {
         return None;
     }
 
-    let octets: Option<Vec<u8>> = address.split('.').map(|octet| octet.parse().ok()).collect();
-    let address = match octets.and_then(|octets| <[u8; 4]>::try_from(octets).ok()) {
-        Some(octets) => IpAddr::from(octets),
+    let address = match ipv4_with_leading_zeros(address) {
+        Some(ipv4) => IpAddr::V4(ipv4),
         None => address.parse().ok()?,
     };
     let network: IpNetwork = format!("{address}/{prefix}").parse().ok()?;
 
-    match (address.to_canonical(), network.prefix().checked_sub(MAPPED_PREFIX_LEN)) {
-        (IpAddr::V4(mapped), Some(prefix)) => IpNetwork::new(mapped.into(), prefix).ok(),
-        _ => Some(network),
+    if let IpAddr::V6(ipv6) = address
+        && let Some(ipv4) = ipv6.to_ipv4_mapped()
+        && let Some(prefix) = network.prefix().checked_sub(MAPPED_PREFIX_LEN)
+    {
+        return IpNetwork::new(ipv4.into(), prefix).ok();
     }
+    Some(network)
+}
+
+/// Parses four decimal numbers. The standard library refuses leading zeros, because they might mean octal.
+fn ipv4_with_leading_zeros(text: &str) -> Option<Ipv4Addr> {
+    let mut parts = text.split('.');
+    let mut octets = [0_u8; 4];
+    for octet in &mut octets {
+        *octet = parts.next()?.parse().ok()?;
+    }
+    if parts.next().is_some() {
+        return None;
+    }
+    Some(octets.into())
 }
 
 /// Returns a range of ports.

@@ -128,6 +128,13 @@ pub struct Pod {
 // cluster 2.4 MB.
 const _: () = assert!(size_of::<Pod>() <= 104);
 
+/// Orders the pods that report the same address: one that is not being deleted wins, and then the newer one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AddressRank {
+    is_staying: bool,
+    created: u32,
+}
+
 /// A named port of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamedPort {
@@ -151,6 +158,13 @@ pub struct Node {
     pub nickname: Option<String>,
     /// All its addresses, including the one in the pod network.
     pub addresses: Vec<IpAddr>,
+}
+
+impl NamedPort {
+    /// Returns whether a rule means this port by `name`. Without a `protocol`, the rule means any.
+    pub(crate) fn is_named(&self, name: &str, protocol: Option<Protocol>) -> bool {
+        self.name == name && protocol.is_none_or(|protocol| protocol == self.protocol)
+    }
 }
 
 impl ObjectName {
@@ -194,8 +208,8 @@ impl Pod {
     }
 
     /// Returns the pod's rank among those that report the same address. The highest one has the address.
-    pub(crate) const fn rank(&self) -> (bool, u32) {
-        (!self.terminating, self.created)
+    pub(crate) const fn rank(&self) -> AddressRank {
+        AddressRank { is_staying: !self.terminating, created: self.created }
     }
 }
 
@@ -220,8 +234,13 @@ impl Node {
 impl ClusterState {
     /// Returns whether the selector matches the pod.
     pub fn selects(&self, selector: &PodSelector, pod: &Pod) -> bool {
-        pod.is_selectable()
-            && selector.pods.matches(|key| pod.labels.get(key))
+        pod.is_selectable() && self.matches_labels(selector, pod)
+    }
+
+    /// Returns whether the selector matches the labels of the pod and of its namespace. Unlike [`Self::selects`],
+    /// it also accepts a pod that has finished or uses its node's network.
+    pub fn matches_labels(&self, selector: &PodSelector, pod: &Pod) -> bool {
+        selector.pods.matches(|key| pod.labels.get(key))
             && self.selects_namespace(&selector.namespaces, &pod.namespace)
     }
 

@@ -1,7 +1,7 @@
-//! Lets the standard kinds of policies select nodes, which they cannot do for ingress: the nodes are the pods
-//! of a reserved namespace.
+//! Lets policies select nodes as if they were the pods of the reserved namespace [`NODES_NAMESPACE`].
 //!
-//! No real namespace has a dot. So an older agent or another network plugin selects nothing by such a peer.
+//! The standard kinds of policies have no other way to select nodes for ingress. No real namespace has a dot
+//! in its name. So an older agent or another network plugin selects nothing by such a rule.
 //!
 //! A joining node chooses its own host name. So in a locked mesh, `weave policy apply` *binds* each name of
 //! the policies to a peer, and the admin key signs that with the policies.
@@ -23,6 +23,9 @@ pub const PEER_LABEL: &str = "works.weave.peer";
 /// [`PEER_LABEL`], and its value a host name.
 pub const BINDINGS_NAMESPACE: &str = "weave-node-names";
 
+/// How the versions begin that enforce policies, but know no labels of nodes.
+const RELEASES_WITHOUT_NODE_LABELS: [&str; 3] = ["0.2.", "0.3.", "0.4."];
+
 /// Which host names the nodes have in policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeNaming {
@@ -41,9 +44,26 @@ pub enum OlderAgentEffect {
     AdmitsMore,
 }
 
+impl OlderAgentEffect {
+    /// Returns the effect on a rule that selects nodes. `None` if the selector looks at no label.
+    fn of_rule(action: Action, nodes: &Selector) -> Option<Self> {
+        if nodes.0.is_empty() {
+            return None;
+        }
+
+        // To an older agent, every node looks like one without labels. So the rule matches all nodes or none.
+        let matches_all = Node::default().is_selected_by(nodes);
+        let admits_more = match action {
+            Action::Accept => matches_all,
+            Action::Deny | Action::Pass => !matches_all,
+        };
+        Some(if admits_more { Self::AdmitsMore } else { Self::AdmitsLess })
+    }
+}
+
 /// Returns whether an agent of this version enforces policies without the labels of nodes.
 pub fn ignores_node_labels(version: &str) -> bool {
-    ["0.2.", "0.3.", "0.4."].iter().any(|release| version.starts_with(release))
+    RELEASES_WITHOUT_NODE_LABELS.iter().any(|release| version.starts_with(release))
 }
 
 impl ClusterState {
@@ -71,14 +91,11 @@ impl Policy {
         for rule in self.ingress.iter().chain(&self.egress).flatten() {
             for peer in rule.peers.iter().flatten() {
                 let Peer::Nodes(selector) = peer else { continue };
-                if selector.0.is_empty() {
-                    continue;
+                match OlderAgentEffect::of_rule(rule.action, selector) {
+                    Some(OlderAgentEffect::AdmitsMore) => return Some(OlderAgentEffect::AdmitsMore),
+                    Some(OlderAgentEffect::AdmitsLess) => effect = Some(OlderAgentEffect::AdmitsLess),
+                    None => {}
                 }
-                // To an older agent, every node looks like one without labels.
-                if Node::default().is_selected_by(selector) == (rule.action == Action::Accept) {
-                    return Some(OlderAgentEffect::AdmitsMore);
-                }
-                effect = Some(OlderAgentEffect::AdmitsLess);
             }
         }
         effect

@@ -1,8 +1,11 @@
 //! Converts Kubernetes' Pods and Nodes to the types of [`crate::model`].
+//!
+//! The conversion cannot fail. A missing field gets the default of Kubernetes. The API server validates
+//! addresses and ports, so an invalid one can only come from a manifest, and is left out.
 
 use std::net::IpAddr;
 
-use crate::model::{NamedPort, Node, Pod, WorkloadRef};
+use crate::model::{NamedPort, Node, Pod, PodUid, WorkloadRef};
 use crate::ports::Protocol;
 use crate::v1::{self, ObjectMeta};
 
@@ -16,27 +19,30 @@ pub const OVERLAY_ANNOTATION: &str = "weave-net/address";
 impl From<&v1::Pod> for Pod {
     fn from(pod: &v1::Pod) -> Self {
         let metadata = &pod.metadata;
-        let spec = pod.spec.as_ref();
-        let status = pod.status.as_ref();
-
-        let name = metadata.name.clone().unwrap_or_default();
-        let workload = workload(metadata, &name);
-        let phase = status.and_then(|status| status.phase.as_deref());
+        let name = metadata.name.as_deref().unwrap_or_default();
         let uid = annotation(metadata, MIRROR_ANNOTATION).or(metadata.uid.as_deref());
-        Self {
+        let mut converted = Self {
             namespace: metadata.namespace.as_deref().unwrap_or("default").into(),
             name: name.into(),
-            workload,
+            workload: workload(metadata, name),
             labels: metadata.labels.iter().flatten().collect(),
-            addresses: status.map(pod_addresses).unwrap_or_default().into(),
-            ports: spec.map(named_ports).unwrap_or_default().into(),
-            node: spec.and_then(|spec| spec.node_name.as_deref()).unwrap_or_default().into(),
-            host_network: spec.is_some_and(|spec| spec.host_network == Some(true)),
-            finished: matches!(phase, Some("Succeeded" | "Failed")),
-            uid: uid.unwrap_or_default().into(),
+            uid: uid.map(PodUid::from).unwrap_or_default(),
+            // A pod without a time counts as the oldest.
             created: creation_time(metadata).unwrap_or(0),
             terminating: metadata.deletion_timestamp.is_some(),
+            ..Self::default()
+        };
+
+        if let Some(spec) = &pod.spec {
+            converted.ports = named_ports(spec).into();
+            converted.node = spec.node_name.as_deref().unwrap_or_default().into();
+            converted.host_network = spec.host_network == Some(true);
         }
+        if let Some(status) = &pod.status {
+            converted.addresses = pod_addresses(status).into();
+            converted.finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+        }
+        converted
     }
 }
 
@@ -75,26 +81,49 @@ fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
 
 /// Returns the named ports of all containers that run as long as the pod.
 fn named_ports(spec: &v1::PodSpec) -> Vec<NamedPort> {
-    let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
-    let named = ports.filter_map(|port| {
-        let protocol = Protocol::from_name(port.protocol.as_deref().unwrap_or("TCP"))?;
-        Some(NamedPort { name: port.name.clone()?, protocol, number: port.container_port.try_into().ok()? })
-    });
-    named.collect()
+    let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
+    let mut ports = Vec::new();
+    for container in spec.containers.iter().chain(sidecars) {
+        ports.extend(container.ports.iter().flatten().filter_map(named_port));
+    }
+    ports
+}
+
+/// Returns whether an init container keeps running next to the other containers.
+fn is_sidecar(container: &v1::Container) -> bool {
+    container.restart_policy.as_deref() == Some("Always")
+}
+
+/// Converts a port. `None` if it has no name, or is invalid.
+fn named_port(port: &v1::ContainerPort) -> Option<NamedPort> {
+    let name = port.name.clone()?;
+    let protocol = match &port.protocol {
+        Some(protocol) => Protocol::from_name(protocol)?,
+        None => Protocol::Tcp,
+    };
+    let number = u16::try_from(port.container_port).ok()?;
+    Some(NamedPort { name, protocol, number })
 }
 
 impl From<&v1::Node> for Node {
     fn from(node: &v1::Node) -> Self {
-        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let addresses = addresses.map(|address| address.address.as_str());
-        let overlay = annotation(&node.metadata, OVERLAY_ANNOTATION);
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             nickname: None,
             labels: node.metadata.labels.iter().flatten().collect(),
-            addresses: addresses.chain(overlay).filter_map(|address| address.parse().ok()).collect(),
+            addresses: node_addresses(node),
         }
     }
+}
+
+/// Returns the IP addresses in a Node's status, and then its address in the pod network.
+fn node_addresses(node: &v1::Node) -> Vec<IpAddr> {
+    let mut texts = Vec::new();
+    if let Some(status) = &node.status {
+        texts.extend(status.addresses.iter().flatten().map(|entry| entry.address.as_str()));
+    }
+    texts.extend(annotation(&node.metadata, OVERLAY_ANNOTATION));
+
+    // The status also lists host names, which are no addresses.
+    texts.into_iter().filter_map(|text| text.parse().ok()).collect()
 }

@@ -12,6 +12,7 @@
 
 mod aliases;
 mod pod;
+mod rebinding;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +20,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
-use weave_proto::ipv6::to_ipv4;
-use weave_proto::{Cidr, Ipv6Range};
+use weave_proto::Ipv6Range;
 
 use self::pod::{Entry, PodResolutions};
 use crate::domain::DomainName;
@@ -29,11 +29,10 @@ use crate::ruleset::{DomainSets, Opening, Ruleset};
 pub use self::pod::MAX_RESOLUTIONS;
 #[cfg(test)]
 pub(crate) use self::pod::MAX_STORED_RESOLUTIONS;
+pub use self::rebinding::PodNetwork;
 
 /// The longest TTL that counts, in seconds. Resolvers usually cut TTLs to this day, too.
 const MAX_TTL: u32 = 86_400;
-/// The domain in which most Kubernetes clusters name their pods and Services.
-const KUBERNETES_DOMAIN: &str = "cluster.local";
 
 /// What a trusted resolver has answered to a question of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,39 +47,6 @@ pub struct DnsAnswer {
     pub alias_ttl: u32,
     /// The addresses, each with its TTL in seconds.
     pub addresses: Vec<(IpAddr, u32)>,
-}
-
-/// The addresses and the names of pods. A stranger chooses the addresses of an outside name, so such a name
-/// opens no pod.
-#[derive(Debug, Clone)]
-pub struct PodNetwork {
-    /// The IPv4 addresses of all pods.
-    pub range: Cidr,
-    /// The domain in which the mesh names its pods. The usual domain of Kubernetes always counts, too.
-    pub domain: String,
-}
-
-impl PodNetwork {
-    /// Returns whether an answer must not open the address for `name`. The owner of each name in the CNAME
-    /// chain can choose the address.
-    fn refuses_answer(
-        &self,
-        answer: &DnsAnswer,
-        name: &DomainName,
-        address: IpAddr,
-        ipv6: Option<Ipv6Range>,
-    ) -> bool {
-        self.refuses(name, address, ipv6)
-            || self.refuses(&answer.name, address, ipv6)
-            || answer.aliases.iter().any(|alias| self.refuses(alias, address, ipv6))
-    }
-
-    /// Returns whether the name is an outside one, and the address is in the pods' range of either family.
-    fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
-        self.range.contains(to_ipv4(ipv6, address))
-            && !name.is_below(&self.domain)
-            && !name.is_below(KUBERNETES_DOMAIN)
-    }
 }
 
 /// An address that a pod has got for a name.
@@ -216,18 +182,18 @@ impl Resolutions {
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
             for &name in &names {
-                let is_refused = self
-                    .network
-                    .as_ref()
-                    .is_some_and(|network| network.refuses_answer(answer, name, address, self.ipv6));
-                if !is_refused {
-                    let expires = known.prolong(name, address, lifetime(ttl, min_ttl), now);
-                    learned.extend(
-                        expires.map(|expires| resolution(pod, known, Entry { address, name, expires })),
-                    );
-                } else if is_allowed(&self.sets, pod, name) {
+                if let Some(network) = &self.network
+                    && network.refuses_answer(answer, name, address, self.ipv6)
+                {
                     // Only for an allowed name does the operator expect an opening.
-                    self.last_refused = Some(RefusedName { name: name.clone(), time: now });
+                    if is_allowed(&self.sets, pod, name) {
+                        self.last_refused = Some(RefusedName { name: name.clone(), time: now });
+                    }
+                    continue;
+                }
+
+                if let Some(expires) = known.prolong(name, address, lifetime(ttl, min_ttl), now) {
+                    learned.push(resolution(pod, known, Entry { address, name, expires }));
                 }
             }
         }
@@ -258,8 +224,13 @@ impl Resolutions {
 
     /// Forgets the expired resolutions, except those whose pod and address are in `connections`.
     pub fn remove_unused(&mut self, connections: &BTreeSet<(IpAddr, IpAddr)>) {
-        let used = connections.iter().filter_map(|&(pod, address)| Some((self.ipv4_of(pod)?, address)));
-        let used: BTreeSet<_> = used.collect();
+        let mut used = BTreeSet::new();
+        for &(pod, address) in connections {
+            if let Some(pod) = self.ipv4_of(pod) {
+                used.insert((pod, address));
+            }
+        }
+
         for (&pod, known) in &mut self.pods {
             known.retain(|entry| entry.expires > self.expired_until || used.contains(&(pod, entry.address)));
         }

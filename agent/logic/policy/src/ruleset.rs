@@ -4,6 +4,8 @@
 //! decide. Maps and sets list pods by their IPv4 addresses, from which their IPv6 addresses follow. So both
 //! families share the chains.
 
+mod interpreter;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -13,9 +15,11 @@ use arcstr::ArcStr;
 use serde::Serialize;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
-use crate::domain::{DomainName, DomainPattern};
+use crate::domain::DomainPattern;
 use crate::model::Direction;
 use crate::ports::{PortRange, Protocol};
+
+pub use self::interpreter::Packet;
 
 /// The compiled policies for the pods of a node.
 ///
@@ -156,39 +160,7 @@ impl PodPort {
     }
 }
 
-/// A packet that opens a connection, or one without connection tracking. Its addresses are those after the
-/// translation of Service addresses, and before that of the sender's address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packet {
-    /// The sender's address.
-    pub source: IpAddr,
-    /// The receiver's address.
-    pub destination: IpAddr,
-    /// The protocol.
-    pub protocol: Protocol,
-    /// The destination port. 0 if the protocol has no ports.
-    pub port: u16,
-}
-
 impl Ruleset {
-    /// Returns whether the chains of both ends allow the connection that this packet opens.
-    pub fn allows(&self, packet: &Packet) -> bool {
-        self.allows_by_names(packet, &[])
-    }
-
-    /// Like [`Self::allows`], if the source has got the destination's address for these domain names.
-    pub fn allows_by_names(&self, packet: &Packet, names: &[DomainName]) -> bool {
-        for (chains, address) in [(&self.egress, packet.source), (&self.ingress, packet.destination)] {
-            if let Some(pod) = self.listed_as(address)
-                && let Some(chain) = chains.get(&pod)
-                && !self.chain_allows(chain, packet, names)
-            {
-                return false;
-            }
-        }
-        true
-    }
-
     /// Returns whether a policy applies to a pod of this node.
     pub fn restricts_pods(&self) -> bool {
         !self.egress.is_empty() || !self.ingress.is_empty()
@@ -225,12 +197,6 @@ impl Ruleset {
         sets
     }
 
-    /// Returns whether a pattern in the set matches one of the names.
-    fn set_has_domain(&self, set: &str, names: &[DomainName]) -> bool {
-        let Some(Elements::Domains(patterns)) = self.sets.get(set) else { return false };
-        names.iter().any(|name| patterns.iter().any(|pattern| pattern.matches(name)))
-    }
-
     /// Returns the IPv4 address under which maps and sets list an address. `None` for IPv6 outside the range
     /// of pods.
     pub(crate) fn listed_as(&self, address: IpAddr) -> Option<Ipv4Addr> {
@@ -243,29 +209,6 @@ impl Ruleset {
     /// Returns the IPv6 addresses of the nodes or blocks in a set.
     pub(crate) fn ipv6_ranges(&self, set: &str) -> impl Iterator<Item = &(Ipv6Addr, Ipv6Addr)> + use<'_> {
         self.ipv6_sets.get(set).into_iter().flat_map(|ranges| ranges.iter())
-    }
-
-    /// Returns whether a node or a block in the set has this address.
-    fn has_ipv6_address(&self, set: &str, address: Ipv6Addr) -> bool {
-        let Some(ranges) = self.ipv6_sets.get(set) else { return false };
-        // The ranges do not overlap, so only the last one that begins before the address can have it.
-        let before = ranges.range(..=(address, Ipv6Addr::from_bits(u128::MAX))).next_back();
-        before.is_some_and(|&(_, last)| address <= last)
-    }
-
-    /// Returns whether the set has an element for the peer's address, and the packet's protocol and port.
-    fn set_contains(&self, name: &str, peer: IpAddr, packet: &Packet) -> bool {
-        let Some(set) = self.sets.get(name) else { return false };
-        let contains = |address| set.contains(address, packet.protocol, packet.port);
-        match (peer, set) {
-            (IpAddr::V4(peer), _) => contains(peer),
-            // A set of ports ignores the address.
-            (IpAddr::V6(_), Elements::Ports(_)) => contains(Ipv4Addr::UNSPECIFIED),
-            (IpAddr::V6(ipv6), _) => {
-                self.has_ipv6_address(name, ipv6)
-                    || (set.applies_to_both_families() && self.listed_as(peer).is_some_and(contains))
-            }
-        }
     }
 
     /// Returns whether there is a chain for this pod.
@@ -296,30 +239,6 @@ impl Ruleset {
         self.chains.retain(|name, _| used.contains(name));
         sets
     }
-
-    fn chain_allows(&self, name: &str, packet: &Packet, names: &[DomainName]) -> bool {
-        // A chain that does not exist is a bug. Then the packet is denied.
-        let Some(chain) = self.chains.get(name) else { return false };
-        let peer = match chain.direction {
-            Direction::Egress => packet.destination,
-            Direction::Ingress => packet.source,
-        };
-        let meets = |condition: &Condition| match condition {
-            Condition::Itself => packet.source == packet.destination,
-            Condition::OtherPeer(set) => !self.set_contains(set, peer, packet),
-            Condition::Domain(set) => self.set_has_domain(set, names),
-            Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
-                self.set_contains(set, peer, packet)
-            }
-        };
-
-        let first_match = chain.rules.iter().find(|rule| rule.conditions.iter().all(meets));
-        match first_match.map(|rule| &rule.verdict) {
-            None | Some(ChainVerdict::Allow) => true,
-            Some(ChainVerdict::Deny) => false,
-            Some(ChainVerdict::Goto(next)) => self.chain_allows(next, packet, names),
-        }
-    }
 }
 
 impl Condition {
@@ -332,33 +251,6 @@ impl Condition {
             | Self::PeerAndPort(set)
             | Self::Domain(set) => Some(set),
             Self::Itself => None,
-        }
-    }
-}
-
-impl Elements {
-    /// Returns whether an element with an IPv4 address of the mesh also stands for the IPv6 address that
-    /// belongs to it. A block has only the family in which it is written.
-    const fn applies_to_both_families(&self) -> bool {
-        matches!(self, Self::Addresses(_) | Self::PodPorts(_))
-    }
-
-    /// Returns whether the set has an element for this address, protocol and port. Each kind of set compares
-    /// only some of them.
-    fn contains(&self, address: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
-        match self {
-            Self::Addresses(addresses) => addresses.contains(&address),
-            Self::Domains(_) => false,
-            // The ranges do not overlap, so only the last one that begins before the value can have it.
-            Self::Ports(ports) => {
-                let before = ports.range(..=PortRange { protocol, first: port, last: u16::MAX }).next_back();
-                before.is_some_and(|range| range.contains(protocol, port))
-            }
-            Self::PodPorts(ports) => ports.contains(&PodPort { address, protocol, port }),
-            Self::Blocks(blocks) => {
-                let before = blocks.range(..=(address, Ipv4Addr::BROADCAST)).next_back();
-                before.is_some_and(|&(_, last)| address <= last)
-            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use serde::{Deserialize, Serialize};
 
 use crate::problem::{FieldError, InField};
@@ -36,11 +36,10 @@ pub enum Operator {
 impl Selector {
     /// Selects the objects that have this label.
     pub(crate) fn from_label(key: &str, value: &str) -> Self {
-        let operator = Operator::In([value.to_owned()].into());
-        Self(vec![Requirement { key: key.to_owned(), operator }])
+        Self(vec![Requirement::equal_to(key, value)])
     }
 
-    /// Selects no object.
+    /// Selects no object, because no value is in the empty set.
     pub(crate) fn nothing() -> Self {
         Self(vec![Requirement { key: String::new(), operator: Operator::In(BTreeSet::new()) }])
     }
@@ -58,24 +57,37 @@ impl Selector {
         })
     }
 
+    /// Converts a selector of Kubernetes. Each of its `matchLabels` becomes a requirement with one value.
     pub(crate) fn from_object(selector: &LabelSelector) -> Result<Self, FieldError> {
-        let labels = selector.match_labels.iter().flatten();
-        let mut requirements: Vec<_> =
-            labels.flat_map(|(key, value)| Self::from_label(key, value).0).collect();
+        let mut requirements = Vec::new();
+        for (key, value) in selector.match_labels.iter().flatten() {
+            requirements.push(Requirement::equal_to(key, value));
+        }
         for (index, expression) in selector.match_expressions.iter().flatten().enumerate() {
-            let values: BTreeSet<_> = expression.values.iter().flatten().cloned().collect();
-            let operator = match (expression.operator.as_str(), values.is_empty()) {
-                ("In", false) => Ok(Operator::In(values)),
-                ("NotIn", false) => Ok(Operator::NotIn(values)),
-                ("Exists", true) => Ok(Operator::Exists),
-                ("DoesNotExist", true) => Ok(Operator::DoesNotExist),
-                ("In" | "NotIn", true) => Err(FieldError::new("must have values")),
-                ("Exists" | "DoesNotExist", false) => Err(FieldError::new("must not have values")),
-                (other, _) => Err(FieldError::new(format!("unknown operator {other:?}"))),
-            };
-            let operator = operator.in_item("matchExpressions", index)?;
+            let operator = Operator::from_expression(expression).in_item("matchExpressions", index)?;
             requirements.push(Requirement { key: expression.key.clone(), operator });
         }
         Ok(Self(requirements))
+    }
+}
+
+impl Requirement {
+    fn equal_to(key: &str, value: &str) -> Self {
+        Self { key: key.to_owned(), operator: Operator::In([value.to_owned()].into()) }
+    }
+}
+
+impl Operator {
+    fn from_expression(expression: &LabelSelectorRequirement) -> Result<Self, FieldError> {
+        let values: BTreeSet<String> = expression.values.iter().flatten().cloned().collect();
+        match expression.operator.as_str() {
+            "In" | "NotIn" if values.is_empty() => Err(FieldError::new("must have values")),
+            "In" => Ok(Self::In(values)),
+            "NotIn" => Ok(Self::NotIn(values)),
+            "Exists" | "DoesNotExist" if !values.is_empty() => Err(FieldError::new("must not have values")),
+            "Exists" => Ok(Self::Exists),
+            "DoesNotExist" => Ok(Self::DoesNotExist),
+            other => Err(FieldError::new(format!("unknown operator {other:?}"))),
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Turns blocks, which are networks with exceptions, into the ranges of addresses that the kernel's sets take.
 //!
-//! A range is its first and its last address. Both families are computed as numbers of 128 bits.
+//! Both families are computed alike, as [`Span`]s.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,63 +11,72 @@ use weave_proto::addr::position;
 use crate::model::IpBlock;
 use crate::ruleset::Ipv6Ranges;
 
+/// Consecutive addresses, as numbers. Both bounds are included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Span {
+    first: u128,
+    last: u128,
+}
+
+impl From<&IpNetwork> for Span {
+    fn from(network: &IpNetwork) -> Self {
+        Self { first: position(network.network()), last: position(network.broadcast()) }
+    }
+}
+
 /// Returns the first and the last address of each IPv4 range of the blocks.
 pub(super) fn ipv4_ranges(blocks: &BTreeSet<IpBlock>) -> BTreeSet<(Ipv4Addr, Ipv4Addr)> {
-    let mut found = BTreeSet::new();
-    for (first, last) in ranges(blocks, IpNetwork::is_ipv4) {
-        if let Ok(first) = u32::try_from(first)
-            && let Ok(last) = u32::try_from(last)
-        {
-            found.insert((first.into(), last.into()));
-        }
-    }
-    found
+    let spans = disjoint_spans(blocks.iter().filter(|block| block.cidr.is_ipv4()));
+    spans.into_iter().map(|span| (ipv4_at(span.first), ipv4_at(span.last))).collect()
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the spans of an IPv4 block have only 32 bits")]
+const fn ipv4_at(position: u128) -> Ipv4Addr {
+    Ipv4Addr::from_bits(position as u32)
 }
 
 /// Returns the first and the last address of each IPv6 range of the blocks.
 pub(super) fn ipv6_ranges(blocks: &BTreeSet<IpBlock>) -> Ipv6Ranges {
-    ranges(blocks, IpNetwork::is_ipv6).into_iter().map(|(first, last)| (first.into(), last.into())).collect()
+    let spans = disjoint_spans(blocks.iter().filter(|block| block.cidr.is_ipv6()));
+    spans.into_iter().map(|span| (span.first.into(), span.last.into())).collect()
 }
 
-/// Returns the addresses of the blocks of one family, as ranges that do not overlap.
-fn ranges(blocks: &BTreeSet<IpBlock>, has_family: fn(&IpNetwork) -> bool) -> Vec<(u128, u128)> {
-    let mut ranges: Vec<_> =
-        blocks.iter().filter(|block| has_family(&block.cidr)).flat_map(block_ranges).collect();
-    ranges.sort_unstable();
-    ranges.dedup_by(|(next_first, next_last), (_, last)| {
-        let overlaps = next_first <= last;
-        if overlaps {
-            *last = (*last).max(*next_last);
+/// Returns the addresses of blocks of one family. Joins spans that overlap, because the kernel refuses them.
+fn disjoint_spans<'a>(blocks: impl Iterator<Item = &'a IpBlock>) -> Vec<Span> {
+    let mut spans: Vec<Span> = blocks.flat_map(spans_of).collect();
+    spans.sort_unstable();
+
+    let mut disjoint: Vec<Span> = Vec::new();
+    for span in spans {
+        match disjoint.last_mut() {
+            Some(previous) if span.first <= previous.last => previous.last = previous.last.max(span.last),
+            Some(_) | None => disjoint.push(span),
         }
-        overlaps
-    });
-    ranges
+    }
+    disjoint
 }
 
 /// Returns the parts of a block between its exceptions.
-fn block_ranges(block: &IpBlock) -> Vec<(u128, u128)> {
-    let bounds = |network: &IpNetwork| (position(network.network()), position(network.broadcast()));
-    let (first, last) = bounds(&block.cidr);
+fn spans_of(block: &IpBlock) -> Vec<Span> {
     let of_family = block.except.iter().filter(|part| part.is_ipv4() == block.cidr.is_ipv4());
-    let mut excepted: Vec<_> = of_family.map(bounds).collect();
-    excepted.sort_unstable();
+    let mut holes: Vec<Span> = of_family.map(Span::from).collect();
+    holes.sort_unstable();
 
-    let mut ranges = Vec::new();
-    // The next address that may belong to the block. `None` after the last address of all.
-    let mut next = Some(first);
-    for (from, to) in excepted {
-        let Some(start) = next else { break };
-        if start < from && start <= last {
-            ranges.push((start, last.min(from - 1)));
+    let mut spans = Vec::new();
+    // The part of the block behind the holes so far. It is never empty.
+    let mut rest = Span::from(&block.cidr);
+    for hole in holes {
+        if hole.last < rest.first || rest.last < hole.first {
+            continue;
         }
-        if start <= to {
-            next = to.checked_add(1);
+        if rest.first < hole.first {
+            spans.push(Span { first: rest.first, last: hole.first - 1 });
         }
+        if rest.last <= hole.last {
+            return spans;
+        }
+        rest.first = hole.last + 1;
     }
-    if let Some(start) = next
-        && start <= last
-    {
-        ranges.push((start, last));
-    }
-    ranges
+    spans.push(rest);
+    spans
 }

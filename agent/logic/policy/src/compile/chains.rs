@@ -255,10 +255,7 @@ impl RulePorts {
                     names.insert((*protocol, name.clone()));
                 }
                 (PortMatch::Name { protocol, name }, Direction::Ingress) => {
-                    let is_named = |port: &&NamedPort| {
-                        port.name == *name && protocol.is_none_or(|protocol| protocol == port.protocol)
-                    };
-                    let named = side.ports.iter().filter(is_named);
+                    let named = side.ports.iter().filter(|port| port.is_named(name, *protocol));
                     numbers.extend(named.map(|port| PortRange::single(port.protocol, port.number)));
                 }
             }

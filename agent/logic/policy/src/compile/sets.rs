@@ -5,12 +5,13 @@
 //! NetworkPolicy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::Serialize;
 use weave_proto::Ipv6Range;
+use weave_proto::name::bytes_to_hex;
 
 use super::blocks;
 use crate::model::{ClusterState, IpBlock, NamedPort, Pod, PodSelector};
@@ -85,15 +86,11 @@ impl SetKey {
     /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have
     /// any.
     pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pods: Ipv6Range) -> Option<Ipv6Ranges> {
-        Some(match self {
-            Self::Nodes(selector) => {
-                let addresses = node_addresses(cluster, selector);
-                let others = addresses.filter(|&address| pods.ipv4(address).is_none()).filter_map(ipv6);
-                others.map(|address| (address, address)).collect()
-            }
-            Self::Blocks(blocks) => blocks::ipv6_ranges(blocks),
-            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => return None,
-        })
+        match self {
+            Self::Nodes(selector) => Some(node_ipv6_ranges(cluster, selector, pods)),
+            Self::Blocks(blocks) => Some(blocks::ipv6_ranges(blocks)),
+            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => None,
+        }
     }
 
     /// Updates the elements for an address that another pod has now, or whose pod has changed.
@@ -152,8 +149,7 @@ pub(super) fn hashed_name(kind: &str, content: &impl Serialize) -> String {
     // Chains and keys of sets have no maps, and no `Serialize` of theirs can fail.
     let text = serde_json::to_vec(content).unwrap_or_default();
     let hash = digest(&SHA256, &text);
-    let hexadecimal = hash.as_ref().iter().take(HASH_LEN).map(|byte| format!("{byte:02x}"));
-    format!("{kind}_{}", hexadecimal.collect::<String>())
+    format!("{kind}_{}", bytes_to_hex(&hash.as_ref()[..HASH_LEN]))
 }
 
 /// Returns the pods that the selector matches, with their addresses.
@@ -173,28 +169,30 @@ fn selected<'a>(
 
 /// Returns the ports of a pod that have one of these names.
 fn named_ports(address: Ipv4Addr, pod: &Pod, names: &PortNames) -> impl Iterator<Item = PodPort> {
-    let is_named = |port: &&NamedPort| {
-        names.iter().any(|(protocol, name)| {
-            *name == port.name && protocol.is_none_or(|protocol| protocol == port.protocol)
-        })
-    };
-    pod.ports.iter().filter(is_named).map(move |port| PodPort {
-        address,
-        protocol: port.protocol,
-        port: port.number,
-    })
+    let has_name = |port: &&NamedPort| names.iter().any(|(protocol, name)| port.is_named(name, *protocol));
+    let named = pod.ports.iter().filter(has_name);
+    named.map(move |port| PodPort { address, protocol: port.protocol, port: port.number })
 }
 
 fn node_addresses<'a>(cluster: &'a ClusterState, selector: &'a Selector) -> impl Iterator<Item = IpAddr> {
-    let selected = cluster.nodes.values().filter(|node| selector.matches(|key| node.labels.get(key)));
+    let selected = cluster.nodes.values().filter(|node| node.is_selected_by(selector));
     selected.flat_map(|node| &node.addresses).copied()
+}
+
+/// Returns a range of one address for each IPv6 address of the selected nodes that is outside `pods`.
+fn node_ipv6_ranges(cluster: &ClusterState, selector: &Selector, pods: Ipv6Range) -> Ipv6Ranges {
+    let mut ranges = Ipv6Ranges::new();
+    for address in node_addresses(cluster, selector) {
+        if let IpAddr::V6(ipv6) = address
+            && pods.ipv4(address).is_none()
+        {
+            ranges.insert((ipv6, ipv6));
+        }
+    }
+    ranges
 }
 
 /// Returns the address if it is an IPv4 address. The compiler knows pods by these.
 pub const fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     if let IpAddr::V4(address) = address { Some(address) } else { None }
-}
-
-const fn ipv6(address: IpAddr) -> Option<Ipv6Addr> {
-    if let IpAddr::V6(address) = address { Some(address) } else { None }
 }

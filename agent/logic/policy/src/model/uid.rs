@@ -5,7 +5,8 @@ use std::fmt;
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-const HEX_DIGITS: usize = 32;
+const UID_LEN: usize = 16;
+const HEX_DIGITS: usize = 2 * UID_LEN;
 /// The bytes before which the text of a UUID has a dash (RFC 9562).
 const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
 
@@ -14,26 +15,42 @@ const DASH_POSITIONS: [usize; 4] = [4, 6, 8, 10];
 /// The API server and the kubelet make UIDs of 32 hexadecimal digits. Any other text is replaced by its hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", from = "String")]
-pub struct PodUid([u8; 16]);
+pub struct PodUid([u8; UID_LEN]);
 
 impl PodUid {
+    /// All zeros, which is also the default. An `Option` would make each pod larger.
+    const UNKNOWN: Self = Self([0; UID_LEN]);
+
     /// Returns whether the UID is known, and differs from `text`.
     pub(crate) fn differs_from(self, text: &str) -> bool {
-        self != Self::default() && self != text.into()
+        self != Self::UNKNOWN && self != Self::from(text)
+    }
+
+    /// Parses hexadecimal digits, with or without dashes. `None` for other texts, and for the nil UUID, which
+    /// would pass for [`Self::UNKNOWN`].
+    fn from_digits(text: &str) -> Option<Self> {
+        let digits = text.replace('-', "");
+        if digits.len() != HEX_DIGITS {
+            return None;
+        }
+        let uid = Self(u128::from_str_radix(&digits, 16).ok()?.to_be_bytes());
+        if uid == Self::UNKNOWN { None } else { Some(uid) }
+    }
+
+    /// Returns the first bytes of the text's hash.
+    fn from_hash_of(text: &str) -> Self {
+        let mut bytes = [0; UID_LEN];
+        bytes.copy_from_slice(&digest(&SHA256, text.as_bytes()).as_ref()[..UID_LEN]);
+        Self(bytes)
     }
 }
 
 impl From<&str> for PodUid {
     fn from(text: &str) -> Self {
         if text.is_empty() {
-            return Self::default();
+            return Self::UNKNOWN;
         }
-        let digits = text.replace('-', "");
-        match u128::from_str_radix(&digits, 16) {
-            // Zero stands for an unknown UID.
-            Ok(number) if digits.len() == HEX_DIGITS && number != 0 => Self(number.to_be_bytes()),
-            _ => Self(digest(&SHA256, text.as_bytes()).as_ref().first_chunk().copied().unwrap_or_default()),
-        }
+        Self::from_digits(text).unwrap_or_else(|| Self::from_hash_of(text))
     }
 }
 
@@ -51,7 +68,7 @@ impl From<PodUid> for String {
 
 impl fmt::Display for PodUid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if *self == Self::default() {
+        if *self == Self::UNKNOWN {
             return Ok(());
         }
         for (at, byte) in self.0.iter().enumerate() {

@@ -3,7 +3,7 @@
 //! *Fixed* sets and chains have constant names. *Compiled* ones come from the policies, and their names are
 //! hashes. With IPv6, each set of addresses has a *twin* for that family.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::sync::Arc;
 
@@ -16,6 +16,9 @@ use super::{
     ipv6_prefix, multicast, multicast_blocks, new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
+
+/// The name of the loopback device. Without the final zero, it would match as a prefix.
+const LOOPBACK: &str = "lo\0";
 
 /// Returns the transaction that creates the tables, and deletes existing ones.
 pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
@@ -43,19 +46,23 @@ pub fn drop_all_multicast(names: &Names) -> Vec<Vec<u8>> {
 
 /// Returns the transaction that makes an existing table drop all IPv6 packets of pods, until it is replaced.
 pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
-    let drop_rule = |address: Field| {
-        let (field, prefix) = ipv6_prefix(address, range);
-        Rule::new().ipv6().equals(field, prefix).differs(Field::INPUT_NAME, "lo\0").drop()
-    };
-    let chain = |name: &'static str, hook| Chain {
-        name: name.into(),
-        hook: Some(BaseHook::filter(hook, PRIORITY)),
-        rules: vec![drop_rule(Field::IPV6_SOURCE), drop_rule(Field::IPV6_DESTINATION)],
-    };
-    let chains = vec![chain("closed_forward", Hook::Forward), chain("closed_input", Hook::Input)];
+    let chains = vec![
+        ipv6_dropping_chain("closed_forward", Hook::Forward, range),
+        ipv6_dropping_chain("closed_input", Hook::Input, range),
+    ];
     let mut batch = Batch::new();
     batch.extend_table(&new_table(TableFamily::Inet, Vec::new(), chains), no_elements);
     batch.finish()
+}
+
+/// Returns a base chain that drops packets from and to `range`, except those that the node sends to itself.
+fn ipv6_dropping_chain(name: &'static str, hook: Hook, range: Ipv6Range) -> Chain {
+    let mut rules = Vec::new();
+    for address in [Field::IPV6_SOURCE, Field::IPV6_DESTINATION] {
+        let (field, prefix) = ipv6_prefix(address, range);
+        rules.push(Rule::new().ipv6().equals(field, prefix).differs(Field::INPUT_NAME, LOOPBACK).drop());
+    }
+    Chain { name: name.into(), hook: Some(BaseHook::filter(hook, PRIORITY)), rules }
 }
 
 /// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be
@@ -131,11 +138,15 @@ struct TableChange<'a> {
 impl TableChange<'_> {
     fn create_sets_and_chains(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
-        let sets = new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name));
-        let sets = sets.flat_map(|(name, set)| kernel_sets(name, set, families(new)));
-        let chains = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
-        let chains = chains.map(|(name, chain)| kernel_chain(name, chain, new, table_family));
-        batch.extend_table(&new_table(table_family, sets.collect(), chains.collect()), no_elements);
+        let mut sets = Vec::new();
+        for (name, set) in missing_from(&old.sets, &new.sets) {
+            sets.extend(kernel_sets(name, set, families(new)));
+        }
+        let mut chains = Vec::new();
+        for (name, chain) in missing_from(&old.chains, &new.chains) {
+            chains.push(kernel_chain(name, chain, new, table_family));
+        }
+        batch.extend_table(&new_table(table_family, sets, chains), no_elements);
     }
 
     fn update_compiled_sets(&self, batch: &mut Batch) {
@@ -191,15 +202,27 @@ impl TableChange<'_> {
 
     fn delete_sets_and_chains(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
-        let chains = old.chains.keys().filter(|name| !new.chains.contains_key(*name));
-        batch.delete_chains(table_family, TABLE, &chains.map(String::as_str).collect::<Vec<_>>());
-        let sets = old.sets.iter().filter(|(name, _)| !new.sets.contains_key(*name));
-        for set in sets.flat_map(|(name, set)| kernel_sets(name, set, families(old))) {
-            batch.delete_set(set_id(table_family, &set.name));
+        let chains: Vec<&str> =
+            missing_from(&new.chains, &old.chains).map(|(name, _)| name.as_str()).collect();
+        batch.delete_chains(table_family, TABLE, &chains);
+
+        for (name, set) in missing_from(&new.sets, &old.sets) {
+            for kernel_set in kernel_sets(name, set, families(old)) {
+                batch.delete_set(set_id(table_family, &kernel_set.name));
+            }
         }
     }
 }
 
+/// Returns those of the `objects` whose names are not in `others`.
+fn missing_from<'a, T>(
+    others: &'a BTreeMap<String, T>,
+    objects: &'a BTreeMap<String, T>,
+) -> impl Iterator<Item = (&'a String, &'a T)> {
+    objects.iter().filter(move |(name, _)| !others.contains_key(*name))
+}
+
+/// Makes a batch create its sets empty. Their elements follow in later messages.
 fn no_elements(_set: &str) -> std::iter::Empty<&'static Element> {
     std::iter::empty()
 }

@@ -29,14 +29,21 @@ const FRAGMENTS_LIFETIME: Duration = Duration::from_secs(1);
 const COPIES: &str = "copies";
 /// The table sees a frame after the guard, and before br_netfilter passes it to the IP hooks.
 const PRIORITY: i32 = -200;
+/// The port of the bridge that carries multicast between nodes. Without the final zero, the name would match as
+/// a prefix.
+const VXLAN_PORT: &str = "weave-mc\0";
 /// The bit of a MAC address that marks multicast and broadcast.
 const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
 /// Where the IPv4 header has its flags and the fragment offset (RFC 791).
 const IPV4_FRAGMENT_AT: u32 = 6;
+const IPV4_MORE_FRAGMENTS: u16 = 0x2000;
+const IPV4_OFFSET_MASK: u16 = 0x1fff;
 /// Where the IPv6 header has the type of the next header (RFC 8200).
 const IPV6_NEXT_HEADER_AT: u32 = 6;
 /// Where IPv6 has the fragment offset and the flags: at byte 2 of the header after the 40 fixed bytes.
 const IPV6_FRAGMENT_AT: u32 = 40 + 2;
+const IPV6_OFFSET_MASK: u16 = 0xfff8;
+const IPV6_MORE_FRAGMENTS: u16 = 0x0001;
 /// The type of IPv6's fragment header (RFC 8200).
 const FRAGMENT_HEADER: u8 = 44;
 
@@ -104,16 +111,19 @@ enum FragmentField {
 /// Matches fragments in which `part` is not zero.
 fn fragments(family: IpFamily, part: FragmentField) -> Rule {
     let (ipv4_mask, ipv6_mask) = match part {
-        FragmentField::Offset => ([0x1f, 0xff], [0xff, 0xf8]),
-        FragmentField::MoreFragments => ([0x20, 0], [0, 1]),
+        FragmentField::Offset => (IPV4_OFFSET_MASK, IPV6_OFFSET_MASK),
+        FragmentField::MoreFragments => (IPV4_MORE_FRAGMENTS, IPV6_MORE_FRAGMENTS),
     };
-    let field = |offset, length| Field::payload(Layer::Network, offset, length);
     match family {
-        IpFamily::V4 => Rule::new().ipv4().differs(field(IPV4_FRAGMENT_AT, 2).masked(ipv4_mask), [0; 2]),
-        IpFamily::V6 => Rule::new()
-            .ipv6()
-            .equals(field(IPV6_NEXT_HEADER_AT, 1), [FRAGMENT_HEADER])
-            .differs(field(IPV6_FRAGMENT_AT, 2).masked(ipv6_mask), [0; 2]),
+        IpFamily::V4 => {
+            let bits = Field::payload(Layer::Network, IPV4_FRAGMENT_AT, 2).masked(ipv4_mask.to_be_bytes());
+            Rule::new().ipv4().differs(bits, [0; 2])
+        }
+        IpFamily::V6 => {
+            let next_header = Field::payload(Layer::Network, IPV6_NEXT_HEADER_AT, 1);
+            let bits = Field::payload(Layer::Network, IPV6_FRAGMENT_AT, 2).masked(ipv6_mask.to_be_bytes());
+            Rule::new().ipv6().equals(next_header, [FRAGMENT_HEADER]).differs(bits, [0; 2])
+        }
     }
 }
 
@@ -180,7 +190,7 @@ fn base_chain(names: &Names, verdict: &Verdict) -> Chain {
     let destination_mac = Field::payload(Layer::Link, 0, 6);
     let to_group = Rule::new().equals(destination_mac.masked(GROUP_BIT), GROUP_BIT);
     // Multicast comes from the ports of pods, and from the one that leads to other nodes.
-    let senders = [names.port_prefix, "weave-mc\0"];
+    let senders = [names.port_prefix, VXLAN_PORT];
     let mut rules = Vec::new();
     for port in senders {
         rules.push(to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
