@@ -6,8 +6,7 @@ use weave_flow_log::Flow;
 use weave_policy::{ClusterState, Pod, Policy};
 use weave_proto::text::abridged;
 
-use crate::cluster::{Cluster, has_rules};
-use crate::host_network::matches_labels;
+use crate::cluster::{Cluster, applies_in, has_rules, is_cluster_wide};
 use crate::replay::replay;
 use crate::risks::examples;
 
@@ -17,14 +16,16 @@ const MAX_NAMES: usize = 5;
 /// Names the namespaces that get a policy, but have no flow on which to try it.
 pub(crate) fn silent_namespaces(flows: &[Flow], manifests: &ClusterState) -> Option<String> {
     let seen = active_namespaces(flows);
-    let mut silent = namespaces_of_policies(manifests);
-    // A policy without a namespace is tried on the flows of all.
-    if silent.remove("") && seen.is_empty() {
+    // A cluster-wide policy is tried on the flows of all namespaces.
+    if seen.is_empty() && manifests.policies.values().any(is_cluster_wide) {
         return Some(
             "the log has no allowed flow of any workload in this period, so the policies are untried"
                 .to_owned(),
         );
     }
+
+    let namespaced = manifests.policies.values().filter(|policy| !is_cluster_wide(policy));
+    let mut silent: BTreeSet<&str> = namespaced.map(|policy| policy.namespace.as_str()).collect();
     silent.retain(|namespace| !seen.contains(namespace));
     if silent.is_empty() {
         return None;
@@ -51,9 +52,8 @@ pub(crate) fn policies_without_pods(
     let mut unused = Vec::new();
     for policy in manifests.policies.values() {
         // `silent_namespaces` reports the policies of other namespaces.
-        let is_active =
-            active.iter().any(|namespace| policy.namespace.is_empty() || policy.namespace == *namespace);
-        if is_active && !pods.iter().any(|pod| matches_labels(&policy.subject, pod, &after.state)) {
+        let is_active = active.iter().any(|namespace| applies_in(policy, namespace));
+        if is_active && !pods.iter().any(|pod| after.state.matches_labels(&policy.subject, pod)) {
             unused.push(policy);
         }
     }
@@ -80,13 +80,16 @@ pub(crate) fn multicast(cluster: &Cluster, manifests: &ClusterState) -> Option<S
     )
 }
 
-/// Names the flows that need policies which the manifests lack. In a folder of policies, a new file can
-/// replace theirs.
+/// Names the flows that depend on present policies which the manifests lack.
+///
+/// Without Kubernetes, policies are files in a directory. Copying the manifests there can overwrite a file,
+/// and so delete the policies that it had.
 pub(crate) fn replaced_policies(flows: &[Flow], after: &Cluster, manifests: &ClusterState) -> Option<String> {
     if after.is_kubernetes() {
         return None;
     }
-    let namespaces = namespaces_of_policies(manifests);
+    let namespaces: BTreeSet<&str> =
+        manifests.policies.values().map(|policy| policy.namespace.as_str()).collect();
     // The files of today's policies are not known. In the worst case, those that only isolate stay.
     let may_vanish = |policy: &Policy| {
         has_rules(policy)
@@ -114,8 +117,4 @@ fn active_namespaces(flows: &[Flow]) -> BTreeSet<&str> {
     let allowed = flows.iter().filter(|flow| flow.key.denied_by.is_none());
     let ends = allowed.flat_map(|flow| [&flow.key.source, &flow.key.destination]);
     ends.filter_map(|end| end.namespace()).collect()
-}
-
-fn namespaces_of_policies(manifests: &ClusterState) -> BTreeSet<&str> {
-    manifests.policies.values().map(|policy| policy.namespace.as_str()).collect()
 }

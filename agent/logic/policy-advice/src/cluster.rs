@@ -2,9 +2,10 @@
 //!
 //! The log has the labels that a workload had at the time. Its next connection comes from today's pods, so
 //! their labels count. The labels in the log count for a workload without a running pod, such as a CronJob
-//! between two runs.
+//! between two runs. A *variant* is one set of labels and named ports among the pods of a workload.
 
 mod flows;
+mod policies;
 mod variants;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +21,11 @@ use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
 use weave_proto::ipv6::Ipv6Range;
 
+use self::policies::has_changed;
 use self::variants::{PER_POD_LABELS, running_variants, variant_of};
 
 pub(crate) use self::flows::{domains_of, is_behind_gateway, is_from_own_node, is_subject_to_policies};
+pub(crate) use self::policies::{applies_in, has_rules, is_cluster_wide};
 pub(crate) use self::variants::{Variants, WorkloadName, group_variants};
 
 /// The label with the name of a namespace, which Kubernetes adds.
@@ -67,7 +70,8 @@ impl Cluster {
     #[must_use]
     pub fn with_probes(mut self, probes: &ProbePorts) -> Self {
         for (name, pod) in &self.state.pods {
-            let ports = self.probes.entry((&Workload::from(&**pod)).into()).or_default();
+            let workload = WorkloadName::from(&Workload::from(pod.as_ref()));
+            let ports = self.probes.entry(workload).or_default();
             for (&port, per_hour) in probes.get(name).into_iter().flatten() {
                 *ports.entry(port).or_default() += per_hour;
             }
@@ -97,8 +101,8 @@ impl Cluster {
         self.ipv4_range.into_iter().chain(self.ipv6_range.map(Ipv6Range::cidr))
     }
 
-    /// Returns a node's address as policies see it. In the pods' range, the log has that of IPv4 even if pods
-    /// have only IPv6.
+    /// Returns a node's address as policies see it. The log has a node's IPv4 address in the overlay. If pods
+    /// have only IPv6, policies see the IPv6 address that follows from it.
     fn node_address(&self, logged: IpAddr) -> IpAddr {
         let twin = self.ipv6_range.and_then(|range| range.address(logged));
         match twin {
@@ -139,9 +143,7 @@ impl Cluster {
     pub(crate) fn may_hide_subject(&self, end: &End, policy: &Policy) -> bool {
         match end {
             End::Unnamed { .. } | End::Many => true,
-            End::Workload(workload) => {
-                !self.knows(end) && (policy.namespace.is_empty() || policy.namespace == workload.namespace)
-            }
+            End::Workload(workload) => !self.knows(end) && applies_in(policy, &workload.namespace),
             End::Container { .. } | End::Node { .. } | End::Outside { .. } | End::Hosts { .. } => false,
         }
     }
@@ -152,10 +154,9 @@ impl Cluster {
         for peer in policy.peers() {
             let Peer::Block(block) = peer else { continue };
             for network in block.except.iter().chain([&block.cidr]) {
-                if self
-                    .pod_ranges()
-                    .any(|range| range.contains(network.network()) && network.prefix() > range.prefix())
-                {
+                let is_part_of =
+                    |range: Cidr| range.contains(network.network()) && network.prefix() > range.prefix();
+                if self.pod_ranges().any(is_part_of) {
                     return true;
                 }
             }
@@ -286,16 +287,4 @@ impl Cluster {
     fn node_at(&self, address: IpAddr) -> Option<&Node> {
         self.state.nodes.values().find(|node| node.addresses.contains(&address))
     }
-}
-
-/// Returns whether a policy may have another effect in this direction than its `old` version.
-fn has_changed(old: Option<&Policy>, new: &Policy, direction: Direction) -> bool {
-    let has_other_rules = old.and_then(|old| old.rules(direction)) != new.rules(direction);
-    let has_other_scope = old.is_some_and(|old| old.subject != new.subject || old.tier != new.tier);
-    has_other_rules || (has_other_scope && new.rules(direction).is_some())
-}
-
-/// Returns whether a policy does more than isolate its pods.
-pub(crate) fn has_rules(policy: &Policy) -> bool {
-    policy.ingress.iter().chain(&policy.egress).any(|rules| !rules.is_empty())
 }

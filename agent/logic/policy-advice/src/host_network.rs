@@ -7,7 +7,7 @@ use weave_flow_log::Workload;
 use weave_policy::{ClusterState, Peer, Pod, PodSelector, Policy};
 use weave_proto::text::abridged;
 
-use crate::cluster::{NAMESPACE_NAME_LABEL, WorkloadName};
+use crate::cluster::WorkloadName;
 
 /// The most workloads that a note names.
 const MAX_NAMED_WORKLOADS: usize = 4;
@@ -29,16 +29,7 @@ pub fn host_network_notes<'a>(
             ));
         }
 
-        // A rule for a whole namespace is not meant for a certain pod.
-        let mut selectors = Vec::new();
-        for peer in policy.peers() {
-            if let Peer::Pods(selector) = peer
-                && !selector.pods.0.is_empty()
-            {
-                selectors.push(selector);
-            }
-        }
-        if let Some(names) = selected_workloads(&selectors, &pods, state) {
+        if let Some(names) = selected_workloads(&selectors_by_pod_label(policy), &pods, state) {
             notes.push(format!(
                 "a rule of {policy} selects Kubernetes pods with hostNetwork, but only the addresses of their nodes match them: {names}"
             ));
@@ -47,24 +38,27 @@ pub fn host_network_notes<'a>(
     notes
 }
 
+/// Returns the selectors in a policy's rules that look at labels of pods. A rule for a whole namespace is not
+/// meant for a certain pod.
+fn selectors_by_pod_label(policy: &Policy) -> Vec<&PodSelector> {
+    let mut selectors = Vec::new();
+    for peer in policy.peers() {
+        if let Peer::Pods(selector) = peer
+            && !selector.pods.0.is_empty()
+        {
+            selectors.push(selector);
+        }
+    }
+    selectors
+}
+
 /// Names the workloads of those pods that any of the selectors matches. `None` if there are none.
 fn selected_workloads(selectors: &[&PodSelector], pods: &[&Pod], state: &ClusterState) -> Option<String> {
     let mut names = BTreeSet::new();
     for &pod in pods {
-        if selectors.iter().any(|selector| matches_labels(selector, pod, state)) {
+        if selectors.iter().any(|selector| state.matches_labels(selector, pod)) {
             names.insert(WorkloadName::from(&Workload::from(pod)));
         }
     }
     if names.is_empty() { None } else { Some(abridged(names, MAX_NAMED_WORKLOADS)) }
-}
-
-/// Returns whether the selector matches the labels of a pod and of its namespace, even if the pod has
-/// `hostNetwork`.
-pub(crate) fn matches_labels(selector: &PodSelector, pod: &Pod, state: &ClusterState) -> bool {
-    let namespace = pod.namespace.as_str();
-    let labels = state.namespaces.get(namespace);
-    selector.pods.matches(|key| pod.labels.get(key))
-        && selector
-            .namespaces
-            .matches(|key| if key == NAMESPACE_NAME_LABEL { Some(namespace) } else { labels?.get(key) })
 }

@@ -8,9 +8,11 @@
 //! applied. [`suggest()`] writes one NetworkPolicy for each application of a namespace. A [`Trial`] adds what
 //! the log cannot show, and says whether the policies are safe to apply.
 
+mod addresses;
 mod blind_spots;
 mod cluster;
 mod host_network;
+mod lookups;
 mod naming;
 mod openings;
 mod replay;

@@ -94,25 +94,26 @@ pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str,
 
 /// Returns the labels that usually name a workload of this kind, the best first.
 fn candidate_labels(workload: &Workload) -> Vec<(&str, &str)> {
-    let mut labels;
     match WorkloadClass::of(workload) {
-        WorkloadClass::ComposeService => labels = labels_with_keys(workload, &[COMPOSE_SERVICE]),
+        WorkloadClass::ComposeService => labels_with_keys(workload, &[COMPOSE_SERVICE]),
         WorkloadClass::NomadJob => {
-            labels = labels_with_keys(workload, &[NOMAD_JOB, NOMAD_GROUP]);
+            let mut labels = labels_with_keys(workload, &[NOMAD_JOB, NOMAD_GROUP]);
             // Each run of a periodic or dispatched job has an ID such as `backup/periodic-1798675200`.
             labels.retain(|(_, id)| !id.contains('/'));
+            labels
         }
         WorkloadClass::Container => {
-            labels = labels_with_keys(workload, &NAMING_KEYS);
+            let mut labels = labels_with_keys(workload, &NAMING_KEYS);
             // A container has the labels of its image, and some base images set `name`.
             labels.retain(|(key, _)| *key != "name");
+            labels
         }
         WorkloadClass::Controller | WorkloadClass::Pod | WorkloadClass::Other => {
-            labels = labels_with_keys(workload, &NAMING_KEYS);
+            let mut labels = labels_with_keys(workload, &NAMING_KEYS);
             labels.extend(workload.labels.iter().filter(|(key, value)| repeats_name(workload, key, value)));
+            labels
         }
     }
-    labels
 }
 
 fn labels_with_keys<'a>(workload: &'a Workload, keys: &[&'static str]) -> Vec<(&'a str, &'a str)> {
@@ -127,8 +128,13 @@ fn repeats_name(workload: &Workload, key: &str, value: &str) -> bool {
 
     let name = workload.name.as_str();
     let keeps_name = is_lasting(workload) || !is_numbered(name);
-    let is_in_name = AMBIGUOUS_KEYS.contains(&key) && format!("-{name}-").contains(&format!("-{value}-"));
+    let is_in_name = AMBIGUOUS_KEYS.contains(&key) && has_words(name, value);
     keeps_name && (value == name || is_in_name)
+}
+
+/// Returns whether `words` are whole parts of a hyphenated name, as `db` is in `shop-db-0` but not in `mongodb`.
+fn has_words(name: &str, words: &str) -> bool {
+    format!("-{name}-").contains(&format!("-{words}-"))
 }
 
 /// Returns whether the next run or release probably has another value in this label.

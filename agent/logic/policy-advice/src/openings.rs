@@ -1,4 +1,7 @@
 //! Finds what new policies would allow that the present ones deny, whether the flow log has seen it or not.
+//!
+//! Such a difference is an *opening*. For each pod whose policies change, one example of each other end and of
+//! each range of ports is evaluated before and after the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,7 +14,7 @@ use weave_proto::text::abridged;
 
 /// The most other ends that one opening names.
 const MAX_NAMED: usize = 5;
-/// Stands for any host on the internet.
+/// Stands for any host on the internet. No private or reserved range has it.
 const OUTSIDE_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 17, 255, 254));
 
 /// Returns one sentence for each opening. Both states must have the same pods and nodes.
@@ -45,7 +48,8 @@ fn openings_of_pod(
     if old == new && before.namespaces == after.namespaces {
         return Vec::new();
     }
-    PodChange { before, after, pod, direction, policies: [old, new].concat() }.openings()
+    let policies = [old, new].concat();
+    PodChange { before, after, pod, direction, policies }.openings()
 }
 
 /// Returns a sentence for each changed or removed policy that has no pod on which it can be tried.
@@ -178,15 +182,16 @@ impl PodChange<'_> {
         // The labels of a node can differ between the two states.
         let other = Endpoint { node: other.node.and_then(|node| cluster.nodes.get(&node.name)), ..other };
         let own = Endpoint::from(self.pod);
-        let inbound =
-            Connection { source: other, destination: own, protocol: span.protocol, port: span.first };
+        let (source, destination) = match self.direction {
+            Direction::Ingress => (other, own),
+            Direction::Egress => (own, other),
+        };
+
+        let connection = Connection { source, destination, protocol: span.protocol, port: span.first };
+        let verdict = evaluate(cluster, &connection);
         match self.direction {
-            Direction::Ingress => evaluate(cluster, &inbound).ingress.is_allowed(),
-            Direction::Egress => {
-                evaluate(cluster, &Connection { source: own, destination: other, ..inbound })
-                    .egress
-                    .is_allowed()
-            }
+            Direction::Ingress => verdict.ingress.is_allowed(),
+            Direction::Egress => verdict.egress.is_allowed(),
         }
     }
 }

@@ -12,10 +12,12 @@ use weave_policy::{Operator, Peer, Policy};
 use weave_proto::ports::DNS_PORT;
 use weave_proto::text::abridged;
 
+use crate::addresses::bare_address;
 use crate::cluster::{Cluster, is_behind_gateway, is_subject_to_policies};
+use crate::lookups::{Lookups, is_lookup};
 use crate::naming::is_volatile;
 use crate::replay::{FlowName, deniers};
-use crate::roles::{Lookups, NodeRole, bare_address, is_lookup, node_role};
+use crate::roles::{NodeRole, node_role};
 
 /// The most flows that a doubt names.
 const MAX_EXAMPLES: usize = 3;
@@ -52,13 +54,22 @@ struct Variation {
     key: FlowKey,
 }
 
+/// The flows with the same risk share a sentence. The sentences are sorted by these parts of their text.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Risk {
+    /// The policies or rules that would deny the flows.
+    policies: String,
+    /// The [`Change::condition`] under which they would.
+    condition: &'static str,
+}
+
 /// Returns one sentence for each policy and each change after which it would deny flows.
 pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Cluster) -> Vec<String> {
     let allowed: Vec<_> =
         flows.iter().filter(|flow| flow.key.denied_by.is_none() && !is_behind_gateway(flow)).collect();
     let lookups = Lookups::new(&allowed, before);
 
-    let mut endangered = BTreeMap::<_, BTreeSet<FlowName>>::new();
+    let mut endangered = BTreeMap::<Risk, BTreeSet<FlowName>>::new();
     for flow in allowed {
         // The replay already lists this flow.
         if is_subject_to_policies(flow) && !after.decide(flow).is_allowed() {
@@ -68,18 +79,17 @@ pub(crate) fn doubts_about_flows(flows: &[Flow], before: &Cluster, after: &Clust
             let next = Flow { key, ..flow.clone() };
             let verdict = after.decide(&next);
             if !verdict.is_allowed() && before.decide(&next).is_allowed() {
-                endangered
-                    .entry((deniers(&verdict).join(", "), change.condition()))
-                    .or_default()
-                    .insert(flow.into());
+                let risk = Risk { policies: deniers(&verdict).join(", "), condition: change.condition() };
+                endangered.entry(risk).or_default().insert(FlowName::from(flow));
             }
         }
     }
 
-    let sentences = endangered.iter().map(|((policies, condition), flows)| {
-        format!("{policies} would cut these flows {condition}: {}", examples(flows.iter()))
-    });
-    sentences.collect()
+    let mut sentences = Vec::new();
+    for (Risk { policies, condition }, flows) in endangered {
+        sentences.push(format!("{policies} would cut these flows {condition}: {}", examples(flows.iter())));
+    }
+    sentences
 }
 
 /// Returns a sentence if the change would deny UDP replies that come after the kernel has forgotten their

@@ -11,8 +11,8 @@ use weave_flow_log::{End, Flow, Protocol, Workload};
 use weave_policy::Direction;
 
 use crate::cluster::{Cluster, Variants, WorkloadName, group_variants, is_subject_to_policies};
+use crate::lookups::is_lookup;
 use crate::naming::{has_random_name, is_lasting, is_single, naming_labels, shared_name};
-use crate::roles::is_lookup;
 
 /// An index into [`Applications::all`].
 pub(super) type ApplicationId = usize;

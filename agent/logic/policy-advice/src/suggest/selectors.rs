@@ -27,7 +27,21 @@ pub(super) enum Condition<'a> {
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
     pub(super) conditions: Vec<Condition<'a>>,
-    pub(super) doubt: Option<(Mark, String)>,
+    pub(super) doubt: Option<SelectorDoubt>,
+}
+
+/// Why a selector may select too much, or may not last.
+#[derive(Debug)]
+pub(super) struct SelectorDoubt {
+    pub(super) mark: Mark,
+    /// The reason, and the fix.
+    pub(super) text: String,
+}
+
+impl SelectorDoubt {
+    fn new(mark: Mark, reason: &str) -> Self {
+        Self { mark, text: format!("{reason}. Give each workload its own label `app` or `component`") }
+    }
 }
 
 /// Returns the selector for one of the applications.
@@ -72,21 +86,23 @@ fn separating_condition<'a>(own: &Application<'a>, other: &Application<'a>) -> O
 
 /// Returns what is wrong with the selector for an application. `others` names the other applications that it
 /// selects.
-fn doubt(application: &Application<'_>, others: &[&str]) -> Option<(Mark, String)> {
+fn doubt(application: &Application<'_>, others: &[&str]) -> Option<SelectorDoubt> {
     let names = abridged(application.distinct_names().iter().chain(others), MAX_NAMED_WORKLOADS);
-    let (mark, text) = match application.labels[..] {
-        [] => {
-            (Mark::Widened, format!("no lasting label names {names}, so this also selects future workloads"))
-        }
-        _ if application.has_mixed_traffic || !others.is_empty() => {
-            (Mark::Widened, format!("no lasting label tells {names} apart, so they share these rules"))
-        }
-        [(CONTAINER_NAME_LABEL, _)] if has_random_name(application.workloads[0]) => {
-            (Mark::Unsure, "this name looks generated, so the next container may have another".to_owned())
-        }
-        _ => return None,
-    };
-    Some((mark, format!("{text}. Give each workload its own label `app` or `component`")))
+    if application.labels.is_empty() {
+        let reason = format!("no lasting label names {names}, so this also selects future workloads");
+        return Some(SelectorDoubt::new(Mark::Widened, &reason));
+    }
+    if application.has_mixed_traffic || !others.is_empty() {
+        let reason = format!("no lasting label tells {names} apart, so they share these rules");
+        return Some(SelectorDoubt::new(Mark::Widened, &reason));
+    }
+
+    let has_only_container_name = matches!(application.labels[..], [(CONTAINER_NAME_LABEL, _)]);
+    if has_only_container_name && has_random_name(application.workloads[0]) {
+        let reason = "this name looks generated, so the next container may have another";
+        return Some(SelectorDoubt::new(Mark::Unsure, reason));
+    }
+    None
 }
 
 impl Condition<'_> {

@@ -12,12 +12,12 @@ use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
 
 use super::Mark;
 use super::applications::{ApplicationId, Applications};
+use crate::addresses::{bare_address, private_network};
 use crate::cluster::{Cluster, domains_of, is_behind_gateway, is_subject_to_policies};
+use crate::lookups::{Lookups, is_lookup, usual_dns_server};
 use crate::replay::FlowName;
 use crate::risks::FIRST_EPHEMERAL_PORT;
-use crate::roles::{
-    Lookups, NodeRole, bare_address, is_lookup, node_role, private_network, usual_dns_server,
-};
+use crate::roles::{NodeRole, node_role};
 
 /// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
 const DNS_PORTS: [Port; 2] =
@@ -295,21 +295,31 @@ impl Collector<'_> {
             let doubt = if flow.has_late_replies { Some(Reason::LateReplies) } else { None };
             return vec![RulePeer { doubt, peer: Peer::Application(id) }];
         }
-        match (bare_address(end), end) {
-            (Some(address), _) => self.servers_for_address(flow, address),
-            // A pod asks its resolver before it can know that resolver's name.
-            (None, End::Outside { address, .. }) if is_lookup(flow) => {
-                self.servers_for_address(flow, *address)
-            }
-            (None, End::Hosts { domains, .. }) if domains.is_empty() => {
-                let families =
-                    self.cluster.pod_ranges().map(Cidr::first).chain([Ipv4Addr::UNSPECIFIED.into()]);
-                let networks = families.filter_map(|address| Cidr::containing(address, 0));
-                RulePeer::networks(networks, Reason::ManyServers)
-            }
-            (None, _) if *end == usual_dns_server() => vec![RulePeer::certain(Peer::UsualDnsServer)],
-            (None, _) => Vec::new(),
+        if let Some(address) = bare_address(end) {
+            return self.servers_for_address(flow, address);
         }
+
+        // A pod asks its resolver before it can know that resolver's name.
+        if let End::Outside { address, .. } = end
+            && is_lookup(flow)
+        {
+            return self.servers_for_address(flow, *address);
+        }
+        if let End::Hosts { domains, .. } = end
+            && domains.is_empty()
+        {
+            return RulePeer::networks(self.all_addresses(), Reason::ManyServers);
+        }
+        if *end == usual_dns_server() {
+            return vec![RulePeer::certain(Peer::UsualDnsServer)];
+        }
+        Vec::new()
+    }
+
+    /// Returns the network of all addresses for IPv4, and for each family that pods have.
+    fn all_addresses(&self) -> impl Iterator<Item = Cidr> {
+        let families = self.cluster.pod_ranges().map(Cidr::first).chain([Ipv4Addr::UNSPECIFIED.into()]);
+        families.filter_map(|address| Cidr::containing(address, 0))
     }
 
     /// Returns the peers for a destination that is known by its address: that address if it lasts, and the

@@ -1,5 +1,8 @@
 //! Writes an application's NetworkPolicy in YAML, short enough for a review: peers with the same ports share
 //! a rule.
+//!
+//! The text is written line by line, because a serialiser cannot write comments. A *doubt* is such a comment: it
+//! marks a rule that allows more than was seen, or may not last.
 
 mod syntax;
 
@@ -17,12 +20,17 @@ use super::selectors::{Condition, select};
 use super::traffic::{Peer, Port, PortsByPeer, Reason, RulePeer, Traffic};
 use super::{Doubt, Mark};
 use crate::cluster::Cluster;
+use crate::lookups::{DNS_NAMESPACE, USUAL_DNS_LABEL};
 use crate::risks::examples;
-use crate::roles::{DNS_NAMESPACE, USUAL_DNS_LABEL};
 
 /// The most outside addresses of one family in a rule. More are the clients of a public server, or the
 /// servers of a cloud. Tomorrow they are others, so the rule gets one block around them.
 const MAX_OUTSIDE_ADDRESSES: usize = 16;
+
+/// The indentation of a comment on a field of `spec`, or on a whole rule.
+const FIELD_INDENT: &str = "  ";
+/// The indentation of a comment on an annotation, or on one peer of a rule.
+const ITEM_INDENT: &str = "    ";
 
 /// Writes the policies of a namespace, and collects the doubts about them.
 pub(super) struct PolicyWriter<'a> {
@@ -102,7 +110,7 @@ struct Document<'a> {
 impl Document<'_> {
     fn write_spec(&mut self, subject: ApplicationId, traffic: &Traffic) {
         self.lines.push("spec:".to_owned());
-        self.explain_selector("  ", subject);
+        self.explain_selector(FIELD_INDENT, subject);
         self.lines.push(format!("  {}", self.pod_selector(subject)));
         self.lines.push("  policyTypes: [Ingress, Egress]".to_owned());
         self.write_doubts_about_ports(traffic);
@@ -122,14 +130,14 @@ impl Document<'_> {
             let text = format!(
                 "its own node has used {ports} more than known probes explain. Other clients need a rule"
             );
-            self.write_doubt("  ", Mark::Unsure, text);
+            self.write_doubt(FIELD_INDENT, Mark::Unsure, text);
         }
         if !traffic.with_changing_ports.is_empty() {
             let flows = examples(traffic.with_changing_ports.iter());
             let text = format!(
                 "these high ports were used once each: {flows}. If they change, allow their range at both ends"
             );
-            self.write_doubt("  ", Mark::Unsure, text);
+            self.write_doubt(FIELD_INDENT, Mark::Unsure, text);
         }
     }
 
@@ -143,13 +151,14 @@ impl Document<'_> {
         let name = scalar(&self.name);
         let namespace = scalar(self.namespace);
         if traffic.domains.is_empty() {
-            return self.lines.push(format!("metadata: {{name: {name}, namespace: {namespace}}}"));
+            self.lines.push(format!("metadata: {{name: {name}, namespace: {namespace}}}"));
+            return;
         }
         self.lines.push(format!("metadata:\n  name: {name}\n  namespace: {namespace}\n  annotations:"));
         if traffic.domains.len() > MAX_DESTINATIONS {
             let text =
                 format!("only the first {MAX_DESTINATIONS} domain names fit. Replace them by wildcards");
-            self.write_doubt("    ", Mark::Unsure, text);
+            self.write_doubt(ITEM_INDENT, Mark::Unsure, text);
         }
         self.lines.push(format!("    {DOMAINS_ANNOTATION}: |"));
         for (domain, Port { protocol, number }) in traffic.domains.iter().take(MAX_DESTINATIONS) {
@@ -163,8 +172,8 @@ impl Document<'_> {
         if !is_first_use {
             return;
         }
-        if let Some((mark, text)) = select(&self.applications.all[id], self.applications).doubt {
-            self.write_doubt(indent, mark, text);
+        if let Some(doubt) = select(&self.applications.all[id], self.applications).doubt {
+            self.write_doubt(indent, doubt.mark, doubt.text);
         }
     }
 
@@ -179,7 +188,8 @@ impl Document<'_> {
     /// Writes the rules of a direction.
     fn write_rules(&mut self, direction: Direction, peers: &PortsByPeer) {
         if peers.is_empty() {
-            return self.lines.push(format!("  # No {direction} needs a rule, so all of it is denied."));
+            self.lines.push(format!("  # No {direction} needs a rule, so all of it is denied."));
+            return;
         }
 
         let mut rules = BTreeMap::<_, Vec<Peer>>::new();
@@ -198,9 +208,13 @@ impl Document<'_> {
     /// Writes at most one doubt. That `folded` addresses have become a block matters more than any other.
     fn write_doubt_about_rule(&mut self, doubt: Option<Reason>, folded: usize) {
         if folded > 0 {
-            self.write_doubt("  ", Mark::Widened, format!("only {folded} addresses of this block were seen"));
+            self.write_doubt(
+                FIELD_INDENT,
+                Mark::Widened,
+                format!("only {folded} addresses of this block were seen"),
+            );
         } else if let Some((mark, text)) = doubt.map(Reason::doubt) {
-            self.write_doubt("  ", mark, text.to_owned());
+            self.write_doubt(FIELD_INDENT, mark, text.to_owned());
         }
     }
 
@@ -226,7 +240,7 @@ impl Document<'_> {
                 self.pod_selector(id)
             }
             Peer::Application(id) => {
-                self.explain_selector("    ", id);
+                self.explain_selector(ITEM_INDENT, id);
                 in_namespace(self.applications.all[id].namespace, &self.pod_selector(id))
             }
             Peer::UsualDnsServer => {
