@@ -224,7 +224,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: &mut CreatedObjects,
     ) -> Result<PodPort, CniError> {
         let key = &plan.add.key;
-        if let Some(description) = self.description_of(plan.add) {
+        if let Some(description) = self.description_of(plan.add)? {
             created.has_file = true;
             self.store_description(key, description).await?;
         }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{
     AttachmentKey, BootTime, CniError, ContainerDescription, ErrorCode, PendingDel, PodPort,
 };
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::docker_names::{self, container_name, endpoint_id, is_endpoint};
 
@@ -171,13 +172,16 @@ impl From<Attachment> for StoredAttachment {
     }
 }
 
-/// The file of an attachment could not be written or removed.
+/// Why the files of attachments cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {action} the file of {key}: {error}")]
-pub struct FileError {
-    action: &'static str,
-    key: AttachmentKey,
-    error: io::Error,
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum FileError {
+    #[error("cannot write the file of {key}: {error}")]
+    Write { key: AttachmentKey, error: io::Error },
+    #[error("cannot remove the file of {key}: {error}")]
+    Remove { key: AttachmentKey, error: io::Error },
+    #[error("cannot list the files of attachments in {}: {error}", dir.display())]
+    List { dir: PathBuf, error: io::Error },
 }
 
 impl From<FileError> for CniError {
@@ -188,26 +192,30 @@ impl From<FileError> for CniError {
 
 /// The directory with the files of attachments.
 #[derive(Debug, Clone)]
-pub struct AttachmentFiles(PathBuf);
+pub struct AttachmentFiles {
+    dir: PathBuf,
+    notes: Notes,
+}
 
 impl AttachmentFiles {
     /// Returns the directory in the data directory.
     pub fn new(data_dir: &Path) -> Self {
-        Self(data_dir.join(DIRECTORY))
+        Self { dir: data_dir.join(DIRECTORY), notes: Notes::default() }
+    }
+
+    /// Makes the status warn while the directory cannot be read.
+    pub(super) fn reporting_to(self, notes: &Notes) -> Self {
+        Self { notes: notes.clone(), ..self }
     }
 
     /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no
     /// container survives a power failure.
     pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
-        self.write(attachment).map_err(|error| FileError {
-            action: "write",
-            key: attachment.key.clone(),
-            error,
-        })
+        self.write(attachment).map_err(|error| FileError::Write { key: attachment.key.clone(), error })
     }
 
     fn write(&self, attachment: &Attachment) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.0)?;
+        DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.dir)?;
         let mut document = serde_json::to_vec(attachment)?;
         document.push(b'\n');
         let path = self.path(&attachment.key);
@@ -226,28 +234,39 @@ impl AttachmentFiles {
     /// Removes the file of an attachment, if there is one.
     pub(super) fn remove(&self, key: &AttachmentKey) -> Result<(), FileError> {
         let removed = weave_files::remove(&self.path(key));
-        removed.map_err(|error| FileError { action: "remove", key: key.clone(), error })
+        removed.map_err(|error| FileError::Remove { key: key.clone(), error })
     }
 
-    /// Returns all attachments that have a file.
-    ///
-    /// Logs a warning for a directory or file that cannot be read, and leaves it out. The pods in the store
-    /// need no file, and must keep their network.
+    /// Like [`Self::try_list`], but returns no attachments after an error, which becomes a warning. This is
+    /// for work that also concerns the pods in the store: they need no file, and must keep their network.
     pub fn list(&self) -> Vec<Attachment> {
-        match self.file_paths() {
-            Ok(paths) => paths.iter().filter_map(|path| read(path)).collect(),
-            // The first write creates the directory.
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            Err(error) => {
-                tracing::warn!(path = %self.0.display(), %error, "cannot list the files of attachments");
-                Vec::new()
-            }
-        }
+        self.try_list().unwrap_or_default()
+    }
+
+    /// Returns all attachments that have a file. Logs a warning for a file that cannot be read, and leaves it
+    /// out. Sets or ends the warning about the directory.
+    ///
+    /// # Errors
+    /// Returns an error if the directory exists and cannot be read.
+    pub(super) fn try_list(&self) -> Result<Vec<Attachment>, FileError> {
+        let paths = self.file_paths().map_err(|error| FileError::List { dir: self.dir.clone(), error });
+        let warning = paths.as_ref().err().map(|error| {
+            format!("{error}; containers may lose their labels or their network until that is repaired")
+        });
+        self.notes.set(ProblemKind::UnreadAttachments, warning);
+        Ok(paths?.iter().filter_map(|path| read(path)).collect())
     }
 
     fn file_paths(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match std::fs::read_dir(&self.dir) {
+            Ok(entries) => entries,
+            // The first write creates the directory.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+
         let mut paths = Vec::new();
-        for entry in std::fs::read_dir(&self.0)? {
+        for entry in entries {
             let entry = entry?;
             // The name of a file that is still being written starts with a dot.
             if !entry.file_name().as_encoded_bytes().starts_with(b".") {
@@ -258,7 +277,7 @@ impl AttachmentFiles {
     }
 
     fn path(&self, key: &AttachmentKey) -> PathBuf {
-        self.0.join(PendingDel::file_name(key))
+        self.dir.join(PendingDel::file_name(key))
     }
 }
 
@@ -334,6 +353,24 @@ mod tests {
         let joined = r#","has_ipv6":true,"joined":{"id":"e","sandbox":"s","has_interface":true}"#;
         let endpoint = read("a@docker", "weave-docker", joined);
         assert!(endpoint.is_ipv6_endpoint() && endpoint.is_interface_of("s"));
+    }
+
+    #[test]
+    fn unreadable_directory_is_an_error_and_a_warning_until_repaired() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let notes = Notes::default();
+        let files = AttachmentFiles::new(data_dir.path()).reporting_to(&notes);
+
+        // Permissions do not stop root, but a file in the directory's place does.
+        std::fs::create_dir_all(files.dir.parent().unwrap()).unwrap();
+        std::fs::write(&files.dir, "").unwrap();
+        assert!(files.list().is_empty());
+        assert!(notes.has(ProblemKind::UnreadAttachments));
+        assert!(matches!(files.try_list(), Err(FileError::List { .. })));
+
+        std::fs::remove_file(&files.dir).unwrap();
+        assert!(files.try_list().unwrap().is_empty(), "a missing directory is empty");
+        assert!(!notes.has(ProblemKind::UnreadAttachments));
     }
 
     #[test]

@@ -121,13 +121,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Returns the description that an ADD must store. `None` if there is nothing to store.
-    pub(super) fn description_of(&self, add: &Add) -> Option<ContainerDescription> {
+    pub(super) fn description_of(&self, add: &Add) -> Result<Option<ContainerDescription>, FileError> {
         // A further address of a container has the labels of its others. Without them, it would escape their
         // policies.
         if is_attached_interface(&add.key.interface) {
-            for sibling in self.files.list() {
+            for sibling in self.files.try_list()? {
                 if sibling.key.container == add.key.container && sibling.description.is_some() {
-                    return sibling.description;
+                    return Ok(sibling.description);
                 }
             }
         }
@@ -135,9 +135,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         // A file delays the ADD. The name of a pod needs none, because it is stored with the address.
         let needs_name = self.names.is_some() && add.pod.is_none() && !is_of_podman(&add.key, None);
         if !needs_name && add.labels.is_empty() {
-            return None;
+            return Ok(None);
         }
-        Some(ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() })
+        Ok(Some(ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() }))
     }
 
     /// Writes a description to the attachment's file. The caller holds the attachment's lock.

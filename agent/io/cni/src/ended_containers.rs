@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use weave_proto::local::cni::{AttachmentKey, CniError};
 use weave_reporting::notes::ProblemKind;
 
+use super::attachments::FileError;
 use super::docker_names::is_endpoint;
 use super::gc::{DOCKER_START_NANOSECONDS, StoredPod};
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
@@ -43,7 +44,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Detaches those of the `containers` that have ended. Continues after an error, and returns the first.
+    /// Detaches those of the `containers` that have ended. Continues after an error of one container, and
+    /// returns the first.
     async fn free_ended_containers(&self, containers: Vec<StoredPod>) -> Result<(), CniError> {
         let mut without_veth = Vec::new();
         let mut on_node = Vec::new();
@@ -54,7 +56,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Some(_) => {}
             }
         }
-        let moved_back = self.without_sharing_endpoints(on_node);
+        let moved_back = self.without_sharing_endpoints(on_node)?;
 
         // A newer interface is on the node because Docker has not moved it into its container yet.
         let mut created_before = self.now();
@@ -64,14 +66,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Leaves out the endpoints that use the interface of another one. Their own is always on the node.
-    fn without_sharing_endpoints(&self, mut keys: Vec<AttachmentKey>) -> Vec<AttachmentKey> {
-        if !keys.is_empty() {
-            let all = self.files.list();
-            keys.retain(|key| {
-                !all.iter().any(|file| file.key == *key && file.shared_interface(&all).is_some())
-            });
+    fn without_sharing_endpoints(
+        &self,
+        mut keys: Vec<AttachmentKey>,
+    ) -> Result<Vec<AttachmentKey>, FileError> {
+        if keys.is_empty() {
+            return Ok(keys);
         }
-        keys
+        let all = self.files.try_list()?;
+        for file in &all {
+            if file.shared_interface(&all).is_some() {
+                keys.retain(|key| *key != file.key);
+            }
+        }
+        Ok(keys)
     }
 
     /// Removes the names of containers that have lost their address: while the agent was down, or because

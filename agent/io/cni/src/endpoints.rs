@@ -17,7 +17,7 @@ use weave_proto::local::cni::{
     AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
 };
 
-use super::attachments::{Attachment, AttachmentKind, Endpoint, JoinedEndpoint};
+use super::attachments::{Attachment, AttachmentKind, Endpoint, FileError, JoinedEndpoint};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::docker_names::{
     NETWORK, container_name, endpoint_id, endpoint_port, is_endpoint, key_of, pod_name,
@@ -226,7 +226,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let own = self.files.get(key).unwrap_or_else(|| self.endpoint_attachment(key));
         let has_ipv6 = own.is_ipv6_endpoint();
-        let shared = self.interface_to_share(key, sandbox);
+        let shared = self.interface_to_share(key, sandbox)?;
         if shared.as_ref().is_some_and(|shared| shared.is_ipv6_endpoint() != has_ipv6) {
             return Err(failed(
                 "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
@@ -250,10 +250,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Returns the other endpoint whose interface is in the same network namespace. Without a namespace,
     /// nothing shows that two endpoints belong to one container.
-    fn interface_to_share(&self, key: &AttachmentKey, sandbox: Option<&str>) -> Option<Attachment> {
-        let all = self.files.list();
-        let sandbox = sandbox?;
-        all.into_iter().find(|other| other.key != *key && other.is_interface_of(sandbox))
+    fn interface_to_share(
+        &self,
+        key: &AttachmentKey,
+        sandbox: Option<&str>,
+    ) -> Result<Option<Attachment>, FileError> {
+        let Some(sandbox) = sandbox else { return Ok(None) };
+        let all = self.files.try_list()?;
+        Ok(all.into_iter().find(|other| other.key != *key && other.is_interface_of(sandbox)))
     }
 
     /// Makes the firewall translate the address of an endpoint that shares another one's interface.

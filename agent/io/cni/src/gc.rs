@@ -58,7 +58,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Continues after an error, and returns the first one.
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
-        let mut stale = self.files.list();
+        let mut stale = self.files.try_list()?;
         stale.retain(|file| !file.is_external_pod() && file.network() == Some(gc.network.as_str()));
         stale.retain(|file| !valid.contains(&file.key) && !file.begun.is_after(&gc.begun));
         self.detach_all(stale.into_iter().map(|file| file.key), &gc.begun).await

@@ -157,10 +157,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Self { names, ..self }
     }
 
-    /// Reports failures of pods and of the regular clean-up to `notes`.
+    /// Reports failures of pods, of their files and of the regular clean-up to `notes`.
     #[must_use]
     pub fn with_notes(self, notes: Notes) -> Self {
-        Self { notes, ..self }
+        let files = self.files.reporting_to(&notes);
+        Self { files, notes, ..self }
     }
 
     /// Returns the allocator.

@@ -181,6 +181,8 @@ kinds! {
     Some("WeaveAddresses") => {
         /// The addresses of containers that have ended cannot be freed.
         EndedContainers: Warning,
+        /// The directory with the files of attachments cannot be read.
+        UnreadAttachments: Warning,
     }
     Some("WeaveMigration") => {
         /// The migration from another network cannot proceed or return.
