@@ -4,17 +4,15 @@
 //! So several requests can share one `send`, and a read waits only if there is a bug. A receive timeout turns
 //! that into an error.
 //!
-//! This file knows what all netlink protocols have in common: the message header and the kernel's error
-//! message. For requests about devices, addresses, routes and neighbours see [`route`].
+//! All netlink protocols use this socket. [`message`] reads the header and the error message that they have in
+//! common. For requests about devices, addresses, routes and neighbours see [`route`].
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use netlink_packet_core::{
-    NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLM_F_MULTIPART, NLMSG_DONE, NLMSG_ERROR, NLMSG_NOOP,
-};
+use netlink_packet_core::{NLM_F_DUMP_INTR, NLM_F_MULTIPART, NLMSG_DONE, NLMSG_ERROR, NLMSG_NOOP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
 use rustix::buffer::spare_capacity;
@@ -26,21 +24,13 @@ use weave_nftables::describe;
 pub use weave_nftables::{attribute, attributes};
 use weave_os::sync::lock;
 
+pub use self::message::{Header, each_message, read_u32, split};
+use self::message::{NLMSG_ALIGNTO, SEQUENCE_AT, acknowledgement, error_number};
 use crate::error::{KernelError, errno, with_text};
-use crate::uapi::NLMSGERR_ATTR_MSG;
 
+mod message;
 pub mod route;
 
-/// Length of a message's header.
-pub(crate) const HEADER: usize = 16;
-/// Where the fields of `struct nlmsghdr` are.
-const LENGTH_AT: usize = 0;
-const KIND_AT: usize = 4;
-const FLAGS_AT: usize = 6;
-const SEQUENCE_AT: usize = 8;
-const SENDER_AT: usize = 12;
-/// Messages are padded to a multiple of this length.
-const NLMSG_ALIGNTO: usize = 4;
 /// Length of the header that netfilter and generic netlink put before the attributes.
 pub const FAMILY_HEADER: usize = 4;
 /// Larger than any datagram of the kernel: it divides lists into datagrams of at most 32 KiB.
@@ -72,6 +62,14 @@ impl Reply {
     pub fn attributes(&self) -> &[u8] {
         self.payload.get(FAMILY_HEADER..).unwrap_or_default()
     }
+}
+
+/// How the kernel has ended a list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListEnd {
+    Complete,
+    /// The objects have changed meanwhile, so some may be missing or repeated.
+    Interrupted,
 }
 
 /// A socket of one netlink protocol. It belongs to the network namespace in which it was opened.
@@ -203,9 +201,8 @@ impl Netlink {
         let deadline = Instant::now() + DUMP_TIMEOUT;
         while Instant::now() < deadline {
             let mut list = Vec::new();
-            let is_complete =
-                self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))?;
-            if is_complete {
+            let end = self.for_each_reply(message, |kind, payload| list.extend(parse(kind, payload)))?;
+            if end == ListEnd::Complete {
                 return Ok(list);
             }
             std::thread::sleep(DUMP_RETRY_INTERVAL);
@@ -220,32 +217,35 @@ impl Netlink {
     }
 
     /// Sends a request and calls `on_reply` with the type and payload of each message of the reply. So a long
-    /// list needs little memory. Returns whether the list is complete, because a change can interrupt it.
+    /// list needs little memory.
     pub(crate) fn for_each_reply(
         &self,
         message: &[u8],
         mut on_reply: impl FnMut(u16, &[u8]),
-    ) -> io::Result<bool> {
+    ) -> io::Result<ListEnd> {
         let mut exchange = self.exchange();
         self.send(&exchange.next_datagram(&[message]))?;
         let sequence = exchange.sequence;
 
-        let mut is_complete = true;
+        let mut end = ListEnd::Complete;
         loop {
             let datagram = self.receive(&mut exchange, RecvFlags::empty())?;
-            for (header, payload) in each_message(datagram).filter(|(header, _)| header.sequence == sequence)
-            {
+            for (header, payload) in each_message(datagram) {
+                // The rest of the reply to an earlier request may still be queued.
+                if header.sequence != sequence {
+                    continue;
+                }
                 if header.flags & NLM_F_DUMP_INTR != 0 {
-                    is_complete = false;
+                    end = ListEnd::Interrupted;
                 }
                 match header.kind {
                     NLMSG_NOOP => {}
-                    NLMSG_DONE => return error_number(payload).map(|()| is_complete),
-                    NLMSG_ERROR => return acknowledgement(header.flags, payload).map(|()| is_complete),
+                    NLMSG_DONE => return error_number(payload).map(|()| end),
+                    NLMSG_ERROR => return acknowledgement(header.flags, payload).map(|()| end),
                     kind => {
                         on_reply(kind, payload);
                         if header.flags & NLM_F_MULTIPART == 0 {
-                            return Ok(is_complete);
+                            return Ok(end);
                         }
                     }
                 }
@@ -292,58 +292,6 @@ impl AsFd for Netlink {
     }
 }
 
-/// A message's header, without its length.
-#[derive(Debug, Clone, Copy)]
-pub struct Header {
-    /// Its type.
-    pub kind: u16,
-    /// Its `NLM_F_…` flags.
-    pub flags: u16,
-    /// The number of the request.
-    pub sequence: u32,
-    /// The port number of the socket whose request caused this message.
-    pub sender: u32,
-}
-
-impl Header {
-    fn read(message: &[u8]) -> Option<Self> {
-        Some(Self {
-            kind: read_u16(message, KIND_AT)?,
-            flags: read_u16(message, FLAGS_AT)?,
-            sequence: read_u32(message, SEQUENCE_AT)?,
-            sender: read_u32(message, SENDER_AT)?,
-        })
-    }
-
-    /// Returns whether the message is the result of a request. Success is an error message with the number 0.
-    const fn is_acknowledgement(self) -> bool {
-        self.kind == NLMSG_ERROR
-    }
-
-    /// Returns the position of the request in a series whose sequence numbers begin at `first`.
-    const fn position_after(self, first: u32) -> usize {
-        self.sequence.wrapping_sub(first) as usize
-    }
-}
-
-/// Calls `on_message` with each whole message of a datagram. Ignores the rest after a malformed one.
-pub fn split(datagram: &[u8], on_message: &mut impl FnMut(Header, &[u8])) {
-    for (header, payload) in each_message(datagram) {
-        on_message(header, payload);
-    }
-}
-
-/// Returns the header and the payload of each message, up to the first malformed one.
-fn each_message(mut datagram: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
-    std::iter::from_fn(move || {
-        let header = Header::read(datagram)?;
-        let length = read_u32(datagram, LENGTH_AT)? as usize;
-        let payload = datagram.get(HEADER..length)?;
-        datagram = datagram.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
-        Some((header, payload))
-    })
-}
-
 /// Returns the first result in `replies` for one of the `messages`, whose sequence numbers begin at `first`.
 fn transaction_result(replies: &[u8], first: u32, messages: &[Vec<u8>]) -> Option<io::Result<()>> {
     for (header, payload) in each_message(replies) {
@@ -355,41 +303,6 @@ fn transaction_result(replies: &[u8], first: u32, messages: &[Vec<u8>]) -> Optio
         }
     }
     None
-}
-
-/// Reads a 32-bit number in host byte order.
-pub fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes)
-}
-
-fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..at + 2)?.try_into().ok().map(u16::from_ne_bytes)
-}
-
-/// Reads the error number at the start of an error message, or at the end of a list.
-fn error_number(payload: &[u8]) -> io::Result<()> {
-    match read_u32(payload, 0).map_or(0, u32::cast_signed) {
-        code if code < 0 => Err(io::Error::from_raw_os_error(-code)),
-        _ => Ok(()),
-    }
-}
-
-/// Reads an error message: an error number, the header or all of the request, and attributes with a text.
-fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
-    /// Length of the error number.
-    const CODE: usize = 4;
-    let Err(error) = error_number(payload) else { return Ok(()) };
-    if flags & NLM_F_ACK_TLVS == 0 {
-        return Err(error);
-    }
-
-    let request_len =
-        if flags & NLM_F_CAPPED != 0 { HEADER } else { read_u32(payload, CODE).unwrap_or(0) as usize };
-    let list = payload.get(CODE + request_len.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
-    match attribute(list, NLMSGERR_ATTR_MSG).and_then(|value| std::str::from_utf8(value).ok()) {
-        Some(text) => Err(with_text(error, text.trim_end_matches('\0').to_owned())),
-        None => Err(error),
-    }
 }
 
 #[cfg(test)]

@@ -13,13 +13,13 @@ use rustix::net::{RecvFlags, SendFlags, sockopt};
 use weave_nftables::Message;
 use weave_nftables::uapi::{NF_ACCEPT, NFNL_SUBSYS_QUEUE};
 
-use crate::netlink::FAMILY_HEADER;
+use crate::netlink::{FAMILY_HEADER, each_message};
 use crate::uapi::{
     NFQA_CFG_CMD, NFQA_CFG_F_FAIL_OPEN, NFQA_CFG_FLAGS, NFQA_CFG_MASK, NFQA_CFG_PARAMS,
     NFQA_CFG_QUEUE_MAXLEN, NFQA_PACKET_HDR, NFQA_PAYLOAD, NFQA_VERDICT_HDR, NFQNL_CFG_CMD_BIND,
     NFQNL_COPY_PACKET, NFQNL_MSG_CONFIG, NFQNL_MSG_PACKET, NFQNL_MSG_VERDICT, NFQNL_MSG_VERDICT_BATCH,
 };
-use crate::{Netlink, attribute, split};
+use crate::{Netlink, attribute};
 
 /// The high byte of a message's type.
 const SUBSYSTEM: u16 = NFNL_SUBSYS_QUEUE << 8;
@@ -92,13 +92,12 @@ impl PacketQueue {
         };
 
         // A datagram has only one message.
-        let mut packet = None;
-        split(&buffer[..length], &mut |header, payload| {
-            if header.kind == SUBSYSTEM | NFQNL_MSG_PACKET {
-                packet = HeldPacket::decode(payload);
+        match each_message(&buffer[..length]).next() {
+            Some((header, payload)) if header.kind == SUBSYSTEM | NFQNL_MSG_PACKET => {
+                Ok(HeldPacket::decode(payload))
             }
-        });
-        Ok(packet)
+            _ => Ok(None),
+        }
     }
 
     /// Lets the packet with this ID continue, and all earlier ones.

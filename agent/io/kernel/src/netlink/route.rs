@@ -16,7 +16,8 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
 use weave_proto::addr::family_bits;
 
-use super::{FLAGS_AT, HEADER, KIND_AT, LENGTH_AT, Netlink, errno};
+use super::message::{FLAGS_AT, HEADER, KIND_AT, LENGTH_AT};
+use super::{Netlink, errno};
 use crate::KernelError;
 
 /// A change of one kernel object. Errors name it by the text `step`.

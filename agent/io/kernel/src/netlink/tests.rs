@@ -1,3 +1,6 @@
+use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED};
+
+use super::message::HEADER;
 use super::*;
 
 fn message(kind: u16, flags: u16, sequence: u32, payload: &[u8]) -> Vec<u8> {
