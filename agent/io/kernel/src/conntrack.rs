@@ -36,6 +36,7 @@ use crate::{Netlink, errno};
 mod connection;
 mod entry;
 mod open;
+mod timeout;
 
 /// The flag in a filter to compare the source address. Only net/netfilter/nf_internals.h defines it.
 const CTA_FILTER_F_CTA_IP_SRC: u32 = 1;

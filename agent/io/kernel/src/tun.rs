@@ -123,7 +123,9 @@ impl Tun {
     /// Returns the handle for a program that chooses the queues. `None` if there is only one, or no file descriptor is free.
     pub fn steering(&self) -> Option<Steering> {
         let queues = u8::try_from(self.queues.len()).ok()?;
-        let state = SteeringState::Waiting(self.queues.get(1)?.file.try_clone().ok()?);
+        // The program belongs to the device, so any queue can attach it.
+        let [_, second_queue, ..] = &self.queues[..] else { return None };
+        let state = SteeringState::Waiting(second_queue.file.try_clone().ok()?);
         Some(Steering { state: Arc::new(Mutex::new(state)), queues })
     }
 

@@ -11,6 +11,7 @@ use weave_nftables::uapi::IPPROTO_UDP;
 use weave_nftables::{IpFamily, Message};
 
 use super::entry::{SUBSYSTEM, Tuple, change, for_each_entry, list_all, read_number, request_for, tuples};
+use super::timeout::TimeoutSetting;
 use crate::uapi::{
     CTA_HELP, CTA_LABELS, CTA_MARK, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL,
     CTA_PROTOINFO_TCP_FLAGS_REPLY, CTA_PROTOINFO_TCP_STATE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY, CTA_TIMEOUT,
@@ -28,9 +29,10 @@ const TCP_FLAGS: [u16; 2] = [CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, CTA_PROTOINFO_TCP
 /// acknowledgement that the kernel has seen. The numbers wrap around, so after a long gap that can hit a
 /// valid reset.
 const STRICT_FLAGS: u8 = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
+/// A `struct nf_ct_tcp_flags` that relaxes the checks and clears [`STRICT_FLAGS`]: the new flags, and the mask of
+/// those to change.
+const TOLERANT_FLAGS: [u8; 2] = [IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_BE_LIBERAL | STRICT_FLAGS];
 
-/// How the files with the timeouts of TCP's states begin.
-const TIMEOUTS: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_";
 /// How many seconds a connection is tracked after a reset.
 const RESET_TIMEOUT: u32 = 10;
 
@@ -45,8 +47,11 @@ pub(super) struct Tcp {
 }
 
 impl Tcp {
+    /// Returns whether the connection was made to tolerate gaps, and later packets have set [`STRICT_FLAGS`] again.
     const fn has_gaps(self) -> bool {
-        self.flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0 && self.flags & STRICT_FLAGS != 0
+        let tolerates_gaps = self.flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0;
+        let is_strict_again = self.flags & STRICT_FLAGS != 0;
+        tolerates_gaps && is_strict_again
     }
 
     /// Returns `None` for the entry of another protocol.
@@ -151,11 +156,12 @@ impl Connection {
         }
         match tcp.state {
             TCP_CONNTRACK_ESTABLISHED => {
-                self.change_tcp(netfilter, TcpChange::Timeout(timeout_of("established")?))
+                let timeout = TimeoutSetting::TcpEstablished.read()?;
+                self.change_tcp(netfilter, TcpChange::Timeout(timeout))
             }
             // The kernel has probably missed the acknowledgement of the FIN.
             TCP_CONNTRACK_FIN_WAIT | TCP_CONNTRACK_CLOSE_WAIT => {
-                let timeout = timeout_of("close_wait")?;
+                let timeout = TimeoutSetting::TcpCloseWait.read()?;
                 self.change_tcp(netfilter, TcpChange::State { state: TCP_CONNTRACK_CLOSE_WAIT, timeout })
             }
             _ => Ok(()),
@@ -171,7 +177,7 @@ impl Connection {
                 | TCP_CONNTRACK_CLOSE_WAIT
                 | TCP_CONNTRACK_CLOSE,
             ) => {
-                let timeout = timeout_of("established")?;
+                let timeout = TimeoutSetting::TcpEstablished.read()?;
                 self.change_tcp(netfilter, TcpChange::State { state: TCP_CONNTRACK_ESTABLISHED, timeout })
             }
             _ => Ok(()),
@@ -195,12 +201,8 @@ impl Connection {
                 if let TcpChange::State { state, .. } = tcp_change {
                     tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]);
                 }
-                // The second byte is the mask of the flags to change.
                 for direction in TCP_FLAGS {
-                    tcp.bytes(
-                        direction,
-                        &[IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_BE_LIBERAL | STRICT_FLAGS],
-                    );
+                    tcp.bytes(direction, &TOLERANT_FLAGS);
                 }
             });
         });
@@ -220,9 +222,4 @@ fn is_used_by_others(entry: &[u8]) -> bool {
         }
     }
     false
-}
-
-/// Returns for how many idle seconds the node tracks a TCP connection in the state with this name.
-fn timeout_of(state: &str) -> io::Result<u32> {
-    std::fs::read_to_string(format!("{TIMEOUTS}{state}"))?.trim().parse().map_err(io::Error::other)
 }

@@ -12,6 +12,7 @@ use weave_nftables::uapi::IPPROTO_UDP;
 
 use super::connection::Tcp;
 use super::entry::{Tuple, for_each_entry, has_label, list_all, read_number, tuples};
+use super::timeout::TimeoutSetting;
 use crate::Netlink;
 use crate::uapi::{
     CTA_STATUS, CTA_TIMEOUT, IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED,
@@ -51,9 +52,9 @@ pub fn for_each_open(
     mut found: impl FnMut(OpenConnection),
 ) -> io::Result<()> {
     let timeouts = Timeouts {
-        tcp: setting("tcp_timeout_established")?,
-        udp: setting("udp_timeout")?,
-        assured_udp: setting("udp_timeout_stream")?,
+        tcp: TimeoutSetting::TcpEstablished.read()?,
+        udp: TimeoutSetting::Udp.read()?,
+        assured_udp: TimeoutSetting::UdpStream.read()?,
     };
 
     for family in [IpFamily::V4, IpFamily::V6] {
@@ -66,12 +67,6 @@ pub fn for_each_open(
         })?;
     }
     Ok(())
-}
-
-/// Reads a sysctl of connection tracking.
-fn setting(name: &str) -> io::Result<u32> {
-    let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"))?;
-    text.trim().parse().map_err(io::Error::other)
 }
 
 /// Returns `None` for a connection that is not established, or has ended.

@@ -12,12 +12,15 @@ use tokio::io::unix::AsyncFd;
 use super::call::{os_result, set_option};
 
 /// Offsets in an Ethernet frame.
+const DESTINATION_MAC_AT: u32 = 0;
 const ETHERTYPE_AT: u32 = 12;
 const IPV4_PROTOCOL_AT: u32 = 23;
 const IPV4_SOURCE_AT: u32 = 26;
 const IPV6_NEXT_HEADER_AT: u32 = 20;
 /// The last four bytes of the IPv6 source address.
 const IPV6_SOURCE_END_AT: u32 = 34;
+/// The offset at which a filter finds the index of the packet's interface.
+const DEVICE_INDEX_AT: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
 /// The length of the end of a packet that [`accept_packets_with`] examines.
 const TRAILER_LEN: u32 = 16;
 
@@ -38,10 +41,10 @@ pub fn packet_socket_for_mac(device: u32, mac: [u8; 6]) -> io::Result<AsyncFd<Ow
     let fd = unbound_packet_socket()?;
     let [first, second, rest @ ..] = mac;
     SockRef::from(&fd).attach_filter(&[
-        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 0),
-        equals(u16::from_be_bytes([first, second]).into(), 0, 3),
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 2),
-        equals(u32::from_be_bytes(rest), 0, 1),
+        load(libc::BPF_H, DESTINATION_MAC_AT),
+        skip_unless_equal(u16::from_be_bytes([first, second]).into(), 3), // to `DROP`
+        load(libc::BPF_W, DESTINATION_MAC_AT + 2),
+        skip_unless_equal(u32::from_be_bytes(rest), 1), // to `DROP`
         ACCEPT,
         DROP,
     ])?;
@@ -84,23 +87,25 @@ pub fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// Lets a packet socket receive only packets whose last 16 bytes start with `word`. It gets none from the
 /// interfaces `except`.
 pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
-    let device = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
-    let mut program = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, device)];
-    for (position, &index) in except.iter().enumerate() {
-        // Jump to `DROP`: over the following comparisons, and over the six instructions before it.
-        let later_comparisons = except.len() - position - 1;
-        program.push(equals(index, (later_comparisons + 6) as u8, 0));
-    }
-    program.extend([
+    let check_trailer = [
+        // The index register gets the offset of the trailer.
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_LEN, 0),
         instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, TRAILER_LEN),
         instruction(libc::BPF_MISC | libc::BPF_TAX, 0),
         // In a shorter packet, the kernel stops here and drops it.
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_IND, 0),
-        equals(word, 0, 1),
+        skip_unless_equal(word, 1), // to `DROP`
         ACCEPT,
-        DROP,
-    ]);
+    ];
+
+    let mut program = vec![load(libc::BPF_W, DEVICE_INDEX_AT)];
+    for (position, &index) in except.iter().enumerate() {
+        let later_comparisons = except.len() - position - 1;
+        let until_drop = later_comparisons + check_trailer.len();
+        program.push(skip_if_equal(index, until_drop as u8));
+    }
+    program.extend(check_trailer);
+    program.push(DROP);
     SockRef::from(&fd).attach_filter(&program)
 }
 
@@ -108,12 +113,12 @@ pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io:
 pub fn accept_packets_from(fd: BorrowedFd<'_>, source: IpAddr) -> io::Result<()> {
     let filter = SourceFilter::new(source);
     let program = [
-        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, ETHERTYPE_AT),
-        equals(filter.ethertype, 0, 5), // Another family goes to `DROP`.
-        instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, filter.protocol_at),
-        equals(filter.icmp, 2, 0), // ICMP goes to `ACCEPT`.
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, filter.source_end_at),
-        equals(filter.source_end, 0, 1),
+        load(libc::BPF_H, ETHERTYPE_AT),
+        skip_unless_equal(filter.ethertype, 5), // to `DROP`
+        load(libc::BPF_B, filter.protocol_at),
+        skip_if_equal(filter.icmp, 2), // to `ACCEPT`
+        load(libc::BPF_W, filter.source_end_at),
+        skip_unless_equal(filter.source_end, 1), // to `DROP`
         ACCEPT,
         DROP,
     ];
@@ -160,7 +165,17 @@ const fn instruction(code: u32, k: u32) -> SockFilter {
     SockFilter::new(code as u16, 0, 0, k)
 }
 
-/// Returns a BPF instruction that skips `jt` instructions if the accumulator is `k`, and `jf` otherwise.
-const fn equals(k: u32, jt: u8, jf: u8) -> SockFilter {
-    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, jt, jf, k)
+/// Loads one byte (`BPF_B`), two (`BPF_H`) or four (`BPF_W`) of the packet into the accumulator.
+const fn load(size: u32, offset: u32) -> SockFilter {
+    instruction(libc::BPF_LD | size | libc::BPF_ABS, offset)
+}
+
+/// Skips the next `count` instructions if the accumulator has this value.
+const fn skip_if_equal(value: u32, count: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, count, 0, value)
+}
+
+/// Skips the next `count` instructions if the accumulator has another value.
+const fn skip_unless_equal(value: u32, count: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, 0, count, value)
 }

@@ -29,6 +29,7 @@ pub fn steer_by_byte_after_quic(fd: BorrowedFd<'_>, offset: u32, sockets: u32) -
     attach(fd, &program(offset, sockets, Group::QuicFirst))
 }
 
+/// Whether the group of sockets begins with one for QUIC.
 #[derive(Clone, Copy)]
 enum Group {
     WithoutQuic,
@@ -41,18 +42,19 @@ fn program(offset: u32, sockets: u32, group: Group) -> [libc::sock_filter; 10] {
         Group::WithoutQuic => (0, 0),
         Group::QuicFirst => (QUIC_BITS, 1),
     };
-    let other_sockets = sockets.saturating_sub(1).max(1);
+    // With a single socket, all values of the byte select it.
+    let (other_sockets, first_other) = if sockets > 1 { (sockets - 1, 1) } else { (1, 0) };
     [
         // QUIC goes to the socket 0.
         instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0),
         libc::sock_filter { jf: 1, ..instruction(libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K, quic_bits) },
         instruction(libc::BPF_RET | libc::BPF_K, 0),
-        // The byte 0 skips the next three instructions. They compute `(byte - 1) % other_sockets + 1`.
+        // The byte 0 skips the next three instructions. They compute `(byte - 1) % other_sockets + first_other`.
         instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, offset),
         libc::sock_filter { jt: 3, ..instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0) },
         instruction(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, 1),
         instruction(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, other_sockets),
-        instruction(libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K, u32::from(sockets > 1)),
+        instruction(libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K, first_other),
         instruction(libc::BPF_ALU | libc::BPF_ADD | libc::BPF_K, first_socket),
         instruction(libc::BPF_RET | libc::BPF_A, 0),
     ]
