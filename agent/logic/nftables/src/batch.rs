@@ -2,7 +2,7 @@
 //! header.
 
 use crate::element::Element;
-use crate::message::{FLAGS, KIND, Message, SUBSYSTEM_HEADER};
+use crate::message::{Message, SUBSYSTEM_HEADER, add_flags, kind_of};
 use crate::object::{Object, TABLE_NAME, kind};
 use crate::table::{SetId, Table, TableFamily};
 use crate::uapi::{
@@ -19,6 +19,8 @@ const DELETE_SET: u16 = kind::SUBSYSTEM | NFT_MSG_DELSET;
 const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | NFT_MSG_DELSETELEM;
 /// Without `NLM_F_APPEND`, a rule becomes the first of its chain.
 const PREPEND: u16 = 0;
+/// The number of messages that only begin and end a transaction.
+const DELIMITERS: usize = 2;
 /// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120
 /// bytes.
 const ELEMENTS_PER_MESSAGE: usize = 512;
@@ -38,9 +40,9 @@ impl Batch {
         self.0.is_empty()
     }
 
-    /// Returns whether the result of [`Self::finish`] has more than the two messages that begin and end it.
+    /// Returns whether the result of [`Self::finish`] changes anything.
     pub const fn has_changes(transaction: &[Vec<u8>]) -> bool {
-        transaction.len() > 2
+        transaction.len() > DELIMITERS
     }
 
     /// Deletes a table with its contents. The transaction fails if the table does not exist.
@@ -204,9 +206,8 @@ impl Batch {
     /// Returns the messages of the whole transaction. Only the last change asks for an acknowledgement. The
     /// kernel reports errors of all of them.
     pub fn finish(mut self) -> Vec<Vec<u8>> {
-        if let Some(flags) = self.0.last_mut().and_then(|last| last.get_mut(FLAGS)) {
-            let with_ack = u16::from_ne_bytes([flags[0], flags[1]]) | NLM_F_ACK;
-            flags.copy_from_slice(&with_ack.to_ne_bytes());
+        if let Some(last) = self.0.last_mut() {
+            add_flags(last, NLM_F_ACK);
         }
 
         // The subsystem of the transaction, in network byte order.
@@ -218,10 +219,10 @@ impl Batch {
     }
 }
 
-/// Returns the object that a message of a transaction is about.
+/// Returns the object that a message of a transaction is about, for the text of an error. The fields that a
+/// truncated message lacks are zero.
 pub fn describe(message: &[u8]) -> Object {
-    let kind = message.get(KIND).map_or(0, |kind| u16::from_ne_bytes([kind[0], kind[1]]));
-    let kind = match kind {
+    let kind = match kind_of(message).unwrap_or_default() {
         DELETE_TABLE => kind::TABLE,
         DELETE_CHAIN => kind::CHAIN,
         DELETE_RULE => kind::RULE,

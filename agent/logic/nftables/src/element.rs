@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::expression::Verdict;
-use crate::message::{Message, each_attribute};
+use crate::message::{Message, attributes_of_type, each_attribute};
 use crate::uapi::*;
 
 /// An element as the kernel stores it. A key with several fields is their concatenation, each padded to four
@@ -52,19 +52,11 @@ impl Element {
     }
 
     /// Calls `found` with each element in a reply to a request for a set's elements.
-    pub fn decode_all(reply: &[u8], mut found: impl FnMut(Self)) {
-        for (kind, list) in each_attribute(reply) {
-            if kind != NFTA_SET_ELEM_LIST_ELEMENTS {
-                continue;
-            }
-            for (_, attributes) in each_attribute(list) {
-                if let Some(element) = Self::decode(attributes) {
-                    found(element);
-                }
-            }
-        }
+    pub fn decode_all(reply: &[u8], found: impl FnMut(Self)) {
+        listed_elements(reply).filter_map(Self::decode).for_each(found);
     }
 
+    /// Returns `None` for an element without a key.
     fn decode(element: &[u8]) -> Option<Self> {
         let mut key = None;
         let mut end = None;
@@ -84,8 +76,15 @@ impl Element {
             }
         }
         let key = key?;
-        Some(Self { end: end.unwrap_or_else(|| key.clone()), key, verdict, value: mapped, count })
+        let end = end.unwrap_or_else(|| key.clone());
+        Some(Self { key, end, verdict, value: mapped, count })
     }
+}
+
+/// Returns the attributes of each element in a reply to a request for a set's elements.
+pub(crate) fn listed_elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let lists = attributes_of_type(reply, NFTA_SET_ELEM_LIST_ELEMENTS);
+    lists.flat_map(each_attribute).map(|(_, element)| element)
 }
 
 impl Count {

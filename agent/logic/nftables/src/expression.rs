@@ -225,15 +225,17 @@ impl Rule {
     /// IP.
     pub fn for_frames(mut self) -> Self {
         const ETHER_TYPE: Field = Field::payload(Layer::Link, 12, 2);
-        let mut follows_family = false;
-        for expression in &mut self.0 {
-            if follows_family && let Expression::Equals(value) | Expression::Differs(value) = expression {
+        let mut expressions = self.0.iter_mut().peekable();
+        while let Some(expression) = expressions.next() {
+            if *expression != Expression::Load(Field::FAMILY, Register::FIRST) {
+                continue;
+            }
+            *expression = Expression::Load(ETHER_TYPE, Register::FIRST);
+
+            // The comparison that follows the load needs an EtherType, too.
+            if let Some(Expression::Equals(value) | Expression::Differs(value)) = expressions.peek_mut() {
                 let ether_type = if *value == [NFPROTO_IPV4] { ETH_P_IP } else { ETH_P_IPV6 };
                 *value = ether_type.to_be_bytes().to_vec();
-            }
-            follows_family = *expression == Expression::Load(Field::FAMILY, Register::FIRST);
-            if follows_family {
-                *expression = Expression::Load(ETHER_TYPE, Register::FIRST);
             }
         }
         self

@@ -40,7 +40,7 @@ pub use element::{Count, Element};
 pub use expression::{
     Expression, Field, Icmpv6, IpFamily, Layer, Register, Rule, SourcePorts, Verdict, address_from, octets,
 };
-pub use message::{Message, attribute, attributes};
+pub use message::{Message, attribute, attributes, attributes_of_type};
 pub use object::{Object, difference, kind};
 pub use set::{KeyField, MapValue, Set};
 pub use table::{BaseHook, Chain, Hook, HookType, SetId, Table, TableFamily};

@@ -10,8 +10,8 @@ use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_F_NESTED, NLA_TYPE_MASK};
 
 /// Positions in a message.
 const LENGTH: Range<usize> = 0..4;
-pub(crate) const KIND: Range<usize> = 4..6;
-pub(crate) const FLAGS: Range<usize> = 6..8;
+const KIND: Range<usize> = 4..6;
+const FLAGS: Range<usize> = 6..8;
 pub(crate) const SUBSYSTEM_HEADER: Range<usize> = 16..20;
 /// The length of an attribute's header, and the alignment of attributes.
 const NLA_HDRLEN: usize = 4;
@@ -105,6 +105,18 @@ impl Message {
     }
 }
 
+/// Returns the type of a finished message. `None` if it is too short to have one.
+pub(crate) fn kind_of(message: &[u8]) -> Option<u16> {
+    message.get(KIND)?.try_into().ok().map(u16::from_ne_bytes)
+}
+
+/// Sets further flags in the header of a finished message.
+pub(crate) fn add_flags(message: &mut [u8], flags: u16) {
+    for (byte, added) in message[FLAGS].iter_mut().zip(flags.to_ne_bytes()) {
+        *byte |= added;
+    }
+}
+
 /// Calls `attribute` with the type (without flags) and the value of each attribute of a list. Ignores the
 /// rest after a malformed attribute.
 pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) {
@@ -115,7 +127,12 @@ pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) 
 
 /// Returns the value of the last attribute with this type.
 pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
-    each_attribute(list).filter(|(kind, _)| *kind == wanted).last().map(|(_, value)| value)
+    attributes_of_type(list, wanted).last()
+}
+
+/// Returns the values of all attributes with this type.
+pub fn attributes_of_type(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
+    each_attribute(list).filter(move |(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
 /// Returns what [`attributes`] passes to its function.

@@ -1,7 +1,4 @@
 //! Describes nftables sets and maps.
-//!
-//! A set's *user data* is stored by the kernel and read only by the program `nft`, which needs it to print
-//! some keys.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,25 +7,12 @@ use crate::expression::{IpFamily, Layer};
 use crate::message::Message;
 use crate::uapi::*;
 
+mod user_data;
+
 /// Bits per field in the type number of a key with several fields.
 const TYPE_BITS: u32 = 6;
-
-// The attributes and values of user data. The sources of libnftnl and nft define them, not the kernel.
-const NFTNL_UDATA_SET_KEYBYTEORDER: u8 = 0;
-const NFTNL_UDATA_SET_KEY_TYPEOF: u8 = 3;
-const NFTNL_UDATA_SET_TYPEOF_EXPR: u8 = 0;
-const NFTNL_UDATA_SET_TYPEOF_DATA: u8 = 1;
-const NFTNL_UDATA_SET_KEY_PAYLOAD_DESC: u8 = 0;
-const NFTNL_UDATA_SET_KEY_PAYLOAD_TYPE: u8 = 1;
-const NFTNL_UDATA_SET_KEY_PAYLOAD_BASE: u8 = 2;
-const NFTNL_UDATA_SET_KEY_PAYLOAD_OFFSET: u8 = 3;
-const NFTNL_UDATA_SET_KEY_PAYLOAD_LEN: u8 = 4;
-const NFTNL_UDATA_META_KEY: u8 = 0;
-const BYTEORDER_HOST_ENDIAN: u32 = 1;
-const EXPR_PAYLOAD: u32 = 7;
-const EXPR_META: u32 = 9;
-const EXPR_CONCAT: u32 = 13;
-const BYTEORDER_INVALID: u32 = 0;
+/// The length of one of the kernel's registers in bytes.
+const REGISTER_LEN: u32 = 4;
 
 // The types of nft (`enum datatypes`).
 const TYPE_INTEGER: u32 = 4;
@@ -50,8 +34,12 @@ pub enum KeyField {
     /// A UDP or TCP port.
     Port,
     Device,
-    /// Bytes of the packet: layer, offset and length.
-    Raw(Layer, u32, u32),
+    /// `length` bytes of the packet, at `offset` from the start of a header.
+    Raw {
+        layer: Layer,
+        offset: u32,
+        length: u32,
+    },
 }
 
 impl KeyField {
@@ -72,7 +60,7 @@ impl KeyField {
             Self::Protocol => TYPE_INET_PROTOCOL,
             Self::Port => TYPE_INET_SERVICE,
             Self::Device => TYPE_IFNAME,
-            Self::Raw(..) => TYPE_INTEGER,
+            Self::Raw { .. } => TYPE_INTEGER,
         }
     }
 
@@ -83,28 +71,7 @@ impl KeyField {
             Self::Mac => 6,
             Self::Protocol => 1,
             Self::Port => 2,
-            Self::Raw(_, _, length) => length,
-        }
-    }
-
-    /// Writes the field as nft's `typeof` describes it: the kind of an expression, and its attributes.
-    fn user_data(self, data: &mut UserData) {
-        if let Self::Raw(layer, offset, length) = self {
-            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_PAYLOAD);
-            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
-                // Raw bytes have no protocol and no name. nft counts layers from 1, and lengths in bits.
-                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_DESC, 0);
-                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_TYPE, 0);
-                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_BASE, layer as u32 + 1);
-                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_OFFSET, offset * 8);
-                data.number(NFTNL_UDATA_SET_KEY_PAYLOAD_LEN, length * 8);
-            });
-        } else {
-            // Only the name of the input device shares a key with raw bytes.
-            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_META);
-            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
-                data.number(NFTNL_UDATA_META_KEY, NFT_META_IIFNAME)
-            });
+            Self::Raw { length, .. } => length,
         }
     }
 }
@@ -175,16 +142,24 @@ impl Set {
         flags
     }
 
-    pub(crate) fn describe(&self, set: &mut Message) {
-        let key_type = self.key.iter().fold(0, |number, field| number << TYPE_BITS | field.type_number());
-        let key_length = match self.key[..] {
-            [field] => field.length(),
-            _ => self.key.iter().map(|field| field.length().next_multiple_of(4)).sum(),
-        };
+    /// Returns nft's number for the key's type: the numbers of its fields, the first in the highest bits.
+    fn key_type(&self) -> u32 {
+        self.key.iter().fold(0, |number, field| number << TYPE_BITS | field.type_number())
+    }
 
+    /// Returns the key's length in bytes. If it has several fields, each fills whole registers.
+    fn key_length(&self) -> u32 {
+        match self.key[..] {
+            [field] => field.length(),
+            _ => self.key.iter().map(|field| field.length().next_multiple_of(REGISTER_LEN)).sum(),
+        }
+    }
+
+    /// Appends the attributes of the message that creates the set, except its name.
+    pub(crate) fn describe(&self, set: &mut Message) {
         set.number(NFTA_SET_FLAGS, self.flags());
-        set.number(NFTA_SET_KEY_TYPE, key_type);
-        set.number(NFTA_SET_KEY_LEN, key_length);
+        set.number(NFTA_SET_KEY_TYPE, self.key_type());
+        set.number(NFTA_SET_KEY_LEN, self.key_length());
         match self.value {
             Some(MapValue::Verdict) => set.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT),
             Some(MapValue::Data(value)) => {
@@ -211,55 +186,11 @@ impl Set {
             let milliseconds = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
             set.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
         }
-        if let Some(data) = self.user_data() {
+        if let Some(data) = user_data::for_key(&self.key) {
             set.bytes(NFTA_SET_USERDATA, &data);
         }
         if self.has_counters {
             set.expression(NFTA_SET_EXPR, "counter", |_| {});
         }
-    }
-
-    /// Returns the user data that nft needs to print the set, in the format of nft 1.0.6. For keys with raw
-    /// bytes this is `typeof FIELD . FIELD`, for a key that is only a device name the byte order. `None` for
-    /// other sets.
-    fn user_data(&self) -> Option<Vec<u8>> {
-        let mut data = UserData(Vec::new());
-        if self.key == [KeyField::Device] {
-            data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_HOST_ENDIAN);
-            return Some(data.0);
-        }
-        if !self.key.iter().any(|field| matches!(field, KeyField::Raw(..))) {
-            return None;
-        }
-
-        data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_INVALID);
-        data.nest(NFTNL_UDATA_SET_KEY_TYPEOF, |data| {
-            data.number(NFTNL_UDATA_SET_TYPEOF_EXPR, EXPR_CONCAT);
-            data.nest(NFTNL_UDATA_SET_TYPEOF_DATA, |data| {
-                for (number, field) in (0..).zip(&self.key) {
-                    data.nest(number, |data| field.user_data(data));
-                }
-            });
-        });
-        Some(data.0)
-    }
-}
-
-/// A list of attributes in nft's format for user data: one byte for the type, one for the length, numbers in
-/// host byte order.
-struct UserData(Vec<u8>);
-
-impl UserData {
-    fn number(&mut self, kind: u8, number: u32) {
-        self.0.extend([kind, 4]);
-        self.0.extend(number.to_ne_bytes());
-    }
-
-    fn nest(&mut self, kind: u8, inside: impl FnOnce(&mut Self)) {
-        self.0.extend([kind, 0]);
-        let start = self.0.len();
-        inside(self);
-        // Up to four fields fit, and no key has more.
-        self.0[start - 1] = u8::try_from(self.0.len() - start).unwrap_or(u8::MAX);
     }
 }

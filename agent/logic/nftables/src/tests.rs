@@ -6,7 +6,10 @@ fn hex(text: &str) -> Vec<u8> {
 }
 
 fn table(rules: Vec<Rule>) -> Table {
-    let key = vec![KeyField::Raw(Layer::Link, 6, 8), KeyField::Raw(Layer::Network, 12, 4)];
+    let key = vec![
+        KeyField::Raw { layer: Layer::Link, offset: 6, length: 8 },
+        KeyField::Raw { layer: Layer::Network, offset: 12, length: 4 },
+    ];
     let set = Set { size: Some(1024), ..Set::new("senders", key) };
     let chain = Chain { name: "input".into(), hook: None, rules };
     Table {

@@ -45,14 +45,17 @@ impl TraceEvent {
         let network_header = event.value(NFTA_TRACE_NETWORK_HEADER).unwrap_or_default();
         let transport_header = event.value(NFTA_TRACE_TRANSPORT_HEADER).unwrap_or_default();
 
+        let verdict = event.value(NFTA_TRACE_VERDICT).and_then(Verdict::decode);
+        let is_dropped_by_rule = verdict == Some(Verdict::Drop);
+        let is_dropped_by_policy = policy == Some(&NF_DROP.to_be_bytes());
+
         Some(Self {
             id: u32::from_be_bytes(event.value(NFTA_TRACE_ID)?.try_into().ok()?),
             table_family: event.table_family_name(),
             table: event.text(NFTA_TRACE_TABLE).to_owned(),
             chain: event.text(NFTA_TRACE_CHAIN).to_owned(),
             rule: handle.and_then(|handle| handle.try_into().ok()).map(u64::from_be_bytes),
-            is_dropped: policy == Some(&NF_DROP.to_be_bytes())
-                || event.value(NFTA_TRACE_VERDICT).and_then(Verdict::decode) == Some(Verdict::Drop),
+            is_dropped: is_dropped_by_rule || is_dropped_by_policy,
             headers: [network_header, transport_header].concat(),
         })
     }

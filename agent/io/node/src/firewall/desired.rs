@@ -1,7 +1,7 @@
 //! Derives the elements of the firewall's sets from a `NodeSpec`: those of pods, of peers, and a few fixed
 //! ones.
 //!
-//! `elements.rs` describes each set. A *block* is one of 256 equal parts of the mesh's range.
+//! [`Set`] describes each set. A *block* is one of 256 equal parts of the mesh's range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -43,8 +43,8 @@ const DISCARD_PORT: u16 = 9;
 /// The hop limit of the quoted packet: the usual one.
 const HOP_LIMIT: u8 = 64;
 /// The destination of the quoted packet and the MTU, at their offsets in the ICMPv6 message.
-const QUOTED_DESTINATION: KeyField = KeyField::Raw(Layer::Transport, 32, 16);
-const MTU: KeyField = KeyField::Raw(Layer::Transport, 4, 4);
+const QUOTED_DESTINATION: KeyField = KeyField::Raw { layer: Layer::Transport, offset: 32, length: 16 };
+const MTU: KeyField = KeyField::Raw { layer: Layer::Transport, offset: 4, length: 4 };
 
 pub(super) fn sets() -> [Set; 2] {
     let paths = Set::new(SET, vec![QUOTED_DESTINATION, MTU]);

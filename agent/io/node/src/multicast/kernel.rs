@@ -11,8 +11,8 @@ use netlink_packet_route::link::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
 use weave_kernel::uapi::{MDBA_MDB, MDBA_MDB_ENTRY, MDBA_MDB_ENTRY_INFO, RTM_GETMDB};
-use weave_kernel::{ChangeRequest, KernelError, Netlink, attributes, read_u32};
-use weave_nftables::Message;
+use weave_kernel::{ChangeRequest, KernelError, Netlink, read_u32};
+use weave_nftables::{Message, attributes_of_type};
 use weave_proto::Names;
 
 use super::entries::ForwardingEntries;
@@ -66,25 +66,14 @@ fn groups_by_index(netlink: &Netlink, bridge: u32) -> Result<BTreeMap<u32, BTree
         if u32::from_ne_bytes(*index) != bridge {
             continue;
         }
-        let entries = nested(list, MDBA_MDB)
-            .flat_map(|database| nested(database, MDBA_MDB_ENTRY))
-            .flat_map(|entry| nested(entry, MDBA_MDB_ENTRY_INFO));
+        let entries = attributes_of_type(list, MDBA_MDB)
+            .flat_map(|database| attributes_of_type(database, MDBA_MDB_ENTRY))
+            .flat_map(|entry| attributes_of_type(entry, MDBA_MDB_ENTRY_INFO));
         for (port, group) in entries.filter_map(member) {
             groups.entry(port).or_default().insert(group);
         }
     }
     Ok(groups)
-}
-
-/// Returns the values of the attributes of one type in a list.
-fn nested(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
-    let mut found = Vec::new();
-    attributes(list, |kind, value| {
-        if kind == wanted {
-            found.push(value);
-        }
-    });
-    found.into_iter()
 }
 
 /// Reads the port and the group of a `struct br_mdb_entry`.

@@ -23,9 +23,9 @@ impl Expression {
             Self::Equals(value) => compare(list, NFT_CMP_EQ, value),
             Self::Differs(value) => compare(list, NFT_CMP_NEQ, value),
             Self::AtLeast(value) => compare(list, NFT_CMP_GTE, value),
-            Self::Within(set) => look_up(list, set, None, 0),
-            Self::Outside(set) => look_up(list, set, None, NFT_LOOKUP_F_INV),
-            Self::Map(map) => look_up(list, map, Some(NFT_REG_VERDICT), 0),
+            Self::Within(set) => look_up(list, set, Lookup::MatchIfFound),
+            Self::Outside(set) => look_up(list, set, Lookup::MatchIfMissing),
+            Self::Map(map) => look_up(list, map, Lookup::LoadInto(NFT_REG_VERDICT)),
             Self::AddToSet(set) => update_set(list, set, "counter", |_| {}),
             Self::RateAbove { set, per_second, burst } => update_set(list, set, "limit", |data| {
                 rate(data, (*per_second).into());
@@ -53,17 +53,17 @@ impl Expression {
             Self::Queue(number) => queue(list, *number),
             Self::DestinationNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                nat(list, NFT_NAT_DNAT, IpFamily::of(*address), 0);
+                nat(list, NFT_NAT_DNAT, IpFamily::of(*address), SourcePorts::Keep);
             }
             Self::DestinationNatByMap(family, map) => {
-                look_up(list, map, Some(FIRST_REGISTER), 0);
-                nat(list, NFT_NAT_DNAT, *family, 0);
+                look_up(list, map, Lookup::LoadInto(FIRST_REGISTER));
+                nat(list, NFT_NAT_DNAT, *family, SourcePorts::Keep);
             }
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                nat(list, NFT_NAT_SNAT, IpFamily::of(*address), NF_NAT_RANGE_PROTO_RANDOM_FULLY);
+                nat(list, NFT_NAT_SNAT, IpFamily::of(*address), SourcePorts::Random);
             }
-            Self::SourceNatToRegister => nat(list, NFT_NAT_SNAT, IpFamily::V4, 0),
+            Self::SourceNatToRegister => nat(list, NFT_NAT_SNAT, IpFamily::V4, SourcePorts::Keep),
             Self::Masquerade(ports) => {
                 append(list, "masq", |data| data.number(NFTA_MASQ_FLAGS, nat_flags(*ports)))
             }
@@ -225,25 +225,38 @@ fn queue(list: &mut Message, number: u16) {
     });
 }
 
-/// Looks the loaded value up in a set. A map writes what it finds to the register `result`.
-fn look_up(list: &mut Message, set: &str, result: Option<u32>, flags: u32) {
+/// What a rule does with the result of a lookup.
+#[derive(Clone, Copy)]
+enum Lookup {
+    MatchIfFound,
+    MatchIfMissing,
+    /// Writes the value that a map has for the key to the register with this number.
+    LoadInto(u32),
+}
+
+/// Looks the loaded value up in a set or a map.
+fn look_up(list: &mut Message, set: &str, lookup: Lookup) {
+    let flags = match lookup {
+        Lookup::MatchIfMissing => NFT_LOOKUP_F_INV,
+        Lookup::MatchIfFound | Lookup::LoadInto(_) => 0,
+    };
     append(list, "lookup", |data| {
         data.text(NFTA_LOOKUP_SET, set);
         data.number(NFTA_LOOKUP_SREG, FIRST_REGISTER);
-        if let Some(register) = result {
+        if let Lookup::LoadInto(register) = lookup {
             data.number(NFTA_LOOKUP_DREG, register);
         }
         data.number(NFTA_LOOKUP_FLAGS, flags);
     });
 }
 
-/// Translates to the address in the first register.
-fn nat(list: &mut Message, kind: u32, family: IpFamily, flags: u32) {
+/// Translates to the address in the first register. `kind` is `NFT_NAT_SNAT` or `NFT_NAT_DNAT`.
+fn nat(list: &mut Message, kind: u32, family: IpFamily, ports: SourcePorts) {
     append(list, "nat", |data| {
         data.number(NFTA_NAT_TYPE, kind);
         data.number(NFTA_NAT_FAMILY, u32::from(family.number()));
         data.number(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER);
         // Later kernels add this flag themselves and list it, so the comparison needs it.
-        data.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_MAP_IPS);
+        data.number(NFTA_NAT_FLAGS, nat_flags(ports) | NF_NAT_RANGE_MAP_IPS);
     });
 }

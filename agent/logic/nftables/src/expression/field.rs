@@ -1,7 +1,5 @@
 //! The fields of a packet and its metadata that a rule can load.
 
-use std::cmp::Ordering;
-
 use crate::uapi::*;
 
 /// A part of a packet, or metadata of the packet.
@@ -24,11 +22,13 @@ pub(super) struct Mask {
 pub(super) enum Source {
     /// A `meta` key (`NFT_META_…`).
     Meta(u32),
+    /// Bytes of the packet, at an offset from the start of a header.
     Payload(Layer, u32),
     /// The type of the destination address in the routing table.
     DestinationType,
     /// A property of the packet's connection (`NFT_CT_…`).
     Connection(u32),
+    /// A constant with all bits cleared.
     Zero,
 }
 
@@ -77,23 +77,23 @@ impl Field {
     /// The type of the destination address (`RTN_…`, host byte order).
     pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
     /// Flags for the state of the packet's connection (host byte order).
-    pub const CONNECTION_STATE: Self =
-        Self { source: Source::Connection(NFT_CT_STATE), length: 4, mask: None };
+    pub const CONNECTION_STATE: Self = Self::connection(NFT_CT_STATE, 4);
     /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
-    pub const CONNECTION_DIRECTION: Self =
-        Self { source: Source::Connection(NFT_CT_DIRECTION), length: 1, mask: None };
+    pub const CONNECTION_DIRECTION: Self = Self::connection(NFT_CT_DIRECTION, 1);
     /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet
     /// is not tracked.
-    pub const CONNECTION_STATUS: Self =
-        Self { source: Source::Connection(NFT_CT_STATUS), length: 4, mask: None };
+    pub const CONNECTION_STATUS: Self = Self::connection(NFT_CT_STATUS, 4);
     /// The labels of the packet's connection, one bit each (host byte order).
-    pub const CONNECTION_LABELS: Self =
-        Self { source: Source::Connection(NFT_CT_LABELS), length: 16, mask: None };
+    pub const CONNECTION_LABELS: Self = Self::connection(NFT_CT_LABELS, 16);
     /// The port 0, for packets without ports.
     pub const NO_PORT: Self = Self { source: Source::Zero, length: 2, mask: None };
 
     const fn meta(key: u32, length: u32) -> Self {
         Self { source: Source::Meta(key), length, mask: None }
+    }
+
+    const fn connection(key: u32, length: u32) -> Self {
+        Self { source: Source::Connection(key), length, mask: None }
     }
 
     /// Returns a field of `length` bytes in the packet.
@@ -118,20 +118,22 @@ impl Field {
     /// Prepares a match of a prefix: returns the field and `value`, both reduced to their first `bits`. A
     /// prefix of whole bytes shortens the field, and any other masks it.
     pub fn leading(mut self, value: &[u8], bits: u8) -> (Self, Vec<u8>) {
-        let whole = usize::from(bits / 8);
-        let rest = bits % 8;
-        if rest == 0 && whole > 0 {
-            self.length = u32::from(bits / 8);
-            return (self, value.iter().take(whole).copied().collect());
+        if bits > 0 && bits.is_multiple_of(8) {
+            let bytes = bits / 8;
+            self.length = bytes.into();
+            return (self, value.iter().take(bytes.into()).copied().collect());
         }
 
-        let mask = (0..value.len()).map(|index| match index.cmp(&whole) {
-            Ordering::Less => u8::MAX,
-            Ordering::Equal => !(u8::MAX >> rest),
-            Ordering::Greater => 0,
-        });
-        let mask: Vec<u8> = mask.collect();
+        let mask = prefix_mask(value.len(), bits);
         let value = value.iter().zip(&mask).map(|(byte, mask)| byte & mask).collect();
         (self.masked(mask), value)
     }
+}
+
+/// Returns `length` bytes in which only the first `bits` are set.
+fn prefix_mask(length: usize, bits: u8) -> Vec<u8> {
+    let mut mask = vec![u8::MAX; usize::from(bits / 8)];
+    mask.push(!(u8::MAX >> (bits % 8)));
+    mask.resize(length, 0);
+    mask
 }

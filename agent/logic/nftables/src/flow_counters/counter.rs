@@ -1,18 +1,20 @@
 //! Decodes the elements of the sets in which the kernel counts connections.
+//!
+//! A counter's key normally has the source, the destination, the protocol and the port. If connections have too many
+//! different keys, the kernel counts them together as an *excess*. [`CounterSet`] lists the kinds of counters.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::sets::{CounterSet, LIFETIME};
-use crate::element::Count;
+use crate::element::{Count, listed_elements};
 use crate::expression::address_from;
-use crate::message::{attribute, each_attribute};
+use crate::message::attribute;
 use crate::uapi::{
     NFTA_DATA_VALUE, NFTA_EXPR_DATA, NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY,
-    NFTA_SET_ELEM_LIST_ELEMENTS,
 };
 
-/// The value of a counter. An excess has only one address.
+/// The value of a counter. The fields that its set's keys lack are `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowCounter {
     /// The address that opens the connections.
@@ -31,19 +33,11 @@ pub struct FlowCounter {
 
 impl CounterSet {
     /// Calls `found` with each counter in a reply to a request for the set's elements.
-    pub fn decode_all(self, reply: &[u8], mut found: impl FnMut(FlowCounter)) {
-        for (kind, list) in each_attribute(reply) {
-            if kind != NFTA_SET_ELEM_LIST_ELEMENTS {
-                continue;
-            }
-            for (_, element) in each_attribute(list) {
-                if let Some(counter) = self.decode(element) {
-                    found(counter);
-                }
-            }
-        }
+    pub fn decode_all(self, reply: &[u8], found: impl FnMut(FlowCounter)) {
+        listed_elements(reply).filter_map(|element| self.decode(element)).for_each(found);
     }
 
+    /// Returns `None` if the element lacks an attribute, or its key does not have the form of this set.
     fn decode(self, element: &[u8]) -> Option<FlowCounter> {
         let key = attribute(element, NFTA_SET_ELEM_KEY)?;
         let key = attribute(key, NFTA_DATA_VALUE)?;
