@@ -36,7 +36,7 @@ use weave_kernel::names::{VXLAN, VXLAN6};
 use weave_proto::Names;
 
 use crate::PERMIT_LIFETIME;
-use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_port_with};
+use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_pod};
 use crate::layout::{Entry, Flow, Report, State};
 use crate::programs::{Program, Programs};
 use crate::published::{Origin, Published};
@@ -157,15 +157,22 @@ impl<'a> Admission<'a> {
                 Ok(()) => recent_error.filter(|error| Instant::now() < error.shown_until),
                 Err(error) => Some(RecentError::new(&error, Instant::now())),
             };
-            self.publish(recent_error.as_ref().map(|error| &error.reason));
+            self.publish(recent_error.as_ref());
         }
     }
 
+    /// Returns the time from the last tick to the next.
+    fn tick_interval(&self) -> Duration {
+        let has_peer_permits = self.shortcut.as_ref().is_some_and(Shortcut::has_permits);
+        let has_work = !self.permits.is_empty() || has_peer_permits || self.report_count > 0;
+        // The first pod's packets need programs on the bridge soon.
+        let awaits_first_pod = self.bridge.is_none();
+        if has_work || awaits_first_pod { TICK } else { IDLE_TICK }
+    }
+
+    /// Blocks until there is something to do. Ignores reports while this tick's limit is reached.
     fn wait(&self, stop_pipe: &PipeReader, ticked_at: Instant) -> Result<Wake> {
-        let has_permits =
-            !self.permits.is_empty() || self.shortcut.as_ref().is_some_and(Shortcut::has_permits);
-        let is_idle = !has_permits && self.report_count == 0 && self.bridge.is_some();
-        let next_tick = ticked_at + if is_idle { IDLE_TICK } else { TICK };
+        let next_tick = ticked_at + self.tick_interval();
         let until_tick = next_tick.saturating_duration_since(Instant::now());
         let takes_reports = self.report_count < MAX_REPORTS;
 
@@ -180,16 +187,24 @@ impl<'a> Admission<'a> {
 
         let timeout = Timespec::try_from(until_tick)?;
         let ready_files = rustix::io::retry_on_intr(|| poll(&mut files, Some(&timeout)))?;
-        if !files[0].revents().is_empty() {
-            return Ok(Wake::Stop);
-        }
-        if ipsec.is_some() && !files[1].revents().is_empty() {
-            return Ok(Wake::Ipsec);
-        }
-        Ok(if until_tick.is_zero() || ready_files == 0 { Wake::Tick } else { Wake::Report })
+        let mut are_ready = files.iter().map(|file| !file.revents().is_empty());
+        let is_stopped = are_ready.next() == Some(true);
+        let has_ipsec_changed = ipsec.is_some() && are_ready.next() == Some(true);
+        let is_tick_due = until_tick.is_zero() || ready_files == 0;
+        Ok(if is_stopped {
+            Wake::Stop
+        } else if has_ipsec_changed {
+            Wake::Ipsec
+        } else if is_tick_due {
+            Wake::Tick
+        } else {
+            Wake::Report
+        })
     }
 
-    fn publish(&self, reason: Option<&String>) {
+    /// Publishes the number of permits and the error. Only a changed error wakes the receivers.
+    fn publish(&self, error: Option<&RecentError>) {
+        let reason = error.map(|error| &error.reason);
         self.published.send_if_modified(|Published { status, .. }| {
             status.flows = self.permits.len();
             let is_new = status.reason.as_ref() != reason;
@@ -261,8 +276,7 @@ impl<'a> Admission<'a> {
     /// devices. So a node without pods attaches none, and joins the mesh sooner.
     fn attach_to_node(&mut self, now: Instant) -> Result<()> {
         self.bridge = None;
-        let has_pods = has_port_with(self.names, 0).context("cannot list the devices")?;
-        if !has_pods {
+        if !has_pod(self.names).context("cannot list the devices")? {
             return Ok(());
         }
         if let Some(bridge) = Device::named(self.names.bridge) {

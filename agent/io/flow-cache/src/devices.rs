@@ -16,6 +16,7 @@ use weave_kernel::uapi::RTMGRP_TC;
 use weave_kernel::{KernelError, Netlink, read_u32, sys};
 use weave_proto::Names;
 
+use crate::BUSY_PACKETS;
 use crate::notifications::Notifications;
 
 /// The devices between pods of different nodes.
@@ -26,6 +27,9 @@ const DEVICE_INDEX: usize = 4;
 /// Where the handle and the parent are in `struct tcmsg`.
 const QDISC_HANDLE: usize = 8;
 const QDISC_PARENT: usize = 12;
+/// The number of counters that `/proc/net/dev` has for each direction, and the position of the packets among them.
+const COLUMNS_PER_DIRECTION: usize = 8;
+const PACKETS_COLUMN: usize = 1;
 
 /// Which packets of a device other programs can limit or filter. The plugin `bandwidth` adds a qdisc for each direction.
 /// A device with both kinds counts as `Ingress`, the highest variant.
@@ -74,9 +78,19 @@ impl Device {
     }
 }
 
+/// Returns whether the node has a pod.
+pub(crate) fn has_pod(names: &Names) -> io::Result<bool> {
+    has_port_with(names, 0)
+}
+
+/// Returns whether a pod has had enough packets for one of its flows to be busy.
+pub(crate) fn has_busy_pod(names: &Names) -> io::Result<bool> {
+    has_port_with(names, BUSY_PACKETS)
+}
+
 /// Returns whether the node has a pod that has sent or received at least `min_packets`. Unlike a request by netlink, this does
 /// not wait for the kernel's lock for devices.
-pub(crate) fn has_port_with(names: &Names, min_packets: u64) -> io::Result<bool> {
+fn has_port_with(names: &Names, min_packets: u64) -> io::Result<bool> {
     for line in BufReader::new(File::open("/proc/thread-self/net/dev")?).split(b'\n') {
         if port_packets(names, &line?).is_some_and(|packets| packets >= min_packets) {
             return Ok(true);
@@ -87,10 +101,14 @@ pub(crate) fn has_port_with(names: &Names, min_packets: u64) -> io::Result<bool>
 
 /// Returns the packets of the busier direction in a line of `/proc/net/dev`. `None` unless the device is a pod's port.
 fn port_packets(names: &Names, line: &[u8]) -> Option<u64> {
-    let (_, counters) =
-        str::from_utf8(line).ok()?.trim_start().strip_prefix(names.port_prefix)?.split_once(':')?;
-    // Each direction has eight counters, and the packets are the second.
-    counters.split_whitespace().skip(1).step_by(8).filter_map(|packets| packets.parse().ok()).max()
+    // The agent's own devices have names in ASCII.
+    let line = str::from_utf8(line).ok()?;
+    let (name, counters) = line.trim_start().split_once(':')?;
+    if !name.starts_with(names.port_prefix) {
+        return None;
+    }
+    let packets = counters.split_whitespace().skip(PACKETS_COLUMN).step_by(COLUMNS_PER_DIRECTION);
+    packets.filter_map(|packets| packets.parse().ok()).max()
 }
 
 /// Asks the kernel about routes and devices.

@@ -1,5 +1,8 @@
 //! The keys and values of the flow cache's BPF maps, as the programs declare them.
 //!
+//! A *flow* is one direction of a connection. While it has a *lease*, the programs forward its packets past the firewall and
+//! the routes. The *shortcut* does the same for the outer headers of VXLAN ([`crate::shortcut`]).
+//!
 //! `bpf/cache.c` asserts the place of each shared field when it is compiled, and a test compares its assertions with these types.
 
 #![expect(unsafe_code, reason = "the kernel copies keys and values as bytes")]
@@ -30,12 +33,22 @@ pub(crate) struct Node {
     pub(crate) vxlan: u32,
     pub(crate) vxlan_port: [u8; 2],
     /// 1 while packets may take the shortcut, and otherwise 0.
-    pub(crate) is_open: u16,
+    is_open: u16,
     _zero: u32,
 }
 
 // SAFETY: the type has only integers, and no padding between or behind them.
 unsafe impl Pod for Node {}
+
+impl Node {
+    pub(crate) const fn open_shortcut(&mut self) {
+        self.is_open = 1;
+    }
+
+    pub(crate) const fn close_shortcut(&mut self) {
+        self.is_open = 0;
+    }
+}
 
 /// Addresses and ports in network byte order. An IPv4 address is followed by zeros.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +97,8 @@ unsafe impl Pod for Flow {}
 impl Flow {
     /// Returns the sender of a flow that arrives by VXLAN.
     pub(crate) fn peer(&self) -> PeerName {
-        PeerName::from_bits(self.macs[1])
+        let [_destination, source] = self.macs;
+        PeerName::from_bits(source)
     }
 
     /// Returns the flow's key in the map that counts the entries by their ports.
@@ -186,6 +200,7 @@ impl Entry {
         ReceivedTraffic { packets: self.packets, bytes: self.bytes }
     }
 
+    /// Returns the state. A number that the programs never write counts as `Closed`, which ends the caching.
     pub(crate) fn state(&self) -> State {
         State::ALL.into_iter().find(|&state| state as u16 == self.state).unwrap_or(State::Closed)
     }

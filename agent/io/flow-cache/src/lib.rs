@@ -46,7 +46,7 @@ use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, Short
 use weave_proto::{Names, PeerName};
 
 use self::admission::{Admission, TICK};
-use self::devices::has_port_with;
+use self::devices::has_busy_pod;
 use self::programs::Programs;
 use self::published::Published;
 use self::shortcut::Shortcut;
@@ -60,6 +60,17 @@ const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a node without a busy pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
 /// lock for devices. A new node needs both to join the mesh and to attach its first pods.
 const LOAD_DELAY: Duration = Duration::from_secs(60);
+
+/// What the cache's thread needs to start.
+#[derive(Debug)]
+pub struct CacheSettings {
+    /// The names of the bridge and its ports, and the UDP port for VXLAN.
+    pub names: &'static Names,
+    /// The TUN device that gets the program for encrypted tunnels. `None` if no device needs it.
+    pub steering: Option<Steering>,
+    /// Whether the outer headers of VXLAN are cached, too.
+    pub has_shortcut: bool,
+}
 
 /// The handle of the cache's thread. The cache ends when it is dropped.
 #[derive(Debug)]
@@ -95,24 +106,22 @@ impl FlowCache {
 
     /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
     /// minute. If the kernel refuses them, the status says why.
-    pub fn start(
-        names: &'static Names,
-        steering: Option<Steering>,
-        has_shortcut: bool,
-    ) -> io::Result<(Self, CacheThread)> {
+    pub fn start(settings: CacheSettings) -> io::Result<(Self, CacheThread)> {
         let cache = Self::off();
         let (stop_pipe, stop_writer) = io::pipe()?;
         let (running, ended) = oneshot::channel();
         let published = cache.published.clone();
-        published.send_modify(|it| {
-            it.status.state = CacheState::On;
-            it.status.shortcut = has_shortcut.then(ShortcutStatus::default);
+        published.send_modify(|Published { status, .. }| {
+            status.state = CacheState::On;
+            if settings.has_shortcut {
+                status.shortcut = Some(ShortcutStatus::default());
+            }
         });
         std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
-            if let Err(error) = run(names, steering, has_shortcut, &published, &stop_pipe) {
+            if let Err(error) = run(settings, &published, &stop_pipe) {
                 let reason = format!("{error:#}");
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
-                published.send_modify(|it| it.set_unavailable(reason));
+                published.send_modify(|published| published.set_unavailable(reason));
             }
             drop(running);
         })?;
@@ -144,6 +153,7 @@ impl FlowCache {
                 sum.received_bytes += cached.bytes;
                 true
             });
+            // The status has not changed, so no receiver is woken.
             false
         });
     }
@@ -151,17 +161,13 @@ impl FlowCache {
 
 /// Returns whether the agent has the right to load programs.
 pub fn is_permitted() -> bool {
-    capabilities(None).is_ok_and(|it| it.effective.intersects(CapabilitySet::BPF | CapabilitySet::SYS_ADMIN))
+    let sufficient = CapabilitySet::BPF | CapabilitySet::SYS_ADMIN;
+    capabilities(None).is_ok_and(|own| own.effective.intersects(sufficient))
 }
 
 /// Runs the cache until the other end of `stop_pipe` is closed.
-fn run(
-    names: &'static Names,
-    steering: Option<Steering>,
-    has_shortcut: bool,
-    published: &watch::Sender<Published>,
-    stop_pipe: &PipeReader,
-) -> Result<()> {
+fn run(settings: CacheSettings, published: &watch::Sender<Published>, stop_pipe: &PipeReader) -> Result<()> {
+    let CacheSettings { names, steering, has_shortcut } = settings;
     ensure!(is_permitted(), "the agent lacks the capability BPF");
     if wait_until_needed(names, stop_pipe)?.is_break() {
         return Ok(());
@@ -170,7 +176,7 @@ fn run(
     // The loader has read the descriptions of all types of the kernel.
     weave_kernel::sys::release_free_memory();
     let programs = programs?;
-    let shortcut = has_shortcut.then(|| Shortcut::new(names.vxlan_port));
+    let shortcut = if has_shortcut { Some(Shortcut::new(names.vxlan_port)) } else { None };
     Admission::new(names, programs, shortcut, published)?.run(stop_pipe)
 }
 
@@ -178,8 +184,7 @@ fn run(
 fn wait_until_needed(names: &Names, stop_pipe: &PipeReader) -> Result<ControlFlow<()>> {
     let load_at = Instant::now() + LOAD_DELAY;
     while Instant::now() < load_at {
-        let has_busy_pod = has_port_with(names, BUSY_PACKETS).context("cannot list the devices")?;
-        if has_busy_pod {
+        if has_busy_pod(names).context("cannot list the devices")? {
             break;
         }
         let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
@@ -202,7 +207,7 @@ fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Res
         let warning = format!(
             "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"
         );
-        published.send_modify(|it| it.warning = Some(warning));
+        published.send_modify(|published| published.warning = Some(warning));
     }
     Programs::load(&mut loader)
 }

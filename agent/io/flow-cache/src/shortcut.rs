@@ -31,7 +31,7 @@ use weave_proto::local::status::ShortcutStatus;
 use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs};
 use crate::ipsec::Ipsec;
-use crate::layout::{PeerEntry, ShortcutCounts};
+use crate::layout::{Node, PeerEntry, ShortcutCounts};
 use crate::notifications::Notifications;
 use crate::programs::{Program, Programs};
 use crate::uplink;
@@ -94,7 +94,7 @@ impl Shortcut {
 
     /// Ends the shortcut of all peers, also within their leases, until an uplink passes the checks again.
     pub(crate) fn suspend(&self, programs: &mut Programs) -> Result<()> {
-        let suspended = programs.update_node(|node| node.is_open = 0);
+        let suspended = programs.update_node(Node::close_shortcut);
         if let Some(ipsec) = self.ipsec() {
             ipsec.discard();
         }
@@ -225,5 +225,5 @@ fn open(uplink: &Device, programs: &mut Programs, now: Instant) -> Result<()> {
     for program in PROGRAMS {
         programs.attach(program, uplink, now)?;
     }
-    programs.update_node(|node| node.is_open = 1)
+    programs.update_node(Node::open_shortcut)
 }

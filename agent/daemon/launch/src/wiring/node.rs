@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use weave_controllers::network::ipv6::Ipv6Gate;
 use weave_controllers::network::node_sync::NodeSync;
 use weave_controllers::network::shared_limits::LimitWatch;
-use weave_flow_cache::FlowCache;
+use weave_flow_cache::{CacheSettings, FlowCache};
 use weave_kernel::tun::Steering;
 use weave_node::net::own;
 use weave_proto::PeerName;
@@ -39,9 +39,12 @@ impl Wiring {
     pub(super) fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
         let flow_cache = match settings.node.accelerate {
             Accelerate::Auto => {
-                let (cache, thread) =
-                    FlowCache::start(settings.names, parts.steering, !settings.network.no_shortcut)
-                        .context("cannot start the flow cache")?;
+                let (cache, thread) = FlowCache::start(CacheSettings {
+                    names: settings.names,
+                    steering: parts.steering,
+                    has_shortcut: !settings.network.no_shortcut,
+                })
+                .context("cannot start the flow cache")?;
                 self.agent.flow_cache = Some(thread);
                 cache
             }
