@@ -14,7 +14,7 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 
 /// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).
-pub(super) const MASQUERADE_MARK: u32 = 0x4000;
+const MASQUERADE_MARK: [u8; 4] = 0x4000_u32.to_ne_bytes();
 /// The prefix of the names of the VXLAN and TUN devices.
 pub(super) const TUNNEL_PREFIX: &str = "weave-";
 
@@ -58,6 +58,10 @@ pub(super) const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: None, rules }
 }
 
+pub(super) fn has_chain(table: &Table, name: &str) -> bool {
+    table.chains.iter().any(|chain| chain.name == name)
+}
+
 /// Inserts rules at the start of a chain, which must exist.
 pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
     let found = table.chains.iter_mut().find(|other| other.name == chain);
@@ -87,6 +91,15 @@ pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
 pub(super) fn dnat_flag() -> Field {
     const IPS_DST_NAT: u32 = 1 << 5;
     Field::CONNECTION_STATUS.masked(IPS_DST_NAT.to_ne_bytes())
+}
+
+/// Matches packets that kube-proxy has marked for masquerading.
+pub(super) fn marked_for_masquerade(rule: Rule) -> Rule {
+    rule.equals(Field::MARK.masked(MASQUERADE_MARK), MASQUERADE_MARK)
+}
+
+pub(super) fn not_marked_for_masquerade(rule: Rule) -> Rule {
+    rule.equals(Field::MARK.masked(MASQUERADE_MARK), [0; 4])
 }
 
 /// Matches UDP packets to an agent's port.

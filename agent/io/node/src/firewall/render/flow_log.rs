@@ -24,7 +24,7 @@ use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table
 use weave_proto::Names;
 
 use super::common::{
-    MASQUERADE_MARK, PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, base_chain, chain, dnat_flag, rule,
+    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, base_chain, chain, dnat_flag, not_marked_for_masquerade, rule,
 };
 use crate::firewall::elements::device;
 
@@ -76,7 +76,6 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
     let from_other_host = rule()
         .differs(Field::INPUT_NAME, DEVICE_PREFIX)
         .differs(Field::INPUT_GROUP, BRIDGE_GROUP.to_ne_bytes());
-    let mark = Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes());
     rules.extend([
         // Only the gateway knows the host. Clients of Services are left out, because they would fill the log
         // of every node.
@@ -84,7 +83,7 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
         rule().differs(Field::INPUT_NAME, bridge).accept(),
         // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
         // opened it.
-        rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(mark, [0; 4]).accept(),
+        not_marked_for_masquerade(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX)).accept(),
         rule().goto(CHAIN),
     ]);
     rules
@@ -109,20 +108,15 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
     for &family in families {
         let name = set_name(FLOW_REQUESTS, family);
         let address = KeyField::address(family);
-        let is_request = rule()
-            .equals(Field::INPUT_NAME, DEVICE_PREFIX)
-            .differs(client_bit(SOURCE_PORT), [0; 2])
-            .equals(client_bit(PORT), [0; 2]);
-        let to_client = rule().differs(client_bit(PORT), [0; 2]);
-        let is_reply =
-            to_client.ip(family).within([family.destination(), family.source(), SOURCE_PORT], &name);
-        let request = [family.destination(), family.source(), Field::PROTOCOL, SOURCE_PORT];
-        rules.extend([
-            is_request.ip(family).add_to_set([family.source(), family.destination(), PORT], &name),
-            // A full set ends its rule, so the verdict has its own.
-            is_reply.clone().add_to_set(request, &CounterSet::LateReplies.name(family)),
-            is_reply.accept(),
-        ]);
+        let from_overlay = rule().equals(Field::INPUT_NAME, DEVICE_PREFIX);
+        let request = with_server_port(with_client_port(from_overlay, SOURCE_PORT), PORT).ip(family);
+        rules.push(request.add_to_set([family.source(), family.destination(), PORT], &name));
+
+        let key_of_request = [family.destination(), family.source(), SOURCE_PORT];
+        let reply = with_client_port(rule(), PORT).ip(family).within(key_of_request, &name);
+        rules.push(reply.clone().add_to_set(flow_of_reply(family), &CounterSet::LateReplies.name(family)));
+        // A full set ends its rule, so the verdict has its own.
+        rules.push(reply.accept());
 
         let set = Set::new(name, vec![address, address, KeyField::Port]);
         table.sets.push(Set { size: Some(MAX_REQUESTS), lifetime: Some(REQUEST_LIFETIME), ..set });
@@ -141,19 +135,29 @@ fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamil
             .differs(Field::OUTPUT_NAME, names.port_prefix)
             .differs(Field::OUTPUT_NAME, device(names.bridge))
             .accept(),
-        rule().udp().equals(client_bit(SOURCE_PORT), [0; 2]).goto(COUNT_ANSWER),
+        with_server_port(rule().udp(), SOURCE_PORT).goto(COUNT_ANSWER),
         flow_counters::accepts_connection().goto(COUNT_ANSWER),
     ];
     table.chains.push(chain(UNTRACKED_OUTPUT, answers));
 
     let mut count = Vec::new();
     for &family in families {
-        let key = [family.destination(), family.source(), Field::PROTOCOL, SOURCE_PORT];
-        count.push(rule().ip(family).add_to_set(key, &CounterSet::Keys.name(family)));
+        count.push(rule().ip(family).add_to_set(flow_of_reply(family), &CounterSet::Keys.name(family)));
     }
     table.chains.push(chain(COUNT_ANSWER, count));
 }
 
-fn client_bit(port: Field) -> Field {
-    port.masked(FIRST_CLIENT_PORT.to_be_bytes())
+/// Returns the fields of a reply that make up the key of its connection: client, server, protocol and the server's port.
+const fn flow_of_reply(family: IpFamily) -> [Field; 4] {
+    [family.destination(), family.source(), Field::PROTOCOL, SOURCE_PORT]
+}
+
+/// Matches packets whose `port` is at least [`FIRST_CLIENT_PORT`].
+fn with_client_port(rule: Rule, port: Field) -> Rule {
+    rule.differs(port.masked(FIRST_CLIENT_PORT.to_be_bytes()), [0; 2])
+}
+
+/// Matches packets whose `port` is below [`FIRST_CLIENT_PORT`].
+fn with_server_port(rule: Rule, port: Field) -> Rule {
+    rule.equals(port.masked(FIRST_CLIENT_PORT.to_be_bytes()), [0; 2])
 }

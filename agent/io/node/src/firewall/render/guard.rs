@@ -30,7 +30,7 @@
 //! Not every kernel can match the name of the bridge in this table family. So the rules recognise the agent's
 //! bridge by its MAC address and its ports' names.
 
-use std::net::Ipv6Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use weave_kernel::names::Mac;
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
@@ -109,22 +109,6 @@ pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> 
 /// Returns the rules for all frames of pods except valid IPv4 packets.
 fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     let receivers = Set::Receivers.name();
-
-    // An *announcement* is ARP with the pod's IP address from a new MAC address.
-    let announcement = from_other_mac(of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name()))
-        .outside([PORT], DynamicSet::NewMacPorts.name())
-        .add_to_set([PORT], DynamicSet::NewMacPorts.name())
-        .add_to_set([PORT, FRAME_FROM], DynamicSet::NewMacs.name());
-    // A *claim* is ARP from an IP address that is not the pod's.
-    // Probes for a duplicate address have no sender. Link-local addresses are not meant for other pods.
-    let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
-    let claim = differs_prefix(
-        other_address.differs(ARP_ADDRESS, [0; 4]),
-        ARP_ADDRESS,
-        LINK_LOCAL4,
-        LINK_LOCAL4_BITS,
-    );
-
     let mut rules = vec![
         of_type(ARP)
             .within([FRAME_TO], receivers)
@@ -140,8 +124,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     rules.extend([
         count_and_drop(rule().outside([PORT], Set::Ports.name()), DropReason::UnknownPort),
         // The status reports `ForgedMac` as a problem, but one announcement per pod is normal.
-        count_and_drop(announcement, DropReason::ForgedArp),
-        note_claim(claim, ARP_ADDRESS, DynamicSet::Claims),
+        count_and_drop(note_announcement(), DropReason::ForgedArp),
+        note_claim(arp_claim(), ARP_ADDRESS, DynamicSet::Claims),
         // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of
         // its own.
         from_other_mac(rule()).add_to_set([PORT], DynamicSet::ForgedMacPorts.name()),
@@ -158,6 +142,26 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     }
     rules.push(count_and_drop(rule(), DropReason::OtherProtocol));
     rules
+}
+
+/// Matches and notes an *announcement*: ARP with the pod's IP address from a new MAC address. While one is noted
+/// for a port, the rule matches no further ones.
+fn note_announcement() -> Rule {
+    let ports = DynamicSet::NewMacPorts.name();
+    let own_address = of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name());
+    from_other_mac(own_address)
+        .outside([PORT], ports)
+        .add_to_set([PORT], ports)
+        .add_to_set([PORT, FRAME_FROM], DynamicSet::NewMacs.name())
+}
+
+/// Matches a *claim*: ARP from an IP address that is not the pod's.
+fn arp_claim() -> Rule {
+    let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
+    // Probes for a duplicate address have no sender.
+    let with_sender = other_address.differs(ARP_ADDRESS, Ipv4Addr::UNSPECIFIED.octets());
+    // Link-local addresses are not meant for other pods.
+    differs_prefix(with_sender, ARP_ADDRESS, LINK_LOCAL4, LINK_LOCAL4_BITS)
 }
 
 /// Returns the rules that accept valid IPv6 packets, and drop what the kernel of a pod sends to its link by
@@ -188,9 +192,9 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
     ]
 }
 
-/// Matches IPv6 frames whose destination begins with `start`.
+/// Matches IPv6 frames whose destination begins with `start`, which has at most the six bytes of a MAC address.
 fn ipv6_to_mac(start: &[u8]) -> Rule {
-    let (field, value) = FRAME_TO.leading(start, 8 * u8::try_from(start.len()).unwrap_or(0));
+    let (field, value) = FRAME_TO.leading(start, 8 * start.len() as u8);
     rule().equals(field, value).equals(FRAME_TYPE, IPV6)
 }
 

@@ -3,6 +3,8 @@
 //! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which
 //! node has which pods.
 //!
+//! The chain comes after priority 100, so rules of the administrator or of other plugins come first.
+//!
 //! A connection keeps its source port if that is free, which NAT traversal needs. Otherwise an ephemeral port
 //! stays ephemeral, because stateless firewalls accept replies only to those ports.
 

@@ -15,8 +15,8 @@ use weave_proto::local::migration::OldNetwork;
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, INTO_OVERLAY, MASQUERADE_MARK, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network,
-    equals_network, leaving_overlay, prepend, rule, to_agent_port,
+    DESTINATION, INTO_OVERLAY, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network, equals_network,
+    has_chain, leaving_overlay, not_marked_for_masquerade, prepend, rule, to_agent_port,
 };
 use super::flow_log::COUNT_LEAVING;
 use crate::firewall::drop_reason::DropReason;
@@ -41,12 +41,12 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
 
     // Old pods keep their address, so the node of the destination counts their connections.
     let to_other_node = between(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
-    if table.chains.iter().any(|chain| chain.name == COUNT_LEAVING) {
+    if has_chain(table, COUNT_LEAVING) {
         prepend(table, COUNT_LEAVING, [to_other_node.accept()]);
     }
 
     // A node without an address lacks this chain.
-    if table.chains.iter().any(|chain| chain.name == INTO_OVERLAY) {
+    if has_chain(table, INTO_OVERLAY) {
         prepend(table, INTO_OVERLAY, keep_sources(old, mesh_range));
     }
 }
@@ -68,7 +68,7 @@ fn keep_sources(old: OldNetwork, mesh_range: Cidr) -> Vec<Rule> {
 
 /// Keeps the source of the matching packets, unless kube-proxy has marked them for masquerading.
 fn keep_source(rule: Rule) -> Rule {
-    rule.equals(Field::MARK.masked(MASQUERADE_MARK.to_ne_bytes()), [0; 4]).keep_ipv4_source()
+    not_marked_for_masquerade(rule).keep_ipv4_source()
 }
 
 /// Returns one match for each device by which packets of the old network arrive.

@@ -4,7 +4,7 @@
 
 use weave_nftables::{BaseHook, Hook, IpFamily, Table};
 
-use super::common::{BEFORE_DNAT, DSTNAT, INTO_OVERLAY, base_chain, prepend, rule};
+use super::common::{BEFORE_DNAT, DSTNAT, INTO_OVERLAY, base_chain, has_chain, prepend, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
 
@@ -36,7 +36,7 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     ));
 
     // A node without an address lacks this chain.
-    if table.chains.iter().any(|chain| chain.name == INTO_OVERLAY) {
+    if has_chain(table, INTO_OVERLAY) {
         prepend(table, INTO_OVERLAY, hairpins);
     }
 }

@@ -1,0 +1,72 @@
+//! The chains for packets that cross the border of the overlay, after routing.
+//!
+//! A packet to the mesh's range may leave the node only by a device of the overlay. A packet that enters the overlay
+//! from another network gets the node's overlay address as its source.
+
+use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
+use weave_nftables::{BaseHook, Chain, Field, Hook, Rule};
+
+use super::{GROUPS_MASK, RAW};
+use crate::firewall::drop_reason::DropReason;
+use crate::firewall::elements::device;
+use crate::firewall::render::common::{
+    INTO_OVERLAY, SRCNAT, TUNNEL_PREFIX, base_chain, count_and_drop, differs_network, leaving_overlay,
+    marked_for_masquerade, not_marked_for_masquerade, rule,
+};
+use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
+use crate::firewall::render::{icmp, masquerade};
+
+/// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods'
+/// errors about the MTU between nodes. Lowers the MSS.
+///
+/// The hook `output` would be too early: a local packet to a Service gets its destination and its new route only
+/// there.
+pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
+    let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
+    let mut rules = vec![
+        rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept(),
+        // A container inside a pod assumes an MTU of 1,500, and many servers never get the ICMP error about their
+        // large packets. So segments that leave the overlay announce no larger MSS than their pod can receive.
+        rule().equals(Field::INPUT_NAME, DEVICE_PREFIX).clamp_mss(),
+    ];
+    for family in inputs.families() {
+        let around_overlay = leaving_overlay(inputs.names, family.sent_to_range(rule()));
+        rules.push(count_and_drop(around_overlay, DropReason::AroundOverlay));
+        rules.push(icmp::too_big_to_peers(&family));
+    }
+    rules.push(masquerade::check_invalid());
+    base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
+}
+
+/// Gives packets that enter the overlay the node's address. `None` if the node has none.
+///
+/// Peers have a route back to that address. The chain precedes kube-proxy's MASQUERADE, and also translates the
+/// packets that kube-proxy has marked for it. MASQUERADE can choose the underlay's address, and the ports of pods
+/// have no address for it. The kernel also deletes masqueraded connections when their output device changes, as it
+/// does with the path to a peer.
+pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
+    let mut rules = Vec::new();
+    for family in inputs.families() {
+        let address = family.address?;
+        // Packets of pods keep their address, unless kube-proxy has marked them.
+        rules.push(not_marked_for_masquerade(family.sent_from_range(rule())).accept());
+        let to_tunnel = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX));
+        rules.push(from_outside(to_tunnel.clone(), &family).source_nat(address));
+        rules.push(marked_for_masquerade(to_tunnel).source_nat(address));
+        let to_bridge = rule().equals(Field::OUTPUT_NAME, device(inputs.names.bridge));
+        let to_port = rule().equals(Field::OUTPUT_NAME, inputs.names.port_prefix);
+        for to_device in [to_bridge, to_port] {
+            let to_local_pod = family.sent_to_range(to_device);
+            if !inputs.keep_client_addresses {
+                rules.push(from_outside(to_local_pod.clone(), &family).source_nat(address));
+            }
+            rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
+        }
+    }
+    Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
+}
+
+/// Matches packets whose source is outside the mesh's range.
+fn from_outside(rule: Rule, family: &PodFamily) -> Rule {
+    differs_network(rule, family.ip.source(), family.range)
+}
