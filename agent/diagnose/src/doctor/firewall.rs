@@ -130,9 +130,10 @@ fn chain_names(chains: &[&ForeignChain]) -> String {
 
 /// Says how to open the agent's ports in these chains.
 fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String {
-    let mut needed: Vec<_> = node.ports().into_iter().map(|ports| ("udp", ports)).collect();
+    let mut needed: Vec<_> =
+        node.ports().into_iter().map(|ports| (advice::PortProtocol::Udp, ports)).collect();
     if let Some(port) = node.agent.status().and_then(|status| status.router.tcp_port) {
-        needed.push(("tcp", port..=port));
+        needed.push((advice::PortProtocol::Tcp, port..=port));
     }
 
     let mut commands = Vec::new();

@@ -13,7 +13,7 @@ use weave_proto::names::USUAL;
 
 use super::foreign::{Backend, ForeignChain};
 use super::iptables::{
-    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, has_our_comment, legacy_program, nft_program, run,
+    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, legacy_program, nft_program, run,
 };
 use super::iptables_legacy;
 
@@ -143,8 +143,13 @@ fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
 fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
     let mut rules = nftables::list(netfilter, kind::RULE, family.into(), &[IPTABLES_TABLE, IPTABLES_FORWARD])
         .map_err(io::Error::other)?;
-    rules.retain(|rule| rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes()));
+    rules.retain(contains_our_comment);
     Ok(rules)
+}
+
+/// Searches all bytes of a rule for the comment, so that the rule's expressions need not be decoded.
+fn contains_our_comment(rule: &Object) -> bool {
+    rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes())
 }
 
 /// Adds the missing accept rules with `iptables-legacy`, and returns their texts.
@@ -154,10 +159,10 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
-        // `-C` fails if the rule is missing. After any other failure, `-I` fails too, and reports it.
-        let exists = run(program, "-C", &rule).is_ok();
+        // If the check fails for another reason than a missing rule, the insertion fails too, and reports it.
+        let exists = run(program, Operation::Check(&rule)).is_ok();
         if !exists {
-            run(program, "-I", &rule)?;
+            run(program, Operation::Insert(&rule))?;
             changed.push(format!("{program} -I {rule}"));
         }
     }
@@ -198,13 +203,13 @@ fn remove_legacy(family: IpFamily) -> Vec<String> {
     }
     let program = legacy_program(family);
     // If this program does not work, the agent has added no rules with it.
-    let Ok(listed) = run(program, "-S", IPTABLES_FORWARD) else { return Vec::new() };
+    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Vec::new() };
 
     let mut removed = Vec::new();
     for line in listed.lines().filter(|line| has_our_comment(line)) {
         let rule = line.trim_start_matches("-A ").trim_end();
         // A rule that cannot be deleted must not keep the others. It is left out of the result.
-        let is_deleted = run(program, "-D", rule).is_ok();
+        let is_deleted = run(program, Operation::Delete(rule)).is_ok();
         if is_deleted {
             removed.push(format!("the rule {rule} of {program}"));
         }
@@ -222,7 +227,7 @@ pub(crate) fn list_if_has_accepts(netfilter: &Netlink, chain: &ForeignChain) -> 
     if lacks_accepts {
         return Ok(None);
     }
-    run(chain.program(), "-S", "").map(Some)
+    run(chain.program(), Operation::ListAll).map(Some)
 }
 
 #[cfg(test)]

@@ -142,41 +142,68 @@ fn zone_of(device: &str) -> String {
     format!("--zone=$(firewall-cmd --get-zone-of-interface={device} 2>/dev/null)")
 }
 
+/// The protocol of a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortProtocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+impl fmt::Display for PortProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
+}
+
+/// Formats a single port as its number, and several as the first and the last one.
+fn port_range(ports: &RangeInclusive<u16>, separator: char) -> String {
+    let first = ports.start();
+    let last = ports.end();
+    if first == last { first.to_string() } else { format!("{first}{separator}{last}") }
+}
+
 /// Returns the command that makes a chain accept packets to these ports. Other nodes are behind the device
 /// `uplink`.
 pub fn open_ports(
     chain: &ForeignChain,
     uplink: Option<&str>,
-    protocol: &str,
+    protocol: PortProtocol,
     ports: &RangeInclusive<u16>,
 ) -> String {
-    let first = ports.start();
-    let last = ports.end();
-    let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
-    let with_colon = ports.replace('-', ":");
+    let with_dash = port_range(ports, '-');
+    let with_colon = port_range(ports, ':');
 
     let ForeignChain { table, chain: name, .. } = chain;
     let table_family = chain.backend_name();
     match chain.manager() {
         Some(Manager::Firewalld) => {
-            let zone = uplink.map(|device| zone_of(device) + " ").unwrap_or_default();
-            firewall_cmd(&[format!("{zone}--add-port={ports}/{protocol}")])
+            let add_port = format!("--add-port={with_dash}/{protocol}");
+            match uplink {
+                Some(device) => firewall_cmd(&[format!("{} {add_port}", zone_of(device))]),
+                None => firewall_cmd(&[add_port]),
+            }
         }
         Some(Manager::Ufw) => format!("ufw allow {with_colon}/{protocol}"),
         None if chain.is_iptables() => {
             format!("{} -I {name} -p {protocol} --dport {with_colon} -j ACCEPT", chain.program())
         }
-        None => format!("nft insert rule {table_family} {table} {name} {protocol} dport {ports} accept"),
+        None => format!("nft insert rule {table_family} {table} {name} {protocol} dport {with_dash} accept"),
     }
 }
 
 /// Returns the warning that the agent's accept rules precede `rule`. Without them, the firewall would cause
 /// the `blockages`.
 pub(crate) fn override_warning(rule: &str, blockages: &[Blockage]) -> String {
+    let remedies: Vec<_> = blockages.iter().map(Blockage::remedy).collect();
     format!(
         "the agent's rules weave-forward-accept let packets of pods pass before the firewall's rule \"{rule}\" can deny them. To \
          let it hold, keep it first, and {}. Accept published ports, too. Then set \
          `WEAVE_FORWARD_ACCEPT=never` {HOW_TO_SET}",
-        blockages.iter().map(Blockage::remedy).collect::<Vec<_>>().join(". Also ")
+        remedies.join(". Also ")
     )
 }

@@ -14,8 +14,18 @@ use weave_proto::{Cidr, Names};
 use super::iptables::{IPTABLES_FORWARD, has_our_comment};
 use super::programs::operators_chain;
 
+// The options of iptables.
+const APPEND_TO: &str = "-A";
+const JUMP: &str = "-j";
+const GOTO: &str = "-g";
+const SOURCE: &str = "-s";
+const DESTINATION: &str = "-d";
+const INPUT_DEVICE: &str = "-i";
+const OUTPUT_DEVICE: &str = "-o";
+const PROTOCOL: &str = "-p";
+const IN_SET: &str = "--match-set";
 /// The options that select certain packets.
-const SELECTORS: [&str; 6] = ["-s", "-d", "-i", "-o", "-p", "--match-set"];
+const SELECTORS: [&str; 6] = [SOURCE, DESTINATION, INPUT_DEVICE, OUTPUT_DEVICE, PROTOCOL, IN_SET];
 
 /// Which packets a rule applies to, together with the jumps to its chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,27 +37,22 @@ enum Reach {
 /// Returns a rule that would deny packets of pods without the agent's accept rules. `range` has the addresses of pods.
 pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) -> Option<&'a str> {
     let mut pending = Vec::new();
-    for rule in rules_of(listing, IPTABLES_FORWARD).skip_while(|rule| !has_our_comment(rule)) {
+    for rule in rules_of(listing, IPTABLES_FORWARD).skip_while(|rule| !has_our_comment(rule.line)) {
         pending.push((rule, Reach::AllPackets));
     }
 
     let mut visited = BTreeSet::new();
-    while let Some((rule, mut reach)) = pending.pop() {
-        if !can_match_pods(rule, names, range) {
+    while let Some((rule, reach_of_chain)) = pending.pop() {
+        if !rule.can_match_pods(names, range) {
             continue;
         }
-        if SELECTORS.iter().any(|option| value(rule, option).is_some()) {
-            reach = Reach::SelectedPackets;
-        }
-
-        let Some(target) = value(rule, "-j").or_else(|| value(rule, "-g")) else { continue };
-        let is_denial = matches!(target, "DROP" | "REJECT");
-        if is_denial && reach == Reach::SelectedPackets {
-            return Some(rule);
+        let reach = if rule.selects_packets() { Reach::SelectedPackets } else { reach_of_chain };
+        if rule.is_denial() && reach == Reach::SelectedPackets {
+            return Some(rule.line);
         }
 
         // A target that is no chain, such as ACCEPT, has no rules.
-        let Some(chain) = operators_chain(target) else { continue };
+        let Some(chain) = rule.target().and_then(operators_chain) else { continue };
         let is_new = visited.insert((chain, reach));
         if is_new {
             pending.extend(rules_of(listing, chain).map(|rule| (rule, reach)));
@@ -56,39 +61,74 @@ pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) 
     None
 }
 
-fn rules_of<'a>(listing: &'a str, chain: &'a str) -> impl Iterator<Item = &'a str> {
-    listing.lines().filter(move |rule| value(rule, "-A") == Some(chain))
+fn rules_of<'a>(listing: &'a str, chain: &'a str) -> impl Iterator<Item = ListedRule<'a>> {
+    listing.lines().map(|line| ListedRule { line }).filter(move |rule| rule.value(APPEND_TO) == Some(chain))
 }
 
-/// Returns the word after an option. Skips comments, which are in quotes.
-fn value<'a>(rule: &'a str, option: &str) -> Option<&'a str> {
-    let unquoted = rule.split('"').step_by(2);
-    let words = unquoted.flat_map(str::split_whitespace);
-    words.skip_while(|word| *word != option).nth(1)
+/// A line of `iptables -S`, such as `-A FORWARD ! -s 10.0.0.0/8 -j DROP`.
+#[derive(Clone, Copy)]
+struct ListedRule<'a> {
+    line: &'a str,
 }
 
-fn is_negated(rule: &str, option: &str) -> bool {
-    rule.contains(&format!("! {option} "))
-}
-
-/// Returns whether an address of `range` can meet the rule's condition `-s` or `-d`.
-fn fits_address(rule: &str, option: &str, range: Cidr) -> bool {
-    match value(rule, option).and_then(|text| text.parse::<Cidr>().ok()) {
-        Some(network) if is_negated(rule, option) => {
-            !(network.contains(range.first()) && network.contains(range.last()))
-        }
-        Some(network) => network.overlaps(range),
-        None => true,
+impl<'a> ListedRule<'a> {
+    /// Returns the word after an option. Skips comments, which are in quotes.
+    fn value(self, option: &str) -> Option<&'a str> {
+        let unquoted = self.line.split('"').step_by(2);
+        let words = unquoted.flat_map(str::split_whitespace);
+        words.skip_while(|word| *word != option).nth(1)
     }
-}
 
-/// Returns whether a device of the agent can meet the rule's condition `-i` or `-o`.
-fn fits_device(rule: &str, option: &str, names: &Names) -> bool {
-    let Some(pattern) = value(rule, option) else { return true };
-    let is_ours = names.is_port(pattern)
-        || matches_device(pattern, names.port_prefix)
-        || routed_devices(names).into_iter().any(|device| matches_device(pattern, device));
-    is_ours != is_negated(rule, option)
+    fn is_negated(self, option: &str) -> bool {
+        self.line.contains(&format!("! {option} "))
+    }
+
+    /// Returns the verdict, or the chain in which a matching packet continues.
+    fn target(self) -> Option<&'a str> {
+        self.value(JUMP).or_else(|| self.value(GOTO))
+    }
+
+    fn is_denial(self) -> bool {
+        matches!(self.target(), Some("DROP" | "REJECT"))
+    }
+
+    fn selects_packets(self) -> bool {
+        SELECTORS.iter().any(|option| self.value(option).is_some())
+    }
+
+    /// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
+    fn can_match_pods(self, names: &Names, range: Cidr) -> bool {
+        // The agent uses its second set of device names next to Weave Net. Its rules then leave out Weave Net's bridge.
+        let devices = [self.value(INPUT_DEVICE), self.value(OUTPUT_DEVICE)];
+        if names.are_second() && devices.contains(&Some(USUAL.bridge)) {
+            return false;
+        }
+
+        let fits_sender = self.fits_address(SOURCE, range) && self.fits_device(INPUT_DEVICE, names);
+        let fits_receiver = self.fits_address(DESTINATION, range) && self.fits_device(OUTPUT_DEVICE, names);
+        fits_sender || fits_receiver
+    }
+
+    /// Returns whether an address of `range` can meet the rule's condition on the source or the destination.
+    fn fits_address(self, option: &str, range: Cidr) -> bool {
+        // A condition that is no prefix, such as a mask with gaps, may fit any address.
+        let Some(Ok(network)) = self.value(option).map(str::parse::<Cidr>) else { return true };
+        if self.is_negated(option) {
+            let covers_range = network.contains(range.first()) && network.contains(range.last());
+            !covers_range
+        } else {
+            network.overlaps(range)
+        }
+    }
+
+    /// Returns whether a device of the agent can meet the rule's condition on the input or the output device.
+    fn fits_device(self, option: &str, names: &Names) -> bool {
+        let Some(pattern) = self.value(option) else { return true };
+        let is_ours = names.is_port(pattern)
+            || matches_device(pattern, names.port_prefix)
+            || routed_devices(names).into_iter().any(|device| matches_device(pattern, device));
+        if self.is_negated(option) { !is_ours } else { is_ours }
+    }
 }
 
 /// Compares a device's name with a pattern of iptables, in which a final `+` stands for any rest.
@@ -97,19 +137,6 @@ fn matches_device(pattern: &str, device: &str) -> bool {
         Some(prefix) => device.starts_with(prefix),
         None => device == pattern,
     }
-}
-
-/// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
-fn can_match_pods(rule: &str, names: &Names, range: Cidr) -> bool {
-    // With second names, the agent's rules leave out the bridge of Weave Net.
-    let names_weave_net = value(rule, "-i") == Some(USUAL.bridge) || value(rule, "-o") == Some(USUAL.bridge);
-    if names.are_second() && names_weave_net {
-        return false;
-    }
-
-    let fits_sender = fits_address(rule, "-s", range) && fits_device(rule, "-i", names);
-    let fits_receiver = fits_address(rule, "-d", range) && fits_device(rule, "-o", names);
-    fits_sender || fits_receiver
 }
 
 #[cfg(test)]

@@ -14,11 +14,14 @@ use weave_proto::local::status::PeerTraffic;
 use super::drop_reason::DropReason;
 use super::elements::Set;
 
+/// The counts of elements, by their set and their key.
+type ElementCounts = HashMap<(Set, Vec<u8>), Count>;
+
 /// The sums by peer.
 #[derive(Debug, Default)]
 pub(crate) struct VxlanTraffic {
     /// The last count of each element that has counted packets. `None` before the first call.
-    last: Option<HashMap<(Set, Vec<u8>), Count>>,
+    last: Option<ElementCounts>,
     sums: BTreeMap<PeerName, PeerTraffic>,
 }
 
@@ -41,28 +44,35 @@ impl VxlanTraffic {
     ///
     /// The first call adds nothing. The kernel's counts can be older than the agent, and Prometheus expects sums that start at 0.
     fn update(&mut self, elements: Vec<(Set, RawElement)>) {
-        let before = self.last.take();
-        let mut last = HashMap::new();
-        let mut sums = BTreeMap::new();
+        let mut earlier_sums = std::mem::take(&mut self.sums);
+        let mut counts = ElementCounts::new();
         for (set, element) in elements {
-            let Some(&mac) = element.key.first_chunk() else { continue };
-            let count = element.count.unwrap_or_default();
-            let peer = PeerName::from_bits(mac);
-            let sum = sums.entry(peer).or_insert_with(|| self.sums.remove(&peer).unwrap_or_default());
+            let Some(peer) = peer_of(&element.key) else { continue };
+            if let Some(sum) = earlier_sums.remove(&peer) {
+                self.sums.insert(peer, sum);
+            }
+            let sum = self.sums.entry(peer).or_default();
+
+            let Some(count) = element.count.filter(|count| count.packets > 0) else { continue };
             let key = (set, element.key);
             // The kernel can list an element twice.
-            if count.packets == 0 || last.contains_key(&key) {
+            if counts.contains_key(&key) {
                 continue;
             }
-            if let Some(before) = &before {
-                let since_last = before.get(&key).and_then(|&last| increase(last, count));
+            if let Some(last) = &self.last {
+                let since_last = last.get(&key).and_then(|&earlier| increase(earlier, count));
+                // All that a new or replaced element has counted is new.
                 add(sum, set, since_last.unwrap_or(count));
             }
-            last.insert(key, count);
+            counts.insert(key, count);
         }
-        self.last = Some(last);
-        self.sums = sums;
+        self.last = Some(counts);
     }
+}
+
+/// Returns the peer whose MAC address begins the key of an element.
+fn peer_of(key: &[u8]) -> Option<PeerName> {
+    key.first_chunk().copied().map(PeerName::from_bits)
 }
 
 /// Returns what an element has counted between two readings. `None` if it was replaced by one with the same key.

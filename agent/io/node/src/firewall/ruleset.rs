@@ -48,7 +48,7 @@ pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRul
 /// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects
 /// takes much longer.
 pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let add = differences(desired, observed, |wanted, found| wanted - found);
+    let add = missing_elements(desired, observed);
 
     // The kernel refuses a second value for the key of a map.
     let mut remove = BTreeSet::new();
@@ -70,34 +70,46 @@ pub(crate) fn removals_unless_replaced(desired: &Ruleset, observed: &ObservedRul
 
 /// Returns the elements to remove, for tables that differ at most in their elements.
 pub(crate) fn element_removals(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
-    let remove = differences(desired, observed, |wanted, found| found - wanted);
+    let remove = obsolete_elements(desired, observed);
     if remove.is_empty() { None } else { Some(Change::Elements { add: BTreeSet::new(), remove }) }
 }
 
+/// Returns why the tables must be replaced, for the log. `None` if the skeleton is right.
 pub(super) fn reason_to_replace(desired: &Ruleset, observed: &ObservedRuleset) -> Option<String> {
     if observed.objects.is_empty() {
         return Some("they do not exist".to_owned());
     }
-    let wanted: Vec<Object> = desired.inputs.tables().iter().flat_map(Table::objects).collect();
-    difference(&wanted, &observed.objects).map(|object| format!("changed: {object}"))
+    difference(&desired.skeleton(), &observed.objects).map(|object| format!("changed: {object}"))
 }
 
-/// Returns the elements that `subtract` selects from the desired and the observed ones of each set.
-fn differences(
-    desired: &Ruleset,
-    observed: &ObservedRuleset,
-    subtract: fn(&BTreeSet<RawElement>, &BTreeSet<RawElement>) -> BTreeSet<RawElement>,
-) -> BTreeSet<(Set, RawElement)> {
-    let mut selected = BTreeSet::new();
-    let none = BTreeSet::new();
+fn missing_elements(desired: &Ruleset, observed: &ObservedRuleset) -> BTreeSet<(Set, RawElement)> {
+    let mut missing = BTreeSet::new();
     for &set in desired.sets.keys() {
-        let elements = subtract(&desired.encoded(set).collect(), observed.sets.get(&set).unwrap_or(&none));
-        selected.extend(elements.into_iter().map(|element| (set, element)));
+        for element in desired.encoded(set) {
+            let exists = observed.sets.get(&set).is_some_and(|found| found.contains(&element));
+            if !exists {
+                missing.insert((set, element));
+            }
+        }
     }
-    selected
+    missing
+}
+
+fn obsolete_elements(desired: &Ruleset, observed: &ObservedRuleset) -> BTreeSet<(Set, RawElement)> {
+    let mut obsolete = BTreeSet::new();
+    for &set in desired.sets.keys() {
+        let Some(found) = observed.sets.get(&set) else { continue };
+        let wanted = desired.encoded(set).collect();
+        obsolete.extend(found.difference(&wanted).map(|element| (set, element.clone())));
+    }
+    obsolete
 }
 
 impl Ruleset {
+    fn skeleton(&self) -> Vec<Object> {
+        self.inputs.tables().iter().flat_map(Table::objects).collect()
+    }
+
     /// Returns the elements of a set as the kernel stores them.
     pub(super) fn encoded(&self, set: Set) -> impl Iterator<Item = RawElement> {
         self.sets.get(&set).into_iter().flatten().map(Element::encode)
@@ -120,10 +132,7 @@ impl Ruleset {
     /// Returns what is observed if the kernel has these tables.
     #[cfg(test)]
     pub(crate) fn as_observed(&self) -> ObservedRuleset {
-        ObservedRuleset {
-            objects: self.inputs.tables().iter().flat_map(Table::objects).collect(),
-            ..self.observed_elements()
-        }
+        ObservedRuleset { objects: self.skeleton(), ..self.observed_elements() }
     }
 
     /// Returns the messages of the transaction that replaces both tables and all elements.
