@@ -14,21 +14,22 @@
 //! another peer, its route is replaced in one step. If a range is split, the routes of its parts are added
 //! before the old one is removed.
 
+mod device_match;
+mod pod;
+
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use weave_kernel::KernelError;
-use weave_kernel::names::{Mac, PORT_GROUP};
-use weave_proto::ipv6::to_ipv4;
-use weave_proto::local::cni::PodPort;
-use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_kernel::names::PORT_GROUP;
+use weave_proto::Names;
 
-use super::observe::{ObservedDevice, ObservedState, PortFlags, PortNeighbour, Shape, Snooping};
+use self::device_match::DeviceMatch;
+pub(crate) use self::pod::{attach_port, detach_port, steps_for_pod};
+use super::observe::{ObservedAddress, ObservedState, PortFlags, PortNeighbour, Shape};
 use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey, TUNNEL_DEVICES};
-use super::step::{BridgeMode, DeviceChange, Step};
+use super::step::Step;
 use super::sysctl;
 use crate::firewall;
-use crate::spec::HostOptions;
 
 /// The steps to execute, and the devices that the agent needs but cannot use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,11 +65,7 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.neighbours();
     planner.tunnels();
     planner.routes();
-    planner.plan.steps.extend(observed.rules.steps(desired.mesh_range));
-    match desired.ipv6 {
-        Some(range) => planner.plan.steps.extend(observed.ipv6_rules.steps(range.cidr())),
-        None => planner.plan.steps.extend(observed.ipv6_rules.removals(None)),
-    }
+    planner.rules();
     planner.ports();
     planner.removals();
     planner.push_firewall(firewall::removals_unless_replaced(&desired.firewall, &observed.firewall));
@@ -99,70 +96,6 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
     planner.removals();
     planner.push_firewall(firewall::element_removals(&desired.firewall, &observed.firewall));
     Some(planner.plan.steps)
-}
-
-/// Returns the steps that configure one pod's port, if the rest of the state is applied. `source` is the
-/// node's address.
-pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<IpAddr>) -> Vec<Step> {
-    let port = &pod.host_interface;
-    let mac = Mac(pod.mac);
-    let address = pod.address;
-    let bridge = options.names.bridge;
-    let mut steps = vec![
-        Step::EnslavePort { port: port.clone(), bridge },
-        Step::SetPortFlags { port: port.clone(), has_multicast: options.multicast_rate.is_some() },
-        Step::PutPortMac { port: port.clone(), mac },
-        Step::PutNeighbour { device: bridge.to_owned(), address, mac },
-        Step::PutNeighbour { device: port.clone(), address, mac },
-        Step::AddRoute { key: RouteKey::host(address), route: Route::on_device(port, source) },
-    ];
-    if let Some(twin) = options.ipv6.and_then(|range| range.address(address)) {
-        steps.push(Step::PutNeighbour { device: bridge.to_owned(), address: twin.into(), mac });
-    }
-    steps
-}
-
-/// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If
-/// the interface is deleted, the kernel has removed most of it.
-pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
-    let port = &pod.host_interface;
-    let address = pod.address;
-    let bridge = options.names.bridge;
-    let mut steps = vec![
-        Step::DeleteRoute { key: RouteKey::host(address), route: Route::on_device(port, None) },
-        Step::DeleteNeighbour { device: bridge, address },
-        Step::DeletePortMac { port: port.clone(), mac: Mac(pod.mac) },
-    ];
-    if let Some(twin) = options.ipv6.and_then(|range| range.address(address)) {
-        steps.push(Step::DeleteNeighbour { device: bridge, address: twin.into() });
-    }
-    steps
-}
-
-/// Returns those steps of a plan that the pod's port needs. `gateway` is the bridge's MAC address.
-pub(crate) fn steps_for_pod<'a>(
-    steps: &'a [Step],
-    pod: &PodPort,
-    gateway: Mac,
-    ipv6: Option<Ipv6Range>,
-) -> Vec<&'a Step> {
-    let mut elements = firewall::guard_elements(std::slice::from_ref(pod), gateway, ipv6);
-    elements.extend(firewall::external_pod_element(pod).map(|element| (element.set(), element.encode())));
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps do not concern a pod's port")]
-    let concerns = |step: &&Step| match step {
-        Step::EnslavePort { port, .. } | Step::SetPortFlags { port, .. } | Step::PutPortMac { port, .. } => {
-            *port == pod.host_interface
-        }
-        Step::PutNeighbour { address, .. } => to_ipv4(ipv6, *address) == pod.address,
-        Step::AddRoute { key, .. } | Step::ReplaceRoute { key, .. } => {
-            key.destination == Cidr::host(pod.address)
-        }
-        Step::CreateDevice { device, .. } => device.kind == DeviceKind::Bridge,
-        Step::Firewall(firewall::Change::Replace { .. }) => true,
-        Step::Firewall(firewall::Change::Elements { add, .. }) => !elements.is_disjoint(add),
-        _ => false,
-    };
-    steps.iter().filter(concerns).collect()
 }
 
 /// Returns the steps of a plan without those that create a device, and without those that need such a device.
@@ -216,11 +149,11 @@ impl<'a> Planner<'a> {
                 Some(found) => match DeviceMatch::new(self.desired.names, desired, found) {
                     DeviceMatch::Same => {}
                     DeviceMatch::Adjustable(change) => self.push(Step::AdjustDevice { name: device, change }),
-                    DeviceMatch::Rebuild(reason) => {
+                    DeviceMatch::Rebuild { reason } => {
                         self.push(Step::DeleteDevice { name: device.to_owned(), reason });
                         self.create(device, desired);
                     }
-                    DeviceMatch::Foreign(reason) => {
+                    DeviceMatch::Foreign { reason } => {
                         self.plan.conflicts.push(DeviceConflict { device, reason })
                     }
                 },
@@ -270,8 +203,10 @@ impl<'a> Planner<'a> {
 
     fn addresses(&mut self) {
         for &(device, address) in &self.desired.addresses {
-            let mut found = self.observed.addresses.iter().filter(|found| found.has_our_form());
-            let exists = self.is_kept(device) && found.any(|it| (it.device, it.address) == (device, address));
+            let is_same = |found: &ObservedAddress| {
+                found.device == device && found.address == address && found.has_our_form()
+            };
+            let exists = self.is_kept(device) && self.observed.addresses.iter().any(is_same);
             if !exists && self.is_usable(device) {
                 self.push(Step::AddAddress { device, address });
             }
@@ -309,6 +244,15 @@ impl<'a> Planner<'a> {
             if !to_port && route.device().is_none_or(|device| self.is_usable(device)) {
                 self.put_route(key, route);
             }
+        }
+    }
+
+    fn rules(&mut self) {
+        let ObservedState { rules, ipv6_rules, .. } = self.observed;
+        self.plan.steps.extend(rules.steps(self.desired.mesh_range));
+        match self.desired.ipv6 {
+            Some(range) => self.plan.steps.extend(ipv6_rules.steps(range.cidr())),
+            None => self.plan.steps.extend(ipv6_rules.removals(None)),
         }
     }
 
@@ -356,45 +300,64 @@ impl<'a> Planner<'a> {
     /// Removes the agent's objects that are no longer desired. Objects on a device that this plan creates
     /// again need no step.
     fn removals(&mut self) {
+        self.obsolete_routes();
+        self.obsolete_neighbours();
+        self.obsolete_forwarding_entries();
+        self.obsolete_addresses();
+        self.obsolete_devices();
+    }
+
+    fn obsolete_routes(&mut self) {
         for (&key, route) in &self.observed.routes {
-            if !self.desired.routes.contains_key(&key)
-                && route.device().is_none_or(|device| self.is_kept(device))
-            {
+            let stays = route.device().is_none_or(|device| self.is_kept(device));
+            if stays && !self.desired.routes.contains_key(&key) {
                 self.push(Step::DeleteRoute { key, route: route.clone() });
             }
         }
+    }
+
+    fn obsolete_neighbours(&mut self) {
         for (&(device, address), permanent_mac) in &self.observed.neighbours {
-            // IPv6 neighbours and addresses may be those of an earlier prefix.
-            let is_own =
-                self.is_kept(device) && (self.desired.mesh_range.contains(address) || address.is_ipv6());
-            if is_own && permanent_mac.is_some() && !self.desired.neighbours.contains_key(&(device, address))
-            {
+            // An IPv6 neighbour may be that of an earlier prefix.
+            let is_in_overlay = self.desired.mesh_range.contains(address) || address.is_ipv6();
+            let is_own = is_in_overlay && permanent_mac.is_some();
+            let is_desired = self.desired.neighbours.contains_key(&(device, address));
+            if self.is_kept(device) && is_own && !is_desired {
                 self.push(Step::DeleteNeighbour { device, address });
             }
         }
+    }
+
+    fn obsolete_forwarding_entries(&mut self) {
         for &(device, mac) in self.observed.tunnels.keys() {
             if self.is_kept(device) && !self.desired.tunnels.contains_key(&(device, mac)) {
                 self.push(Step::DeleteTunnel { device, mac });
             }
         }
+
+        let names = self.desired.names;
         for (port, mac) in &self.observed.port_macs {
-            let is_own = self.desired.names.is_port(port) && self.is_kept(self.desired.names.bridge);
-            if is_own && self.desired.ports.get(port).map(|pod| pod.mac) != Some(*mac) {
+            let is_desired = self.desired.ports.get(port).is_some_and(|pod| pod.mac == *mac);
+            if self.is_kept(names.bridge) && names.is_port(port) && !is_desired {
                 self.push(Step::DeletePortMac { port: port.clone(), mac: *mac });
             }
         }
+    }
+
+    fn obsolete_addresses(&mut self) {
         for found in &self.observed.addresses {
-            let wanted =
-                self.desired.addresses.contains(&(found.device, found.address)) && found.has_our_form();
-            let is_own = self.desired.mesh_range.contains(found.address)
-                || (found.address.is_ipv6() && found.has_our_form());
-            if self.is_kept(found.device) && is_own && !wanted {
-                let device = found.device;
-                let address = found.address;
-                let prefix = found.prefix;
+            let &ObservedAddress { device, address, prefix, .. } = found;
+            // An IPv6 address may be that of an earlier prefix.
+            let is_own =
+                self.desired.mesh_range.contains(address) || (address.is_ipv6() && found.has_our_form());
+            let is_desired = self.desired.addresses.contains(&(device, address)) && found.has_our_form();
+            if self.is_kept(device) && is_own && !is_desired {
                 self.push(Step::DeleteAddress { device, address, prefix });
             }
         }
+    }
+
+    fn obsolete_devices(&mut self) {
         for name in TUNNEL_DEVICES {
             let Some(found) = self.observed.devices.get(name) else { continue };
             let is_own = matches!(found.shape, Shape::Vxlan { .. } | Shape::Tun);
@@ -404,56 +367,6 @@ impl<'a> Planner<'a> {
             }
         }
     }
-}
-
-/// How an existing device compares with the desired one. `Rebuild` means that it must be deleted and created
-/// again. `Foreign` means that it is of another kind, and so belongs to another program. Both carry the
-/// reason.
-enum DeviceMatch {
-    Same,
-    Adjustable(DeviceChange),
-    Rebuild(String),
-    Foreign(String),
-}
-
-impl DeviceMatch {
-    fn new(names: &Names, desired: &Device, found: &ObservedDevice) -> Self {
-        let mut change = DeviceChange {
-            mac: (found.mac != Some(desired.mac) && desired.kind != DeviceKind::Tun).then_some(desired.mac),
-            mtu: (found.mtu != desired.mtu).then_some(desired.mtu),
-            group: (found.group != desired.kind.group()).then_some(desired.kind.group()),
-            ..DeviceChange::default()
-        };
-        match (desired.kind, &found.shape) {
-            (DeviceKind::Bridge, Shape::Bridge { plain, filters_vlans }) => {
-                let has_multicast = found.snooping == Snooping::On;
-                if !plain || has_multicast != desired.has_multicast {
-                    change.bridge_mode = Some(BridgeMode::of(desired));
-                }
-                change.stops_vlan_filter = *filters_vlans;
-            }
-            (DeviceKind::Vxlan | DeviceKind::Vxlan6, Shape::Vxlan { port, difference, inherits_tos }) => {
-                if let Some(difference) = difference {
-                    return Self::Rebuild(difference.clone());
-                }
-                if *port != names.vxlan_port {
-                    return Self::Rebuild(format!("its UDP port is {port}"));
-                }
-                change.inherit_tos = !inherits_tos;
-            }
-            (DeviceKind::Tun, Shape::Tun) => {}
-            (_, _) => return Self::Foreign(foreign_kind(found)),
-        }
-        if found.up && change == DeviceChange::default() { Self::Same } else { Self::Adjustable(change) }
-    }
-}
-
-fn foreign_kind(found: &ObservedDevice) -> String {
-    format!(
-        "another program created it, of kind {:?}: remove it with `ip link delete` or that program's own tool, and the \
-         agent creates its own",
-        found.kind
-    )
 }
 
 #[cfg(test)]

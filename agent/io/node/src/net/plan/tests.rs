@@ -1,10 +1,10 @@
-use weave_kernel::names::{VXLAN, VXLAN6};
+use weave_kernel::names::{Mac, VXLAN, VXLAN6};
 use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 use super::*;
 use crate::net::desired::desired;
-use crate::net::observe::ObservedAddress;
+use crate::net::observe::ObservedDevice;
 use crate::net::sysctl::ALL_REVERSE_PATH;
 use crate::net::tests::lab::{self, cidr, ip, name};
 use crate::spec::{NodeSpec, PeerSpec};
