@@ -95,7 +95,8 @@ pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
     if !sysctls.has_ipv6() {
         return Some("the kernel has no IPv6: boot it without ipv6.disable=1".to_owned());
     }
-    if sysctls.read("net/ipv6/conf/all/disable_ipv6").ok().flatten().is_some_and(|value| value != "0") {
+    // A setting that cannot be read is no known obstacle.
+    if sysctls.is_ipv6_disabled().unwrap_or(false) {
         return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned());
     }
     if mtu < IPV6_MIN_MTU {

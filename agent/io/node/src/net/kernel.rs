@@ -13,7 +13,7 @@ use weave_proto::names::USUAL;
 use weave_proto::{Names, PeerName};
 
 use super::error::Problem;
-use super::messages::{self, Indices};
+use super::messages::{self, Indices, NoSuchDevice};
 use super::observe::{self, ObservedState, Scope};
 use super::state::DesiredState;
 use super::step::Step;
@@ -54,8 +54,8 @@ impl Failures {
         }
     }
 
-    /// Returns whether a step must be skipped.
-    fn prevent(&self, names: &Names, step: &Step) -> bool {
+    /// Returns whether a step depends on one that has failed.
+    fn must_skip(&self, names: &Names, step: &Step) -> bool {
         let lacks_device = step.device(names).is_some_and(|device| self.missing_devices.contains(device));
         lacks_device || (self.lacks_guard && step.enables_port())
     }
@@ -152,7 +152,7 @@ impl Kernel {
         let mut errors = Vec::new();
         let mut failures = Failures::default();
         for step in steps {
-            if failures.prevent(self.options.names, step) {
+            if failures.must_skip(self.options.names, step) {
                 continue;
             }
             if let Err(error) = self.execute_step(step) {
@@ -203,10 +203,12 @@ impl Kernel {
     fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
         let port_has_ipv6 =
             matches!(step, Step::EnslavePort { port, .. } if self.sysctls.has_device_ipv6(port));
-        messages::messages(self.options.names, step, &self.indices, port_has_ipv6).map_err(|missing| {
-            let text = format!("there is no device {}", missing.0);
-            step_error(step, io::Error::new(io::ErrorKind::NotFound, text))
-        })
+        messages::messages(self.options.names, step, &self.indices, port_has_ipv6).map_err(
+            |NoSuchDevice(name)| {
+                let text = format!("there is no device {name}");
+                step_error(step, io::Error::new(io::ErrorKind::NotFound, text))
+            },
+        )
     }
 
     /// Asks the kernel for the index of a device. A missing device is an error.
@@ -252,12 +254,15 @@ impl Kernel {
     }
 }
 
-/// Executes a step that deletes an object, without a [`Kernel`]. Its messages do not depend on `Names`, so
-/// `USUAL` will do.
+/// Executes a step that deletes an object, without a [`Kernel`]. Its messages depend neither on `Names` nor on
+/// a port's IPv6, so any values will do.
 pub(super) fn delete_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
-    // Without its device, the object is already gone.
-    let messages = messages::messages(&USUAL, step, indices, false).unwrap_or_default();
-    send_messages(route, step, &messages)
+    let port_has_ipv6 = false;
+    match messages::messages(&USUAL, step, indices, port_has_ipv6) {
+        Ok(messages) => send_messages(route, step, &messages),
+        // Without its device, the object is already gone.
+        Err(NoSuchDevice(_)) => Ok(()),
+    }
 }
 
 fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {

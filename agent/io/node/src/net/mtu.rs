@@ -21,6 +21,7 @@ use super::validate::MIN_MTU;
 
 /// The MTU of Ethernet, unless it is configured differently.
 pub const ETHERNET_MTU: u32 = 1500;
+const LOOPBACK: &str = "lo";
 /// Addresses for documentation (RFC 5737, RFC 3849). Without peers, they find the default route, because no
 /// other route leads to them.
 const DEFAULT_ROUTE_ADDRESSES: [IpAddr; 2] = [
@@ -44,7 +45,7 @@ impl Underlay {
     fn new(device: Option<String>, device_mtu: u32, address: IpAddr) -> Self {
         let overhead = if address.is_ipv4() { VXLAN_OVERHEAD } else { VXLAN_OVERHEAD6 };
         // The loopback device has a much larger MTU. It leads to a peer only in tests.
-        let usable = if device.as_deref() == Some("lo") { ETHERNET_MTU } else { device_mtu };
+        let usable = if device.as_deref() == Some(LOOPBACK) { ETHERNET_MTU } else { device_mtu };
         Self { device, device_mtu, overlay_mtu: usable.saturating_sub(overhead).max(MIN_MTU) }
     }
 }
@@ -53,24 +54,9 @@ impl Underlay {
 /// returns the underlay of the default route.
 pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let lookup = UnderlayLookup::new()?;
-    let smallest_mtu = lookup.smallest_device_mtu(names);
-
-    let mut underlays = Vec::new();
-    for family in [IpFamily::V4, IpFamily::V6] {
-        for peer in peers.iter().map(IpAddr::to_canonical).filter(|&peer| IpFamily::of(peer) == family) {
-            let Some(underlay) = lookup.outside_overlay(names, peer) else { continue };
-            let is_smallest = Some(underlay.device_mtu) == smallest_mtu;
-            underlays.push(underlay);
-            // No further peer can lower the result. So most nodes need one lookup, with any number of peers.
-            if is_smallest {
-                break;
-            }
-        }
-    }
-    if let Some(narrowest) = underlays.into_iter().min_by_key(|underlay| underlay.overlay_mtu) {
+    if let Some(narrowest) = lookup.narrowest(names, peers) {
         return Ok(narrowest);
     }
-
     for address in DEFAULT_ROUTE_ADDRESSES {
         if let Some(underlay) = lookup.outside_overlay(names, address) {
             return Ok(underlay);
@@ -100,6 +86,25 @@ impl UnderlayLookup {
         Some(default.overlay_mtu)
     }
 
+    /// Returns the underlay that allows the smallest MTU towards `peers`. `None` if no peer has a route.
+    fn narrowest(&self, names: &Names, peers: &[IpAddr]) -> Option<Underlay> {
+        let smallest_mtu = self.smallest_device_mtu(names);
+        let mut underlays = Vec::new();
+        // The overhead depends on the family, so each needs its own search.
+        for family in [IpFamily::V4, IpFamily::V6] {
+            for peer in peers.iter().map(IpAddr::to_canonical).filter(|&peer| IpFamily::of(peer) == family) {
+                let Some(underlay) = self.outside_overlay(names, peer) else { continue };
+                let is_smallest = Some(underlay.device_mtu) == smallest_mtu;
+                underlays.push(underlay);
+                // No further peer can lower the result. So most nodes need one lookup, with any number of peers.
+                if is_smallest {
+                    break;
+                }
+            }
+        }
+        underlays.into_iter().min_by_key(|underlay| underlay.overlay_mtu)
+    }
+
     /// Returns the underlay towards an address. `None` if there is no route, or if it leads to a device of
     /// the agent.
     fn outside_overlay(&self, names: &Names, address: IpAddr) -> Option<Underlay> {
@@ -121,12 +126,22 @@ impl UnderlayLookup {
     fn smallest_device_mtu(&self, names: &Names) -> Option<u32> {
         let socket = self.route.as_fd();
         let table = std::fs::read("/proc/thread-self/net/dev").ok()?;
-        let table = String::from_utf8_lossy(&table);
-        // A name has no colon.
-        let all = table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
-        let devices = all.filter(|name| *name != "lo" && !is_own_device(names, name));
-        let up = devices.filter(|name| sys::is_device_up(socket, name).unwrap_or(false));
-        up.filter_map(|name| sys::device_mtu(socket, name).ok()).min()
+
+        let mut mtus = Vec::new();
+        for line in String::from_utf8_lossy(&table).lines() {
+            // The headings have no colon.
+            let Some((name, _counters)) = line.split_once(':') else { continue };
+            let name = name.trim();
+            if name == LOOPBACK || is_own_device(names, name) {
+                continue;
+            }
+            if let Ok(true) = sys::is_device_up(socket, name)
+                && let Ok(mtu) = sys::device_mtu(socket, name)
+            {
+                mtus.push(mtu);
+            }
+        }
+        mtus.into_iter().min()
     }
 }
 

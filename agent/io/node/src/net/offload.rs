@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use netlink_packet_route::link::LinkAttribute;
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use weave_kernel::names::{VXLAN, VXLAN6};
@@ -42,19 +42,26 @@ impl OffloadSwitch {
 
     /// Turns the offloads off, unless they are. `nic` is a phrase such as "the NIC eth0".
     pub fn turn_off(&self, device: &'static str, nic: String) {
-        let _ = self.changes.send(Change::TurnOff { device, nic });
+        self.send(Change::TurnOff { device, nic });
     }
 
     /// Reverts the last [`Self::turn_off`], if that has changed a device.
     pub fn revert(&self) {
-        let _ = self.changes.send(Change::Revert);
+        self.send(Change::Revert);
+    }
+
+    fn send(&self, change: Change) {
+        // The task ends before `self` only while the agent stops.
+        let _task_has_ended = self.changes.send(change);
     }
 }
 
 async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
-    let mut last_changed = None;
+    // The device whose offloads the last change has turned off.
+    let mut revertible = None;
     loop {
-        let warning = spawn_blocking(|| warning(VXLAN).or_else(|| warning(VXLAN6))).await.unwrap_or_default();
+        // A blocking call is cancelled only while the agent stops. The warning no longer matters then.
+        let warning = spawn_blocking(check_devices).await.unwrap_or(None);
         let is_off = warning.is_some();
         notes.set(ProblemKind::VxlanOffload, warning);
 
@@ -64,29 +71,36 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
         };
         let Some(change) = change else { return };
 
-        let Ok(result) = spawn_blocking(move || apply(change, last_changed)).await else { return };
-        last_changed = result.unwrap_or_else(|error| {
-            // The test of the path then fails again, and the status reports that.
-            tracing::warn!(%error, "cannot change the offloads of the VXLAN device");
-            None
-        });
+        let Ok(result) = spawn_blocking(move || apply(change, revertible)).await else { return };
+        revertible = match result {
+            Ok(turned_off) => turned_off,
+            Err(error) => {
+                // The test of the path then fails again, and the status reports that.
+                tracing::warn!(%error, "cannot change the offloads of the VXLAN device");
+                None
+            }
+        };
     }
 }
 
 /// Returns the device whose offloads this call has turned off.
-fn apply(change: Change, last_changed: Option<&'static str>) -> io::Result<Option<&'static str>> {
+fn apply(change: Change, revertible: Option<&'static str>) -> io::Result<Option<&'static str>> {
     let route = Netlink::open_route().map_err(io::Error::other)?;
-    match (change, last_changed) {
-        (Change::TurnOff { device, nic }, _) if sys::has_checksum_offload(route.as_fd(), device)? => {
+    match change {
+        Change::TurnOff { device, nic } => {
+            if !sys::has_checksum_offload(route.as_fd(), device)? {
+                return Ok(None);
+            }
             set_alias(&route, device, format!("{ALIAS_PREFIX}{nic}"))?;
             sys::set_checksum_offload(route.as_fd(), device, false)?;
             Ok(Some(device))
         }
-        (Change::Revert, Some(device)) => {
-            sys::set_checksum_offload(route.as_fd(), device, true)?;
+        Change::Revert => {
+            if let Some(device) = revertible {
+                sys::set_checksum_offload(route.as_fd(), device, true)?;
+            }
             Ok(None)
         }
-        (Change::TurnOff { .. } | Change::Revert, _) => Ok(None),
     }
 }
 
@@ -95,24 +109,41 @@ fn set_alias(route: &Netlink, device: &str, alias: String) -> io::Result<()> {
     route.requests(&[request])?.into_iter().collect()
 }
 
-/// Returns the warning if an agent has turned the device's offloads off. Removes an outdated alias.
-///
-/// `None` also if the device cannot be read. It is missing before the first pass, and on most nodes for IPv6.
-fn warning(device: &str) -> Option<String> {
-    let route = Netlink::open_route().ok()?;
-    let found = route.device(device).ok()??;
-    let nic = found.attributes.iter().find_map(|attribute| {
+/// Returns a warning about the first device whose offloads an agent has turned off. Removes outdated aliases.
+fn check_devices() -> Option<String> {
+    for device in [VXLAN, VXLAN6] {
+        // A device that cannot be read causes no warning.
+        if let Ok(Some(nic)) = check_device(device) {
+            return Some(warning(device, &nic));
+        }
+    }
+    None
+}
+
+/// Returns the NIC because of which the device's offloads are off. If they are on again, removes the alias.
+fn check_device(device: &str) -> io::Result<Option<String>> {
+    let route = Netlink::open_route().map_err(io::Error::other)?;
+    // The device is missing until the node is configured, and on most nodes for IPv6.
+    let Some(found) = route.device(device).map_err(io::Error::other)? else { return Ok(None) };
+    let Some(nic) = nic_in_alias(&found) else { return Ok(None) };
+
+    if sys::has_checksum_offload(route.as_fd(), device)? {
+        set_alias(&route, device, String::new())?;
+        return Ok(None);
+    }
+    Ok(Some(nic.to_owned()))
+}
+
+fn nic_in_alias(device: &LinkMessage) -> Option<&str> {
+    device.attributes.iter().find_map(|attribute| {
         let LinkAttribute::IfAlias(alias) = attribute else { return None };
         alias.strip_prefix(ALIAS_PREFIX)
-    })?;
+    })
+}
 
-    if sys::has_checksum_offload(route.as_fd(), device).ok()? {
-        // An alias that stays causes no warning while the offloads are on.
-        let _ = set_alias(&route, device, String::new());
-        return None;
-    }
-    Some(format!(
+fn warning(device: &str, nic: &str) -> String {
+    format!(
         "{nic} damages VXLAN packets that use its offloads, so the agent has turned checksum and segmentation offload off on {device}, \
          which costs throughput: upgrade the NIC's driver or firmware, and run `ethtool -K {device} tx on`"
-    ))
+    )
 }

@@ -29,6 +29,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weave_kernel::nftables::generation;
@@ -79,22 +80,26 @@ fn run_thread(
     channels: ReconcilerChannels,
     opened: &std::sync::mpsc::Sender<Result<(), NetError>>,
 ) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            drop(opened.send(Err(NetError::Start(error))));
-            return;
+    // Sending cannot fail, because `start` keeps the receiver until it has the result.
+    let report = |result| drop(opened.send(result));
+    match open_with_runtime(sysctls, channels) {
+        Ok((runtime, reconciler)) => {
+            report(Ok(()));
+            runtime.block_on(reconciler.run());
         }
-    };
-    runtime.block_on(async move {
-        match Reconciler::open(sysctls, channels) {
-            Ok(reconciler) => {
-                drop(opened.send(Ok(())));
-                reconciler.run().await;
-            }
-            Err(error) => drop(opened.send(Err(error))),
-        }
-    });
+        Err(error) => report(Err(error)),
+    }
+}
+
+/// Creates the thread's runtime, and registers the reconciler's sockets with it.
+fn open_with_runtime(
+    sysctls: Sysctls,
+    channels: ReconcilerChannels,
+) -> Result<(Runtime, Reconciler), NetError> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NetError::Start)?;
+    let reconciler = runtime.block_on(async { Reconciler::open(sysctls, channels) })?;
+    Ok((runtime, reconciler))
 }
 
 struct Reconciler {
@@ -169,14 +174,20 @@ impl Reconciler {
                 Event::End => return,
             }
             // After each event, so that many requests cannot delay a check.
-            if self.spec.is_some() && self.schedule.next_check() <= Instant::now() {
-                self.check();
+            if self.spec.is_some() {
+                self.run_due_checks();
             }
-            if self.spec.is_some() && self.schedule.next_mac_check() <= Instant::now() {
-                self.schedule.on_mac_check(Instant::now());
-                self.follow_macs();
-                self.kernel.learn_narrow_paths();
-            }
+        }
+    }
+
+    fn run_due_checks(&mut self) {
+        if self.schedule.next_check() <= Instant::now() {
+            self.check();
+        }
+        if self.schedule.next_mac_check() <= Instant::now() {
+            self.schedule.on_mac_check(Instant::now());
+            self.follow_macs();
+            self.kernel.learn_narrow_paths();
         }
     }
 

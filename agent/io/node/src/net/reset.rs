@@ -13,8 +13,8 @@ use weave_proto::Names;
 use super::kernel::delete_alone;
 use super::messages::Indices;
 use super::observe::{self, ObservedDevice};
-use super::rules::RoutingRules;
-use super::state::Route;
+use super::rules::{OwnRule, RoutingRules};
+use super::state::{Route, RouteKey};
 use super::step::Step;
 use super::sysctl::{self, Sysctls};
 use crate::firewall;
@@ -57,16 +57,15 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
     let mut report = ResetReport::default();
 
     for name in own_devices(names, &devices) {
-        remover
-            .remove(&Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }, &mut report);
+        remover.remove_device(name, &mut report);
     }
 
     let unreachable = remover.remove_routing(&mut report);
     remove_tables(&netfilter, &mut report);
     remove_accept_rules(&netfilter, &mut report);
 
-    for step in &unreachable {
-        remover.remove(step, &mut report);
+    for key in unreachable {
+        remover.remove_route(key, Route::Unreachable, &mut report);
     }
     Ok(report)
 }
@@ -79,29 +78,41 @@ struct Remover<'a> {
 }
 
 impl Remover<'_> {
-    /// Removes the routes and the routing rules. Returns the steps for the `unreachable` routes, which stay.
-    fn remove_routing(&self, report: &mut ResetReport) -> Vec<Step> {
+    /// Removes the routes and the routing rules. Returns the keys of the `unreachable` routes, which stay.
+    fn remove_routing(&self, report: &mut ResetReport) -> Vec<RouteKey> {
         let mut unreachable = Vec::new();
         for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
             let routes = observe::own_routes(self.route, &BTreeMap::new(), &[], family);
             for (key, route) in report.value_or_default(routes) {
                 if route == Route::Unreachable {
-                    unreachable.push(Step::DeleteRoute { key, route });
+                    unreachable.push(key);
                 } else {
-                    self.remove(&Step::DeleteRoute { key, route }, report);
+                    self.remove_route(key, route, report);
                 }
             }
             let rules = report.value_or_default(RoutingRules::observe(self.route, family));
-            for step in rules.removals(None) {
-                self.remove(&step, report);
+            for &OwnRule { destination, priority } in rules.own() {
+                let object = format!("routing rule {priority} to {destination}");
+                self.remove(&Step::DeleteRule { destination, priority }, object, report);
             }
         }
         unreachable
     }
 
-    fn remove(&self, step: &Step, report: &mut ResetReport) {
+    fn remove_device(&self, name: &str, report: &mut ResetReport) {
+        let kind = if name == self.names.bridge { "bridge" } else { "device" };
+        self.remove(&device_deletion(name), format!("{kind} {name}"), report);
+    }
+
+    fn remove_route(&self, key: RouteKey, route: Route, report: &mut ResetReport) {
+        let object = format!("route {key} {route}");
+        self.remove(&Step::DeleteRoute { key, route }, object, report);
+    }
+
+    /// Executes a step. `object` names what it deletes, for the operator.
+    fn remove(&self, step: &Step, object: String, report: &mut ResetReport) {
         match delete_alone(self.route, step, &self.indices) {
-            Ok(()) => report.removed.push(removed_object(self.names, step)),
+            Ok(()) => report.removed.push(object),
             Err(error) => report.errors.push(error),
         }
     }
@@ -128,20 +139,11 @@ fn own_devices<'a>(names: &Names, devices: &'a BTreeMap<String, ObservedDevice>)
 /// Deletes a device. Succeeds if it does not exist.
 pub fn delete_device(name: &str, index: u32) -> Result<(), KernelError> {
     let route = Netlink::open_route()?;
-    let step = Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() };
-    delete_alone(&route, &step, &Indices::from([(name.to_owned(), index)]))
+    delete_alone(&route, &device_deletion(name), &Indices::from([(name.to_owned(), index)]))
 }
 
-/// Names the object that a step has deleted.
-#[expect(clippy::wildcard_enum_match_arm, reason = "a reset has no other steps")]
-fn removed_object(names: &Names, step: &Step) -> String {
-    match step {
-        Step::DeleteDevice { name, .. } if name == names.bridge => format!("bridge {name}"),
-        Step::DeleteDevice { name, .. } => format!("device {name}"),
-        Step::DeleteRoute { key, route } => format!("route {key} {route}"),
-        Step::DeleteRule { destination, priority } => format!("routing rule {priority} to {destination}"),
-        _ => step.to_string(),
-    }
+fn device_deletion(name: &str) -> Step {
+    Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }
 }
 
 fn remove_accept_rules(netfilter: &Netlink, report: &mut ResetReport) {

@@ -38,8 +38,8 @@ pub(crate) struct RoutingRules {
 /// A rule `to DESTINATION lookup main` of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OwnRule {
-    destination: Cidr,
-    priority: u32,
+    pub(super) destination: Cidr,
+    pub(super) priority: u32,
 }
 
 impl RoutingRules {
@@ -59,6 +59,11 @@ impl RoutingRules {
             }
         }
         Ok(rules)
+    }
+
+    /// Returns the agent's rules.
+    pub(super) fn own(&self) -> &[OwnRule] {
+        &self.own
     }
 
     fn add(&mut self, message: &RuleMessage) {

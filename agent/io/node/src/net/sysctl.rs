@@ -13,9 +13,18 @@ use weave_proto::Names;
 /// The default directory of kernel settings.
 pub(crate) const ROOT: &str = "/proc/sys";
 
-/// The reverse path check for all devices (RFC 3704): 0 is off, 1 is strict, 2 is loose. The kernel uses the higher one
-/// of this value and the device's own.
+/// The reverse path check for all devices (RFC 3704). The kernel uses the higher one of this value and the device's own.
 pub(crate) const ALL_REVERSE_PATH: &str = "net/ipv4/conf/all/rp_filter";
+/// The values of `rp_filter`. The strict check, 1, is between the two.
+const REVERSE_PATH_OFF: &str = "0";
+const REVERSE_PATH_LOOSE: &str = "2";
+
+/// The values of a setting that is a switch.
+const DISABLED: &str = "0";
+const ENABLED: &str = "1";
+/// The values of `accept_ra` with which a device accepts router advertisements.
+const ACCEPT_RA_UNLESS_FORWARDING: &str = "1";
+const ACCEPT_RA_ALWAYS: &str = "2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DesiredSetting {
@@ -23,8 +32,8 @@ pub(crate) enum DesiredSetting {
     Value(&'static str),
     /// The value that keeps the reverse path check of a device from being strict. The strict check drops packets from
     /// pods, because the route to a pod uses its port and not the bridge. It also drops packets if the two directions
-    /// use different paths. The value is 0 if [`ALL_REVERSE_PATH`] is 0: the firewall has already checked the source
-    /// more exactly. Otherwise it is 2, which overrides 1.
+    /// use different paths. The check is off if [`ALL_REVERSE_PATH`] is off: the firewall has already checked the
+    /// source more exactly. Otherwise it is loose, which overrides strict.
     ReversePathNotStrict,
 }
 
@@ -33,14 +42,18 @@ impl DesiredSetting {
     pub(crate) fn value(self, all_reverse_path: Option<&str>) -> &'static str {
         match self {
             Self::Value(value) => value,
-            Self::ReversePathNotStrict if all_reverse_path == Some("0") => "0",
-            Self::ReversePathNotStrict => "2",
+            Self::ReversePathNotStrict if all_reverse_path == Some(REVERSE_PATH_OFF) => REVERSE_PATH_OFF,
+            Self::ReversePathNotStrict => REVERSE_PATH_LOOSE,
         }
     }
 }
 
-const ON: DesiredSetting = DesiredSetting::Value("1");
-const OFF: DesiredSetting = DesiredSetting::Value("0");
+const ON: DesiredSetting = DesiredSetting::Value(ENABLED);
+const OFF: DesiredSetting = DesiredSetting::Value(DISABLED);
+/// `arp_ignore`: reply only for the addresses of the device that has received the request.
+const ARP_FOR_OWN_ADDRESSES: DesiredSetting = DesiredSetting::Value("1");
+/// `addr_gen_mode`: generate no link-local address.
+const NO_GENERATED_ADDRESS: DesiredSetting = DesiredSetting::Value("1");
 
 /// Settings of each of the agent's devices, under `net/ipv4/conf/DEVICE/`.
 const IPV4_DEVICE: [(&str, DesiredSetting); 6] = [
@@ -54,7 +67,7 @@ const IPV4_DEVICE: [(&str, DesiredSetting); 6] = [
     ("accept_redirects", OFF),
     ("proxy_arp", OFF),
     // Pods need ARP only for the bridge's address.
-    ("arp_ignore", DesiredSetting::Value("1")),
+    ("arp_ignore", ARP_FOR_OWN_ADDRESSES),
 ];
 /// Settings under `net/ipv6/conf/DEVICE/` if pods have no IPv6.
 const WITHOUT_IPV6: [(&str, DesiredSetting); 2] = [("accept_ra", OFF), ("disable_ipv6", ON)];
@@ -62,8 +75,7 @@ const WITHOUT_IPV6: [(&str, DesiredSetting); 2] = [("accept_ra", OFF), ("disable
 const WITH_IPV6: [(&str, DesiredSetting); 5] = [
     ("accept_ra", OFF),
     ("accept_redirects", OFF),
-    // The kernel generates no link-local address.
-    ("addr_gen_mode", DesiredSetting::Value("1")),
+    ("addr_gen_mode", NO_GENERATED_ADDRESS),
     ("disable_ipv6", OFF),
     ("forwarding", ON),
 ];
@@ -166,7 +178,7 @@ impl Sysctls {
             let device = entry?.file_name().to_string_lossy().into_owned();
             let is_foreign = !["all", "lo"].contains(&device.as_str()) && !is_own_device(names, &device);
             if is_foreign && self.would_lose_advertisements(&device)? {
-                self.write(names, &ipv6_key(&device, "accept_ra"), "2")?;
+                self.write(names, &ipv6_key(&device, "accept_ra"), ACCEPT_RA_ALWAYS)?;
             }
         }
         Ok(())
@@ -174,8 +186,17 @@ impl Sysctls {
 
     /// Returns whether a device accepts router advertisements only because it does not forward.
     fn would_lose_advertisements(&self, device: &str) -> io::Result<bool> {
-        let accepts_unless_forwarding = self.read(&ipv6_key(device, "accept_ra"))?.as_deref() == Some("1");
-        Ok(accepts_unless_forwarding && self.read(&ipv6_key(device, "forwarding"))?.as_deref() == Some("0"))
+        Ok(self.has_value(&ipv6_key(device, "accept_ra"), ACCEPT_RA_UNLESS_FORWARDING)?
+            && self.has_value(&ipv6_key(device, "forwarding"), DISABLED)?)
+    }
+
+    fn has_value(&self, key: &str, value: &str) -> io::Result<bool> {
+        Ok(self.read(key)?.is_some_and(|found| found == value))
+    }
+
+    /// Returns whether the operator has switched IPv6 off on all devices.
+    pub(crate) fn is_ipv6_disabled(&self) -> io::Result<bool> {
+        Ok(self.read(&ipv6_key("all", "disable_ipv6"))?.is_some_and(|value| value != DISABLED))
     }
 
     pub(crate) fn has_ipv6(&self) -> bool {

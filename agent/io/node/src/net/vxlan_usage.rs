@@ -13,8 +13,8 @@ use weave_proto::PeerName;
 
 use super::{listings, raw};
 
-/// The kernel's unit of ages (`USER_HZ`), on all architectures of interest.
-const TICKS_PER_SECOND: u128 = 100;
+/// The kernel's unit of ages (1 / `USER_HZ`), on all architectures of interest.
+const MILLIS_PER_TICK: u128 = 10;
 /// Where `ndm_used` and `ndm_updated` are in `struct nda_cacheinfo`.
 const USED_AT: usize = 4;
 const UPDATED_AT: usize = 8;
@@ -33,19 +33,20 @@ impl VxlanUsage {
     /// Returns the peers to which a device sent packets within the last `span`. A missing device has none.
     /// Blocks while another program changes devices.
     pub fn peers_used_within(&self, device: &str, span: Duration) -> Result<Vec<PeerName>, KernelError> {
-        let device = match sys::device_index(device) {
+        let index = match sys::device_index(device) {
+            Ok(index) => index,
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(Vec::new()),
-            index => index.map_err(|error| KernelError::Step { step: format!("find {device}"), error })?,
+            Err(error) => return Err(KernelError::Step { step: format!("find {device}"), error }),
         };
-        let span = u32::try_from(span.as_millis() * TICKS_PER_SECOND / 1000).unwrap_or(u32::MAX);
-        let parse = |_, entry: &[u8]| recently_used_peer(entry, span);
-        self.route.list_with("tunnel forwarding entries", listings::list_tunnels(device), parse)
+        let max_age = u32::try_from(span.as_millis() / MILLIS_PER_TICK).unwrap_or(u32::MAX);
+        let parse = |_, entry: &[u8]| recently_used_peer(entry, max_age);
+        self.route.list_with("tunnel forwarding entries", listings::list_tunnels(index), parse)
     }
 }
 
-/// Returns the peer of a forwarding entry that was used within `span` ticks. The kernel sets the time of the
+/// Returns the peer of a forwarding entry that was used within `max_age` ticks. The kernel sets the time of the
 /// last use at creation, so an entry with the same age of use and of change was never used.
-fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
+fn recently_used_peer(entry: &[u8], max_age: u32) -> Option<PeerName> {
     let mac = raw::attribute(entry, NDA_LLADDR)?.try_into().ok()?;
     let ages = raw::attribute(entry, NDA_CACHEINFO)?;
     let used = read_u32(ages, USED_AT)?;
@@ -54,7 +55,7 @@ fn recently_used_peer(entry: &[u8], span: u32) -> Option<PeerName> {
     let peer = PeerName::from_bits(mac);
     // No peer has the MAC address of a probe entry.
     let is_probe_entry = peer.mac() != mac;
-    let was_used = used != updated && used <= span;
+    let was_used = used != updated && used <= max_age;
     if was_used && !is_probe_entry { Some(peer) } else { None }
 }
 

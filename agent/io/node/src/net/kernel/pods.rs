@@ -13,7 +13,7 @@ use crate::firewall::{self, Change};
 use crate::net::plan;
 use crate::net::step::Step;
 
-/// The purpose of one of the messages that configure the ports of several pods.
+/// The pod and the step to which a message belongs, so that its error reaches the right requester.
 struct PortStep {
     /// The position of the pod in the list.
     pod: usize,
@@ -41,11 +41,10 @@ impl Kernel {
 
     fn detach_port(&mut self, pod: &PodPort) -> Result<(), KernelError> {
         let port = &pod.host_interface;
-        match self.look_up_index(port) {
-            Ok(index) => self.indices.insert(port.clone(), index),
+        if self.update_index(port).is_err() {
             // Most pods are detached after their interface was deleted. Another device may have its index now.
-            Err(_) => self.indices.remove(port),
-        };
+            self.indices.remove(port);
+        }
         for step in plan::detach_port(&self.options, pod) {
             // A step for a missing device has no messages, and is not needed.
             if let Ok(messages) = self.messages(&step) {

@@ -32,25 +32,35 @@ pub(super) fn neighbours(
     family: IpFamily,
 ) -> Result<Vec<Neighbour>, KernelError> {
     netlink.list_with("neighbours", listings::list_neighbours(family), |kind, payload| {
-        let index = raw::device_index(payload).filter(|index| !skipped.contains(index))?;
-        let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
-        let (address, mac) = neighbour_addresses(&message);
-        let mac = if message.header.state == NeighbourState::Permanent { mac } else { None };
-        Some(Neighbour { index, address: address?, mac })
+        let index = raw::device_index(payload)?;
+        if skipped.contains(&index) {
+            return None;
+        }
+        let message = decode_neighbour(kind, payload)?;
+        let is_permanent = message.header.state == NeighbourState::Permanent;
+        let mac = if is_permanent { mac_of(&message) } else { None };
+        Some(Neighbour { index, address: address_of(&message)?, mac })
     })
 }
 
-fn neighbour_addresses(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
-    let mut address = None;
-    let mut found = None;
-    for attribute in &message.attributes {
-        match attribute {
-            NeighbourAttribute::Destination(destination) => address = neighbour_address(destination),
-            NeighbourAttribute::LinkLayerAddress(bytes) => found = mac(bytes),
-            _ => {}
-        }
-    }
-    (address, found)
+fn decode_neighbour(kind: u16, payload: &[u8]) -> Option<NeighbourMessage> {
+    let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
+    Some(message)
+}
+
+fn mac_of(message: &NeighbourMessage) -> Option<Mac> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(bytes) => mac(bytes),
+        _ => None,
+    })
+}
+
+/// Returns the IP address of a neighbour, or the underlay address in a forwarding entry.
+fn address_of(message: &NeighbourMessage) -> Option<IpAddr> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(destination) => neighbour_address(destination),
+        _ => None,
+    })
 }
 
 /// Returns a neighbour's IP address. In forwarding entries it is a plain array of bytes.
@@ -66,9 +76,11 @@ fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
 /// Lists the forwarding entries of the VXLAN device with this index.
 pub(crate) fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
     netlink.list_with("tunnel forwarding entries", listings::list_tunnels(index), |kind, payload| {
-        let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
-        let (address, mac) = neighbour_addresses(&message);
-        if message.header.ifindex == index { Some((mac?, address?)) } else { None }
+        let message = decode_neighbour(kind, payload)?;
+        if message.header.ifindex != index {
+            return None;
+        }
+        Some((mac_of(&message)?, address_of(&message)?))
     })
 }
 
@@ -81,11 +93,14 @@ pub(super) fn port_macs(
     let replies = netlink.list_objects("bridge forwarding entries", listings::list_bridge_entries(bridge))?;
     let mut macs = BTreeSet::new();
     for reply in replies {
-        if let RouteNetlinkMessage::NewNeighbour(message) = reply
-            && message.header.state == NeighbourState::Noarp
-            && message.attributes.contains(&NeighbourAttribute::Controller(bridge))
+        let RouteNetlinkMessage::NewNeighbour(message) = reply else { continue };
+        // The kernel lists a static entry with the state "no ARP".
+        let is_static = message.header.state == NeighbourState::Noarp;
+        let is_of_bridge = message.attributes.contains(&NeighbourAttribute::Controller(bridge));
+        if is_static
+            && is_of_bridge
             && let Some(port) = by_index.get(&message.header.ifindex)
-            && let (_, Some(mac)) = neighbour_addresses(&message)
+            && let Some(mac) = mac_of(&message)
         {
             macs.insert((port.clone(), mac));
         }

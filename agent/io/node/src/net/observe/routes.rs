@@ -45,6 +45,7 @@ fn parse_own_route(message: &RouteMessage, by_index: &BTreeMap<u32, String>) -> 
     Some((key, attributes.into_route(message)))
 }
 
+/// The attributes of a route of any program. Each is `None` if the route lacks it, or it has an unknown form.
 #[derive(Debug, Clone, Default)]
 pub(in crate::net) struct RouteAttributes {
     pub(in crate::net) destination: Option<Cidr>,
@@ -57,6 +58,7 @@ pub(in crate::net) struct RouteAttributes {
 }
 
 impl RouteAttributes {
+    /// `by_index` has the names of the node's devices.
     pub(in crate::net) fn new(message: &RouteMessage, by_index: &BTreeMap<u32, String>) -> Self {
         let mut attributes = Self { table: u32::from(message.header.table), ..Self::default() };
         let mut destination = None;
@@ -68,46 +70,55 @@ impl RouteAttributes {
                 RouteAttribute::Priority(metric) => attributes.metric = *metric,
                 RouteAttribute::Table(table) => attributes.table = *table,
                 RouteAttribute::Oif(index) => attributes.device = by_index.get(index).cloned(),
-                RouteAttribute::Metrics(metrics) => {
-                    attributes.mtu = metrics.iter().find_map(|metric| match metric {
-                        RouteMetric::Mtu(mtu) => Some(*mtu),
-                        _ => None,
-                    });
-                }
+                RouteAttribute::Metrics(metrics) => attributes.mtu = mtu_of(metrics),
                 _ => {}
             }
         }
-        let prefix = message.header.destination_prefix_length;
-        if prefix == 0 {
-            // The default route has no destination attribute.
-            let is_ipv6 = message.header.address_family == AddressFamily::Inet6;
-            let any = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-            destination.get_or_insert(any);
-        }
-        attributes.destination = destination.and_then(|first| Cidr::new(first, prefix).ok());
+        attributes.destination = destination_network(&message.header, destination);
         attributes
     }
 
     /// Returns the route in one of the forms that the agent adds, or else as text.
     fn into_route(self, message: &RouteMessage) -> Route {
+        let header = &message.header;
         // The agent's routes depend neither on a packet's TOS nor on its source.
-        let plain = message.header.tos == 0 && message.header.source_prefix_length == 0;
-        let onlink = message.header.flags.contains(RouteFlags::Onlink);
-        let unicast = message.header.kind == RouteType::Unicast && plain;
+        let is_unconditional = header.tos == 0 && header.source_prefix_length == 0;
+        let is_unreachable = is_unconditional && header.kind == RouteType::Unreachable;
+        let is_unicast = is_unconditional && header.kind == RouteType::Unicast;
+        let has_onlink_gateway = header.flags.contains(RouteFlags::Onlink);
         // IPv6 routes have no scope, and unreachable ones have the loopback device.
-        let is_on_link = message.header.scope == RouteScope::Link
+        let has_link_scope = header.scope == RouteScope::Link
             || self.destination.is_some_and(|network| network.first().is_ipv6());
         match (self.device, self.gateway, self.source) {
-            (_, None, None) if message.header.kind == RouteType::Unreachable && plain => Route::Unreachable,
-            (Some(device), None, source) if unicast && is_on_link => {
+            (_, None, None) if is_unreachable => Route::Unreachable,
+            (Some(device), None, source) if is_unicast && has_link_scope => {
                 Route::Direct { device, source, mtu: self.mtu }
             }
-            (Some(device), Some(gateway), Some(source)) if unicast && onlink => {
+            (Some(device), Some(gateway), Some(source)) if is_unicast && has_onlink_gateway => {
                 Route::Via { device, gateway, source, mtu: self.mtu }
             }
             _ => Route::Other(format!("{:?} {:?}", message.header, message.attributes)),
         }
     }
+}
+
+fn mtu_of(metrics: &[RouteMetric]) -> Option<u32> {
+    metrics.iter().find_map(|metric| match metric {
+        RouteMetric::Mtu(mtu) => Some(*mtu),
+        _ => None,
+    })
+}
+
+/// Returns the destination of a route. `first` is the address in its attribute, which a default route lacks.
+fn destination_network(header: &RouteHeader, first: Option<IpAddr>) -> Option<Cidr> {
+    let prefix = header.destination_prefix_length;
+    let first = match first {
+        Some(first) => first,
+        None if prefix > 0 => return None,
+        None if header.address_family == AddressFamily::Inet6 => Ipv6Addr::UNSPECIFIED.into(),
+        None => Ipv4Addr::UNSPECIFIED.into(),
+    };
+    Cidr::new(first, prefix).ok()
 }
 
 #[cfg(test)]

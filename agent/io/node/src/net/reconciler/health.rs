@@ -104,12 +104,18 @@ impl Health {
 
 /// Limits the problems that concern no pod, because each peer can have several. Those of pods all stay,
 /// because DEL reports them.
-fn abridge(mut problems: Vec<Problem>) -> Vec<Problem> {
+fn abridge(all: Vec<Problem>) -> Vec<Problem> {
+    let mut problems = Vec::new();
     let mut of_node = 0;
-    problems.retain(|problem| {
-        of_node += usize::from(problem.port.is_none());
-        problem.port.is_some() || of_node <= MAX_LISTED
-    });
+    for problem in all {
+        if problem.port.is_none() {
+            of_node += 1;
+            if of_node > MAX_LISTED {
+                continue;
+            }
+        }
+        problems.push(problem);
+    }
     if of_node > MAX_LISTED {
         problems.push(Problem { port: None, text: format!("{} more problems", of_node - MAX_LISTED) });
     }

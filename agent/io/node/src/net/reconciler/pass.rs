@@ -51,24 +51,22 @@ impl Reconciler {
 
         let may_be_local =
             self.known.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
-        if !may_be_local {
-            return self.run_complete_pass();
+        let mut scope = if may_be_local { Scope::Local } else { Scope::Complete };
+        while let Err(NeedsCompletePass) = self.run_pass(scope) {
+            scope = Scope::Complete;
         }
-        match self.run_pass(Scope::Local) {
-            Ok(()) => {}
-            Err(NeedsCompletePass) => self.run_complete_pass(),
+        if scope == Scope::Complete {
+            // The desired and the observed objects have taken 4 kB per peer.
+            weave_kernel::sys::release_free_memory();
         }
     }
 
-    fn run_complete_pass(&mut self) {
-        self.health.on_complete_pass();
-        self.known = KnownPeerObjects::NONE;
-        let _never_ends_early = self.run_pass(Scope::Complete);
-        // The desired and the observed objects have taken 4 kB per peer.
-        weave_kernel::sys::release_free_memory();
-    }
-
+    /// Runs one pass, and publishes its result. Only a local pass can end early.
     fn run_pass(&mut self, scope: Scope) -> Result<(), NeedsCompletePass> {
+        if scope == Scope::Complete {
+            self.health.on_complete_pass();
+            self.known = KnownPeerObjects::NONE;
+        }
         let Some(spec) = self.current_spec(scope) else { return Ok(()) };
         let problems = match desired::desired(&spec) {
             Ok(desired) => self.apply(&desired, scope)?,

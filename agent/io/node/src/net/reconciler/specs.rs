@@ -28,15 +28,17 @@ impl Reconciler {
         self.kernel.options.clone_from(&spec.options);
         self.watch_filter.names = spec.options.names;
 
-        let peers_match = if let Some(before) = self.spec.replace(Arc::clone(&spec)) {
-            let removed =
-                before.extra_addresses.iter().filter(|address| !spec.extra_addresses.contains(address));
-            self.released_addresses.extend(removed);
-            let differs_only_in_pods = Arc::ptr_eq(&before, &spec);
-            differs_only_in_pods || self.try_update_peers(&before, &spec)
-        } else {
-            self.restore_macs();
-            false
+        let peers_match = match self.spec.replace(Arc::clone(&spec)) {
+            Some(before) => {
+                self.release_extra_addresses(&before, &spec);
+                let differs_only_in_pods = Arc::ptr_eq(&before, &spec);
+                differs_only_in_pods || self.try_update_peers(&before, &spec)
+            }
+            // This is the first spec of this run.
+            None => {
+                self.restore_macs();
+                false
+            }
         };
 
         if !peers_match {
@@ -45,6 +47,13 @@ impl Reconciler {
         if !peers_match || has_lost_pods {
             self.apply_own_change();
         }
+    }
+
+    /// Notes the extra addresses that the node no longer has, so that their connections are deleted.
+    fn release_extra_addresses(&mut self, before: &NodeSpec, after: &NodeSpec) {
+        let removed =
+            before.extra_addresses.iter().filter(|address| !after.extra_addresses.contains(address));
+        self.released_addresses.extend(removed);
     }
 
     /// Takes over the MAC addresses that pods have chosen during the agent's last run.
@@ -71,9 +80,7 @@ impl Reconciler {
             self.schedule.on_route_change(Instant::now());
         }
 
-        // Both lists are sorted, so one walk through the new one finds all old pods that are unchanged.
-        let mut remaining = after.iter();
-        !before.iter().all(|pod| remaining.any(|other| other == pod))
+        !contains_in_order(&after, &before)
     }
 
     /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's
@@ -94,4 +101,10 @@ impl Reconciler {
         self.read_notifications(&steps);
         errors.is_empty()
     }
+}
+
+/// Returns whether `all` has each pod of `some`. Both lists are sorted, so one walk through `all` is enough.
+fn contains_in_order(all: &[PodPort], some: &[PodPort]) -> bool {
+    let mut remaining = all.iter();
+    some.iter().all(|pod| remaining.any(|other| other == pod))
 }

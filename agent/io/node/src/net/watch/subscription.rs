@@ -8,7 +8,7 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, sockopt};
 use weave_kernel::KernelError;
-use weave_kernel::netlink::{FAMILY_HEADER, Header, attribute, split};
+use weave_kernel::netlink::{FAMILY_HEADER, Header, attribute, each_message};
 
 /// Larger than any datagram with notifications. One about a device has about 2 KiB.
 const RECEIVE_BUFFER: usize = 32 * 1024;
@@ -63,10 +63,12 @@ impl Subscription {
         loop {
             self.buffer.clear();
             let received = poll_fn(|context| self.socket.poll_recv(context, &mut self.buffer)).await;
+            let first = highest_class(&self.buffer, classify);
             // The only error of this socket is an overflow.
-            let mut found = if received.is_err() { Some(lost) } else { None };
-            split(&self.buffer, &mut |header, payload| found = found.max(classify(header, payload)));
-            if let Some(found) = found.max(self.drain(lost, classify)) {
+            let overflow = if received.is_err() { Some(lost) } else { None };
+            let queued = self.drain(lost, classify);
+            // `None` is less than any class.
+            if let Some(found) = first.max(overflow).max(queued) {
                 return found;
             }
         }
@@ -83,17 +85,24 @@ impl Subscription {
             self.buffer.clear();
             let space = spare_capacity(&mut self.buffer);
             match rustix::net::recv(self.socket.socket_ref(), space, RecvFlags::DONTWAIT) {
-                Ok(_) => split(&self.buffer, &mut |header, payload| {
-                    found = found.max(classify(header, payload));
-                }),
+                Ok(_) => found = found.max(highest_class(&self.buffer, classify)),
                 Err(Errno::AGAIN) => return found,
                 Err(Errno::INTR) => {}
                 // The queue has overflowed. Later notifications arrive again.
                 Err(Errno::NOBUFS) => found = Some(lost),
+                // The socket cannot be read, so anything may have changed.
                 Err(_) => return Some(lost),
             }
         }
     }
+}
+
+/// Classifies each notification in a datagram. `None` if all are ignored.
+fn highest_class<T: Ord>(
+    datagram: &[u8],
+    classify: &mut impl FnMut(Header, &[u8]) -> Option<T>,
+) -> Option<T> {
+    each_message(datagram).filter_map(|(header, payload)| classify(header, payload)).max()
 }
 
 /// Puts all relevant notifications into the same class.
