@@ -1,15 +1,18 @@
 //! Counts the packets that policies deny, and logs who sent them to whom.
 
+mod reason;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_nftables::IpFamily;
 use weave_policy::nftables::MAX_DENIALS;
-use weave_policy::{Compiler, Connection, Decision, Direction, Protocol, evaluate};
+use weave_policy::{Compiler, Direction, Protocol};
 use weave_proto::local::status::DeniedPackets;
-use weave_proto::text::abridged;
 
+pub use self::reason::denied_by;
+use self::reason::reason_in_direction;
 use super::table::Denial;
 
 /// Maximum number of denied connections in the log for each reading. A pod that scans ports would fill the
@@ -18,17 +21,13 @@ const MAX_LOGGED: usize = 10;
 /// Maximum number of counters. Further packets are counted together.
 const MAX_COUNTERS: usize = 1000;
 
-/// Maximum number of policies that are named for a denied connection.
-const MAX_NAMED: usize = 3;
-/// The reason for a denial if the labels of one end are not known.
-const UNKNOWN_LABELS: &str = "unknown labels of a new pod";
-/// The reason if the current policies allow the connection. They have changed since the packet was denied.
-const EARLIER_POLICIES: &str = "earlier policies";
 /// Replaces the reason in the counters that sum up all further ones. Their port is 0.
 const OTHERS: &str = "others";
 
 /// A list of the kernel is nearly full from this number of denied connections on.
 const NEARLY_FULL: usize = MAX_DENIALS as usize * 9 / 10;
+/// The warning about a nearly full list names only a source with more entries than this.
+const MIN_ENTRIES_OF_CAUSE: usize = NEARLY_FULL / 10;
 
 /// The identity of a denied connection.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,11 +127,11 @@ fn log_denial(compiler: &Compiler, denial: &Denial, reason: &str) {
 pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
     let by_source = nearly_full_list(denials)?;
     let busiest = by_source.into_iter().max_by_key(|&(_, entries)| entries);
-    let cause = match busiest.filter(|&(_, entries)| entries > NEARLY_FULL / 10) {
-        Some((source, _)) => {
+    let cause = match busiest {
+        Some((source, entries)) if entries > MIN_ENTRIES_OF_CAUSE => {
             format!("the source with the most entries is {}", describe_address(compiler, source))
         }
-        None => "no single source is the cause".to_owned(),
+        Some(_) | None => "no single source is the cause".to_owned(),
     };
     Some(format!(
         "the list of denied connections is nearly full, so the log and the metrics may miss further ones, which are still \
@@ -148,44 +147,6 @@ fn nearly_full_list(denials: &[Denial]) -> Option<BTreeMap<IpAddr, usize>> {
         *list.entry(*source).or_default() += 1;
     }
     lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)
-}
-
-/// Returns the policies or the rule that denied a connection, in whichever direction.
-pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
-    reason_in_direction(denying_direction(compiler, connection), compiler, connection)
-}
-
-/// Returns whose policies have denied a connection: the sender's (egress) or the receiver's (ingress).
-///
-/// The current policies may allow it in both directions. The receiver is then blamed if it is a pod whose
-/// labels are unknown, or if the sender is no pod and so has no policies.
-fn denying_direction(compiler: &Compiler, connection: &Connection<'_>) -> Direction {
-    let Connection { source, destination, .. } = *connection;
-    let verdict = evaluate(compiler.cluster(), connection);
-    let is_named =
-        |address: Option<IpAddr>| address.is_some_and(|address| compiler.pod_name(address).is_some());
-    let is_receiver_unknown = destination.pod.is_none() && is_named(destination.address);
-    let is_sender_no_pod = source.pod.is_none() && !is_named(source.address);
-    let blames_receiver = !verdict.ingress.is_allowed() || is_receiver_unknown || is_sender_no_pod;
-    if verdict.egress.is_allowed() && blames_receiver { Direction::Ingress } else { Direction::Egress }
-}
-
-/// Returns the policies or the rule of one direction that denied a connection.
-fn reason_in_direction(direction: Direction, compiler: &Compiler, connection: &Connection<'_>) -> String {
-    let verdict = evaluate(compiler.cluster(), connection);
-    let (own, decision) = match direction {
-        Direction::Egress => (connection.source, verdict.egress),
-        Direction::Ingress => (connection.destination, verdict.ingress),
-    };
-    match decision {
-        Decision::Denied(rule) => rule.to_string(),
-        Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
-        Decision::Isolated(policies) => abridged(policies, MAX_NAMED),
-        _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
-        Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {
-            EARLIER_POLICIES.to_owned()
-        }
-    }
 }
 
 /// Returns the pod or node with this address, or the address.

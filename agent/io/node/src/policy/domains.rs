@@ -15,6 +15,7 @@ mod journal;
 mod lookups;
 mod reader;
 mod shared;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,27 +26,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_os::sync::lock;
-use weave_policy::{
-    Compiler, Direction, MAX_RESOLUTIONS, PodNetwork, Resolutions, Ruleset, allowing_domains, ipv4,
-};
+use weave_policy::{Compiler, PodNetwork, Resolutions, Ruleset, ipv4};
 use weave_proto::local::cni::PodPort;
 use weave_proto::ports::DNS_ADDRESS;
-use weave_reporting::notes::{HOW_TO_SET, Notes};
+use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DataFile, RESOLUTIONS};
 
 use self::clock::uptime;
 use self::reader::{Reader, StartError};
-use self::shared::{ReaderError, Shared};
-use super::table::{Denial, PolicyTable};
+use self::shared::Shared;
+use super::table::PolicyTable;
 
 /// The longest time between two searches for expired resolutions. One that finds any makes the engine list
 /// all connections.
 const MAX_EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
-/// How many seconds the status reports an error of the reader, or a pod that has reached its limit.
-const WARNING_SECONDS: u64 = 120;
-/// The most denied connections that are compared with the policies' names at a time. A scan of ports causes
-/// thousands.
-const MAX_JUDGED_DENIALS: usize = 100;
 
 /// The operator's settings for policies with domain names.
 #[derive(Debug, Clone, Default)]
@@ -81,7 +75,7 @@ impl ReaderState {
     }
 }
 
-/// The engine's part of the work.
+/// The policy engine's side of policies with domain names. It starts and stops the reader, and lets resolutions expire.
 pub(super) struct Domains {
     options: DomainOptions,
     shared: Shared,
@@ -143,7 +137,7 @@ impl Domains {
     /// After a start, the engine calls this with the saved policies. So the rules that the last run has left
     /// in the kernel get new openings before the API server has answered.
     pub(super) fn update_reader(&mut self, ruleset: &Ruleset) {
-        self.shared.assume(ruleset);
+        self.shared.assume_applied(ruleset);
         if ruleset.domain_sets.is_empty() {
             self.reader = ReaderState::Stopped;
         } else if let ReaderState::Stopped = self.reader {
@@ -187,90 +181,4 @@ impl Domains {
         }
         trusted
     }
-
-    /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.
-    pub(super) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
-        let judged =
-            denials.iter().filter(|denial| self.is_from_unanswered_pod(denial)).take(MAX_JUDGED_DENIALS);
-        let mut needing_names = judged.filter(|denial| could_name_allow(denial, compiler));
-        self.unanswered_pod =
-            needing_names.find_map(|denial| compiler.pod_name(denial.source)).map(ToString::to_string);
-    }
-
-    fn is_from_unanswered_pod(&self, denial: &Denial) -> bool {
-        denial.direction == Direction::Egress && lock(&self.shared.resolutions).lacks_answers(denial.source)
-    }
-
-    /// Returns the reasons for which pods may not reach the names that their policies allow.
-    pub(super) fn warning(&self, compiler: &Compiler) -> Option<String> {
-        let since = uptime().saturating_sub(WARNING_SECONDS);
-        let warnings = [
-            self.reader_warning(compiler),
-            self.refused_name_warning(since),
-            self.last_error_warning(since),
-            self.full_pods_warning(compiler, since),
-        ];
-        let found: Vec<_> = warnings.into_iter().flatten().collect();
-        if found.is_empty() { None } else { Some(found.join("; ")) }
-    }
-
-    fn reader_warning(&self, compiler: &Compiler) -> Option<String> {
-        match &self.reader {
-            ReaderState::Stopped => None,
-            ReaderState::Running { .. } => self.resolver_warning(compiler),
-            ReaderState::Failed(error) => {
-                Some(format!("domain names in network policies match nothing: {error}"))
-            }
-        }
-    }
-
-    /// `since` is an uptime in seconds, as in the next two functions. Earlier events cause no warning.
-    fn refused_name_warning(&self, since: u64) -> Option<String> {
-        let resolutions = lock(&self.shared.resolutions);
-        let name = resolutions.refused_name(since)?;
-        Some(format!(
-            "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
-        ))
-    }
-
-    fn last_error_warning(&self, since: u64) -> Option<String> {
-        let last_error = lock(&self.shared.last_error);
-        let ReaderError { text, .. } = last_error.as_ref().filter(|error| error.uptime >= since)?;
-        Some(format!("network policies may deny connections to allowed domain names: {text}"))
-    }
-
-    fn full_pods_warning(&self, compiler: &Compiler, since: u64) -> Option<String> {
-        let name = |pod| compiler.pod_name(pod).map_or_else(|| format!("{pod}"), ToString::to_string);
-        let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
-        if full.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "pods have resolved more than {MAX_RESOLUTIONS} addresses, so network policies close their oldest ones early: {}",
-            full.join(", ")
-        ))
-    }
-
-    /// Returns a warning if no resolver is trusted, or if a pod uses none of the trusted ones.
-    fn resolver_warning(&self, compiler: &Compiler) -> Option<String> {
-        let resolvers = self.trusted_resolvers(compiler);
-        if resolvers.is_empty() {
-            return Some(format!(
-                "domain names in network policies match nothing, because no DNS server is known as trusted: \
-                 set WEAVE_POLICY_RESOLVERS to the addresses that pods ask {HOW_TO_SET}"
-            ));
-        }
-        let pod = self.unanswered_pod.as_ref()?;
-        let trusted = Vec::from_iter(resolvers.iter().map(ToString::to_string)).join(",");
-        Some(format!(
-            "domain names allow nothing for {pod} yet, because no trusted DNS server ({trusted}) has answered it: let \
-             it ask one of them (Docker: --dns), or list them and its server in WEAVE_POLICY_RESOLVERS {HOW_TO_SET}"
-        ))
-    }
-}
-
-/// Returns whether a domain name in a policy would allow a denied connection, if the pod had resolved it.
-fn could_name_allow(denial: &Denial, compiler: &Compiler) -> bool {
-    let connection = denial.connection(compiler);
-    connection.destination.pod.is_none() && !allowing_domains(compiler.cluster(), &connection).is_empty()
 }

@@ -13,12 +13,13 @@
 //! The policies that the last run saved on the disk are used in two cases: the kernel has lost its rules, or
 //! an ADD has waited `LISTS_TIMEOUT`.
 //!
-//! This file passes the inputs to the compiler, and schedules the work. [`enforce`] changes the kernel, and
-//! [`report`] the status.
+//! This file passes the inputs to the compiler, and schedules the work. [`pods`] handles the pods of this
+//! node. [`enforce`] changes the kernel, and [`report`] the status.
 
 mod enforce;
 mod handle;
 mod paced_job;
+mod pods;
 mod report;
 mod startup;
 
@@ -32,8 +33,7 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 use weave_kernel::Netlink;
 use weave_os::sync::lock;
-use weave_policy::{Change, ClusterState, Compiler, ObjectName, Update, ipv4};
-use weave_proto::local::cni::PodPort;
+use weave_policy::{Change, ClusterState, Compiler, Update};
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Names};
@@ -126,16 +126,13 @@ impl PolicyEngine {
 
         let table = PolicyTable::open()?;
         let table_watch = table.watch()?;
-        let has_earlier_rules = table.exists()?;
+        let last_run = LastRun { has_saved_policies: cluster.is_some(), has_rules: table.exists()? };
         let table = Arc::new(Mutex::new(table));
 
         let engine = Self {
             requests,
             inputs,
-            startup: Startup::new(
-                LastRun { has_saved_policies: cluster.is_some(), has_rules: has_earlier_rules },
-                now,
-            ),
+            startup: Startup::new(last_run, now),
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
             table_watch,
             domains: Domains::new(data_dir, &notes, Arc::clone(&table)),
@@ -194,7 +191,7 @@ impl PolicyEngine {
                     self.verify_job.request(Instant::now());
                 }
                 () = sleep_until(due) => {}
-                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
+                () = wait_for_shutdown(&mut shutdown) => {
                     return block_in_place(|| self.saved.finish(|| self.compiler.small_snapshot()));
                 }
             }
@@ -225,11 +222,6 @@ impl PolicyEngine {
         }
     }
 
-    fn on_announced(&mut self, pod: &PodAddress) {
-        self.compiler.announce(pod.address, ObjectName::new(&pod.namespace, &pod.name));
-        self.schedule_save(Changed::Pods);
-    }
-
     fn handle(&mut self, request: Request) {
         match request {
             Request::Attach { pod, uid, reply } => {
@@ -257,21 +249,11 @@ impl PolicyEngine {
             }
             Request::Ipv6 { range, reply } => {
                 self.compiler.set_ipv6(range);
-                let _not_awaited = reply.send(lock(&self.table).prepare_ipv6(range));
+                let result = lock(&self.table).prepare_ipv6(range);
+                let _not_awaited = reply.send(result);
             }
             Request::Read(read) => read(&self.compiler),
         }
-    }
-
-    /// Makes a new pod of this node known to the compiler and to the other nodes.
-    fn attach(&mut self, pod: &PodPort, uid: Option<String>) {
-        self.pods.attach(pod);
-        self.update_attached();
-        if let Some(address) = ipv4(pod.address) {
-            self.compiler.set_sandbox_uid(address, uid);
-            self.schedule_save(Changed::Pods);
-        }
-        self.announce(std::slice::from_ref(pod));
     }
 
     /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster
@@ -282,30 +264,7 @@ impl PolicyEngine {
         }
     }
 
-    fn update_attached(&mut self) {
-        let pods = self.pods.current();
-        if self.startup.has_pods() {
-            self.domains.set_pods(&pods);
-        }
-
-        let named =
-            pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, self.object_name(pod)?))).collect();
-        self.compiler.set_attached(named);
-
-        if let Some(range) = self.multicast_range {
-            let ports = pods.into_iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface)));
-            self.compiler.cover_multicast(range, ports.collect());
-        }
-    }
-
-    /// Returns the name by which policies know a pod or a container.
-    fn object_name(&self, pod: &PodPort) -> Option<ObjectName> {
-        match &self.container_names {
-            Some(names) => Some(names.get(pod)),
-            None => name_of(pod),
-        }
-    }
-
+    /// Passes a change of the cluster to the compiler, and schedules saving it.
     fn update(&mut self, change: Change) {
         let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
         let knew_policies = self.startup.knows_policies();
@@ -334,28 +293,6 @@ impl PolicyEngine {
             }
             self.inputs.notes.set(ProblemKind::MissingPolicies, None);
         }
-    }
-
-    /// Announces these pods' addresses to the other nodes, because the API server may take seconds to report
-    /// them. Skips those that it already reports.
-    fn announce(&self, pods: &[PodPort]) {
-        let addresses: Vec<_> = pods.iter().filter_map(|pod| self.announcement(pod)).collect();
-        if self.has_any_policy() && !addresses.is_empty() {
-            // If the queue is full, the peers learn the addresses from the API server.
-            let _ = self.inputs.new_pods.try_send(addresses);
-        }
-    }
-
-    /// Returns `None` if the pod needs no announcement, or must not have one.
-    fn announcement(&self, pod: &PodPort) -> Option<PodAddress> {
-        let name = name_of(pod)?;
-        let address = ipv4(pod.address)?;
-        // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so the other
-        // nodes would confuse the two.
-        if self.compiler.is_reported(address, &name) || self.compiler.has_other_uid(address) {
-            return None;
-        }
-        Some(PodAddress { namespace: name.namespace.to_string(), name: name.name.to_string(), address })
     }
 
     /// Returns whether the cluster has at least one network policy.
@@ -403,10 +340,9 @@ impl PolicyEngine {
     }
 }
 
-/// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.
-fn name_of(pod: &PodPort) -> Option<ObjectName> {
-    let (namespace, name) = pod.pod.as_ref()?.split_once('/')?;
-    Some(ObjectName::new(namespace, name))
+/// Returns when the agent stops. A closed channel means the same.
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
+    let _closed = shutdown.wait_for(|stops| *stops).await;
 }
 
 #[cfg(test)]

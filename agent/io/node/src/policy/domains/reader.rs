@@ -28,6 +28,8 @@ use super::shared::Shared;
 /// this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
+/// What the status says if the journal cannot be written.
+const JOURNAL_FAILED: &str = "a restart would close addresses";
 
 /// Why the thread could not start.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +85,7 @@ impl Drop for Reader {
         // If this fails, the thread ends at its next timeout.
         let _ = self.sockets.queue.close();
         if let Some(thread) = self.thread.take() {
+            // The panic hook has already printed a panic of the thread.
             let _panicked = thread.join();
         }
     }
@@ -126,27 +129,36 @@ impl Worker {
                 Ok(Some(packet)) => self.handle(&packet),
                 Ok(None) if self.sockets.is_closed.load(Ordering::Acquire) => return,
                 Ok(None) => {}
-                Err(error) => self.shared.report("the agent has missed DNS packets", Err(error)),
+                Err(error) => self.shared.note_error("the agent has missed DNS packets", &error),
             }
         }
     }
 
     fn handle(&mut self, packet: &HeldPacket) {
-        if packet.hook == Hook::Prerouting as u8 {
+        let is_from_pod = packet.hook == Hook::Prerouting as u8;
+        if is_from_pod {
             self.lookups.handle_from_pod(&packet.bytes);
         } else {
             for answer in self.lookups.handle_to_pod(&packet.bytes) {
                 self.learn(&answer);
             }
         }
-        self.shared.report("cannot release a DNS packet", self.sockets.queue.release_up_to(packet.id));
+        if let Err(error) = self.sockets.queue.release_up_to(packet.id) {
+            self.shared.note_error("cannot release a DNS packet", &error);
+        }
     }
 
+    /// Stores the addresses of an answer on the disk, and lets the pod connect to them.
     fn learn(&mut self, answer: &DnsAnswer) {
         let learned = lock(&self.shared.resolutions).learn(answer, self.min_ttl, uptime());
-        if !learned.is_empty() {
-            self.shared.report("a restart would close addresses", self.journal.append(&learned));
-            self.shared.report("cannot open resolved addresses", self.shared.open(learned));
+        if learned.is_empty() {
+            return;
+        }
+        if let Err(error) = self.journal.append(&learned) {
+            self.shared.note_error(JOURNAL_FAILED, &error);
+        }
+        if let Err(error) = self.shared.open(learned) {
+            self.shared.note_error("cannot open resolved addresses", &error);
         }
     }
 
@@ -157,7 +169,9 @@ impl Worker {
         if self.journal.needs_rewrite(resolutions.count()) {
             let all: Vec<_> = resolutions.all().collect();
             drop(resolutions);
-            self.shared.report("a restart would close addresses", self.journal.rewrite(&all));
+            if let Err(error) = self.journal.rewrite(&all) {
+                self.shared.note_error(JOURNAL_FAILED, &error);
+            }
         }
     }
 }

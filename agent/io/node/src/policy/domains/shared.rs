@@ -14,6 +14,7 @@ use weave_policy::{Resolution, Resolutions, Ruleset};
 use super::clock::uptime;
 use crate::policy::table::PolicyTable;
 
+/// A handle to the shared state. Its clones refer to the same.
 #[derive(Debug, Clone)]
 pub(super) struct Shared {
     pub(super) table: Arc<Mutex<PolicyTable>>,
@@ -43,8 +44,9 @@ impl Shared {
         table.apply(&ruleset)
     }
 
-    /// Takes the sets of `ruleset` for those in the kernel, as long as the table's content is unknown.
-    pub(super) fn assume(&self, ruleset: &Ruleset) {
+    /// Assumes that the kernel has this ruleset, unless the table's content is known. After a restart, new resolutions
+    /// then get openings in the sets that the last run has left.
+    pub(super) fn assume_applied(&self, ruleset: &Ruleset) {
         let table = lock(&self.table);
         if table.applied().is_none() {
             lock(&self.resolutions).set_rules(ruleset);
@@ -61,11 +63,9 @@ impl Shared {
         table.open_addresses(openings, ipv6)
     }
 
-    /// Notes an error for the status.
-    pub(super) fn report(&self, what_failed: &str, result: io::Result<()>) {
-        if let Err(error) = result {
-            *lock(&self.last_error) =
-                Some(ReaderError { uptime: uptime(), text: format!("{what_failed}: {error}") });
-        }
+    /// Stores an error for the status, in place of the previous one.
+    pub(super) fn note_error(&self, what_failed: &str, error: &io::Error) {
+        let text = format!("{what_failed}: {error}");
+        *lock(&self.last_error) = Some(ReaderError { uptime: uptime(), text });
     }
 }

@@ -20,9 +20,8 @@ impl PolicyEngine {
         let denials = lock(&self.table).denials();
         match denials {
             Ok(denials) => {
-                self.inputs
-                    .notes
-                    .set(ProblemKind::DeniedConnections, full_list_warning(&denials, &self.compiler));
+                let warning = full_list_warning(&denials, &self.compiler);
+                self.inputs.notes.set(ProblemKind::DeniedConnections, warning);
                 self.domains.handle_denials(&denials, &self.compiler);
                 self.denials.update(denials, &self.compiler);
             }
@@ -30,33 +29,51 @@ impl PolicyEngine {
         }
     }
 
+    /// Sets or clears each of the engine's warnings that need no reading of the kernel's lists.
     pub(super) fn update_warnings(&mut self, now: Instant) {
         let notes = &self.inputs.notes;
-        let is_overdue = self.startup.lacks_policies_after(ATTACH_TIMEOUT, now);
-        let missing = "no pod can start, because the API server has not listed the network policies yet";
-        notes.set(ProblemKind::MissingPolicies, if is_overdue { Some(missing.to_owned()) } else { None });
+        notes.set(ProblemKind::MissingPolicies, self.missing_policies_warning(now));
 
-        if self.container_names.is_none() {
-            notes.set(ProblemKind::UnknownPods, self.unknown_pods.update(self.compiler.unknown_pods(), now));
+        let is_kubernetes = self.container_names.is_none();
+        if is_kubernetes {
+            let warning = self.unknown_pods.update(self.compiler.unknown_pods(), now);
+            notes.set(ProblemKind::UnknownPods, warning);
         }
 
         self.enforcement.has_ipvs = self.has_any_policy() && own::has_device(IPVS_DEVICE);
         notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
         notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
 
-        let ipv6 = self.compiler.ruleset().ipv6;
-        notes.set(
-            ProblemKind::Ipv6Gaps,
-            ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range)),
-        );
+        let warning = self.ipv6_warning();
+        self.inputs.notes.set(ProblemKind::Ipv6Gaps, warning);
+    }
+
+    fn missing_policies_warning(&self, now: Instant) -> Option<String> {
+        if !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
+            return None;
+        }
+        Some("no pod can start, because the API server has not listed the network policies yet".to_owned())
+    }
+
+    fn ipv6_warning(&mut self) -> Option<String> {
+        let range = self.compiler.ruleset().ipv6?;
+        ipv6_gaps::warning(self.compiler.cluster(), range)
     }
 
     /// Publishes the status. Its receivers are notified only of a change.
     pub(super) fn publish(&mut self) {
         let ruleset = self.compiler.ruleset();
-        let pods = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect::<BTreeSet<_>>().len();
-        let policies = self.compiler.cluster().policies.len();
-        let status = PolicyStatus { policies, pods, errors: self.errors, denied: self.denials.counts() };
-        self.status.send_if_modified(|old| std::mem::replace(old, status.clone()) != status);
+        let restricted_pods: BTreeSet<_> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
+        let status = PolicyStatus {
+            pods: restricted_pods.len(),
+            policies: self.compiler.cluster().policies.len(),
+            errors: self.errors,
+            denied: self.denials.counts(),
+        };
+        self.status.send_if_modified(|published| {
+            let is_new = *published != status;
+            *published = status;
+            is_new
+        });
     }
 }

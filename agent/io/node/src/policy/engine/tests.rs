@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-use weave_policy::{Labels, Pod, Policy};
+use weave_policy::{Labels, ObjectName, Pod, Policy};
+use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 use super::*;

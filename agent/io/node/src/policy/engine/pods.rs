@@ -1,0 +1,90 @@
+//! Passes the pods of this node to the policy compiler, and exchanges *announcements* with the other nodes.
+//!
+//! The API server may take seconds to report a new pod's address. An announcement names the pod at that address
+//! earlier, so that the policies of other nodes can allow its first connections.
+
+use std::collections::BTreeMap;
+
+use weave_policy::{ObjectName, ipv4};
+use weave_proto::local::cni::PodPort;
+use weave_proto::peer::PodAddress;
+
+use super::PolicyEngine;
+use crate::policy::saved::Changed;
+
+impl PolicyEngine {
+    /// Makes a new pod of this node known to the compiler and to the other nodes.
+    pub(super) fn attach(&mut self, pod: &PodPort, uid: Option<String>) {
+        self.pods.attach(pod);
+        self.update_attached();
+        if let Some(address) = ipv4(pod.address) {
+            self.compiler.set_sandbox_uid(address, uid);
+            self.schedule_save(Changed::Pods);
+        }
+        self.announce(std::slice::from_ref(pod));
+    }
+
+    /// Passes the node's current pods to all parts of the engine that need them.
+    pub(super) fn update_attached(&mut self) {
+        let pods = self.pods.current();
+        if self.startup.has_pods() {
+            self.domains.set_pods(&pods);
+        }
+
+        let mut names = BTreeMap::new();
+        let mut ports = BTreeMap::new();
+        for pod in pods {
+            let Some(address) = ipv4(pod.address) else { continue };
+            if let Some(name) = self.object_name(&pod) {
+                names.insert(address, name);
+            }
+            ports.insert(address, pod.host_interface);
+        }
+
+        self.compiler.set_attached(names);
+        if let Some(range) = self.multicast_range {
+            self.compiler.cover_multicast(range, ports);
+        }
+    }
+
+    /// Returns the name by which policies know a pod or a container.
+    fn object_name(&self, pod: &PodPort) -> Option<ObjectName> {
+        match &self.container_names {
+            Some(names) => Some(names.get(pod)),
+            None => name_of(pod),
+        }
+    }
+
+    /// Handles another node's announcement.
+    pub(super) fn on_announced(&mut self, pod: &PodAddress) {
+        self.compiler.announce(pod.address, ObjectName::new(&pod.namespace, &pod.name));
+        self.schedule_save(Changed::Pods);
+    }
+
+    /// Announces these pods' addresses to the other nodes. Skips those that the API server already reports.
+    pub(super) fn announce(&self, pods: &[PodPort]) {
+        let addresses: Vec<_> = pods.iter().filter_map(|pod| self.announcement(pod)).collect();
+        if self.has_any_policy() && !addresses.is_empty() {
+            // If the queue is full, the peers learn the addresses from the API server.
+            let _ = self.inputs.new_pods.try_send(addresses);
+        }
+    }
+
+    /// Returns `None` if the pod needs no announcement, or must not have one.
+    fn announcement(&self, pod: &PodPort) -> Option<PodAddress> {
+        let name = name_of(pod)?;
+        let address = ipv4(pod.address)?;
+        // Skip a pod if the API server's pod of this name has another UID. An announcement has no UID, so the other
+        // nodes would confuse the two.
+        if self.compiler.is_reported(address, &name) || self.compiler.has_other_uid(address) {
+            return None;
+        }
+        Some(PodAddress { namespace: name.namespace.to_string(), name: name.name.to_string(), address })
+    }
+}
+
+/// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.
+fn name_of(pod: &PodPort) -> Option<ObjectName> {
+    let (namespace, name) = pod.pod.as_ref()?.split_once('/')?;
+    Some(ObjectName::new(namespace, name))
+}
