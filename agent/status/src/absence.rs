@@ -1,6 +1,13 @@
 //! Says for which nodes it is normal to be unreachable.
 //!
-//! The marks of invitations are two settings of the mesh, so they travel and merge with the member list.
+//! The operator can *mark* a node or an invitation as often off or as temporary. The mark of an invitation
+//! applies to all nodes that have joined with it. Marks are two settings of the mesh, so they travel and merge
+//! with the member list. Each setting is a list with commas:
+//!
+//! | setting | items |
+//! |---|---|
+//! | [`OFTEN_OFF`] | a peer name, or the ID of an invitation |
+//! | [`TEMPORARY`] | `ID:SECONDS`, with the absence after which the invitation's nodes are revoked |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,7 +15,7 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 use weave_proto::PeerName;
 use weave_proto::local::members::AbsenceMark;
-use weave_proto::local::status::{InvitationState, MembershipStatus, Status};
+use weave_proto::local::status::{InvitationState, MemberStatus, MembershipStatus, Status};
 use weave_settings::table::{OFTEN_OFF, Setting, TEMPORARY, Values};
 
 /// The shortest absence after which a temporary node is revoked. An agent repeats a failed dial after at most
@@ -51,30 +58,64 @@ impl Serialize for Excuse {
     }
 }
 
+/// Returns the items of a setting. There are none if it is not set.
 fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
-    mesh.settings.get(setting.name).map(|value| value.split(',').collect()).unwrap_or_default()
+    match mesh.settings.get(setting.name) {
+        Some(value) => value.split(',').collect(),
+        None => Vec::new(),
+    }
+}
+
+/// The two settings with marks. Items that cannot be parsed mark nothing, because a later version may have
+/// written them.
+#[derive(Default)]
+struct MarkSettings<'a> {
+    often_off_peers: BTreeSet<PeerName>,
+    /// All items of that setting. Its peer names match no invitation.
+    often_off_invitations: BTreeSet<&'a str>,
+    /// The seconds of each temporary invitation, as they are written.
+    temporary_invitations: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> MarkSettings<'a> {
+    fn parse(mesh: &'a MembershipStatus) -> Self {
+        let mut settings = Self::default();
+        for item in items(mesh, &OFTEN_OFF) {
+            settings.often_off_invitations.insert(item);
+            if let Ok(peer) = item.parse() {
+                settings.often_off_peers.insert(peer);
+            }
+        }
+        for item in items(mesh, &TEMPORARY) {
+            if let Some((invitation, seconds)) = item.split_once(':') {
+                settings.temporary_invitations.insert(invitation, seconds);
+            }
+        }
+        settings
+    }
+
+    /// Returns the mark of a member. If it has both, "often off" counts.
+    fn mark_of(&self, member: &MemberStatus) -> Option<AbsenceMark> {
+        let invitation = member.invitation.as_deref().unwrap_or_default();
+        if self.often_off_peers.contains(&member.name) || self.often_off_invitations.contains(invitation) {
+            return Some(AbsenceMark::OftenOff);
+        }
+        let seconds = self.temporary_invitations.get(invitation)?.parse().ok()?;
+        Some(AbsenceMark::Temporary(seconds))
+    }
 }
 
 /// Returns the marked members of a locked mesh.
-///
-/// Items that cannot be parsed mark no member. They are the IDs of invitations, or come from a later version.
 pub fn marks(mesh: &MembershipStatus) -> BTreeMap<PeerName, AbsenceMark> {
     if !mesh.locked {
         return BTreeMap::new();
     }
 
-    let often_off = BTreeSet::from_iter(items(mesh, &OFTEN_OFF));
-    let named: BTreeSet<PeerName> = often_off.iter().filter_map(|item| item.parse().ok()).collect();
-    let limits =
-        BTreeMap::from_iter(items(mesh, &TEMPORARY).into_iter().filter_map(|item| item.split_once(':')));
-
+    let settings = MarkSettings::parse(mesh);
     let mut marks = BTreeMap::new();
     for member in &mesh.members {
-        let invitation = member.invitation.as_deref().unwrap_or_default();
-        if named.contains(&member.name) || often_off.contains(invitation) {
-            marks.insert(member.name, AbsenceMark::OftenOff);
-        } else if let Some(Ok(seconds)) = limits.get(invitation).map(|text| text.parse()) {
-            marks.insert(member.name, AbsenceMark::Temporary(seconds));
+        if let Some(mark) = settings.mark_of(member) {
+            marks.insert(member.name, mark);
         }
     }
     marks
@@ -126,8 +167,6 @@ pub fn excused(status: &Status) -> BTreeMap<PeerName, Excuse> {
 
 #[cfg(test)]
 mod tests {
-    use weave_proto::local::status::MemberStatus;
-
     use super::*;
     use crate::samples::{nickname, peer};
 

@@ -1,6 +1,6 @@
 //! Says which packets of the mesh are encrypted.
 
-use weave_proto::local::status::{DataEncryption, MethodStatus, PlaintextPeers, RouterStatus};
+use weave_proto::local::status::{DataEncryption, PeerStatus, PlaintextPeers, RouterStatus};
 use weave_proto::text::abridged;
 use weave_settings::table::ENCRYPT;
 
@@ -16,11 +16,7 @@ pub fn summary(router: &RouterStatus) -> String {
         return format!("disabled (packets of pods travel unencrypted{exception})");
     }
 
-    let is_trusted =
-        |method: &MethodStatus| !method.encryption_required && !method.encrypted && method.mtu.is_some();
-    let trusted: Vec<_> =
-        router.peers.iter().filter(|peer| peer.method.as_ref().is_some_and(is_trusted)).collect();
-
+    let trusted: Vec<_> = router.peers.iter().filter(|peer| is_trusted(peer)).collect();
     let mut exceptions = String::new();
     if !trusted.is_empty() {
         let names = abridged(trusted.iter().map(|peer| peer.nickname.to_string()), MAX_NAMED);
@@ -32,6 +28,13 @@ pub fn summary(router: &RouterStatus) -> String {
     format!("enabled (packets of this node's pods travel encrypted{exceptions})")
 }
 
+/// Returns whether packets to a peer travel unencrypted because it is in a trusted subnet.
+fn is_trusted(peer: &PeerStatus) -> bool {
+    let Some(method) = &peer.method else { return false };
+    let is_in_use = method.mtu.is_some();
+    is_in_use && !method.encrypted && !method.encryption_required
+}
+
 /// Returns a warning if some pair of these peers does not encrypt.
 pub fn warning(peers: &PlaintextPeers, is_locked: bool) -> Option<String> {
     if !peers.has_pair() {
@@ -41,6 +44,7 @@ pub fn warning(peers: &PlaintextPeers, is_locked: bool) -> Option<String> {
     Some(format!("packets between {peers} can travel unencrypted, although other nodes encrypt: {remedy}"))
 }
 
+/// Says how to turn encryption on for all nodes. In a locked mesh, one command does that.
 pub fn remedy(is_locked: bool) -> String {
     ENCRYPT.advice_for_all("true", is_locked)
 }

@@ -1,11 +1,9 @@
-//! Reads how long the agent has gone without a processor, and warns while that slows the packets that it
-//! carries.
+//! Warns while the agent gets too little CPU time for the packets that it carries.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+mod kernel;
+
 use std::time::{Duration, Instant};
 
-use weave_dataplane::sleeve::THREAD_PREFIX;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::advice;
 
@@ -20,7 +18,6 @@ const THROTTLED_DIVISOR: u32 = 10;
 const TRAFFIC_DIVISOR: u32 = 200;
 /// They lack a CPU if they wait for half of the time, and for more than this multiple of their running time.
 const WAITING_FACTOR: u32 = 3;
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Sums since the agent's start. Those that the kernel does not report are zero.
 #[derive(Debug, Default, Clone, Copy)]
@@ -43,21 +40,12 @@ enum Shortage {
 impl ProcessorTimes {
     /// Reads the current values.
     pub fn observe() -> Self {
-        let folders = cgroup_folders(&read_or_empty("/proc/self/cgroup"));
-        let throttled =
-            folders.iter().find_map(|folder| throttled_time(&read_or_empty(folder.join("cpu.stat"))));
-        let mut times = Self { throttled: throttled.unwrap_or_default(), ..Self::default() };
-        for thread in packet_threads() {
-            times.add_thread(&read_or_empty(thread.join("schedstat")));
+        let mut times = Self { throttled: kernel::throttled_time(), ..Self::default() };
+        for thread in kernel::packet_thread_times() {
+            times.running += thread.running;
+            times.waiting += thread.waiting;
         }
         times
-    }
-
-    /// Adds the times in a thread's `schedstat`. It begins with the nanoseconds of running and of waiting.
-    fn add_thread(&mut self, schedstat: &str) {
-        let mut fields = schedstat.split(' ').flat_map(str::parse).map(Duration::from_nanos);
-        self.running += fields.next().unwrap_or_default();
-        self.waiting += fields.next().unwrap_or_default();
     }
 
     fn shortage_since(self, earlier: Self, elapsed: Duration) -> Option<Shortage> {
@@ -122,59 +110,6 @@ impl Shortage {
     }
 }
 
-/// Returns the directories in /proc of the threads that carry packets.
-///
-/// Threads that cannot be listed are left out, for the reasons that [`read_or_empty`] gives.
-fn packet_threads() -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir("/proc/self/task") else { return Vec::new() };
-    let threads = entries.filter_map(Result::ok).map(|entry| entry.path());
-    threads.filter(|thread| read_or_empty(thread.join("comm")).starts_with(THREAD_PREFIX)).collect()
-}
-
-/// Returns the text of a file of the kernel, or an empty text if it cannot be read.
-///
-/// That is normal: a thread can end meanwhile, and a kernel or a container may lack these statistics. The times
-/// then stay zero, and cause no warning.
-fn read_or_empty(path: impl AsRef<Path>) -> String {
-    fs::read_to_string(path).unwrap_or_default()
-}
-
-/// Returns the folders that can be the agent's control group for processors, given the text of
-/// /proc/self/cgroup.
-fn cgroup_folders(memberships: &str) -> Vec<PathBuf> {
-    // Version 1 has a hierarchy for each controller. The only hierarchy of version 2 has no name.
-    for controller in ["cpu", ""] {
-        if let Some(group) = group_of(memberships, controller) {
-            let hierarchy = Path::new(CGROUP_ROOT).join(controller);
-            // A container can have its own group mounted in the place of the hierarchy.
-            return vec![hierarchy.join(group), hierarchy];
-        }
-    }
-    Vec::new()
-}
-
-/// Returns the group for one controller, from lines of the form `ID:CONTROLLERS:/GROUP`.
-fn group_of<'a>(memberships: &'a str, controller: &str) -> Option<&'a str> {
-    for line in memberships.lines() {
-        if let Some((_, rest)) = line.split_once(':')
-            && let Some((controllers, group)) = rest.split_once(":/")
-            && controllers.split(',').any(|name| name == controller)
-        {
-            return Some(group);
-        }
-    }
-    None
-}
-
-/// Reads the text of `cpu.stat`, in version 1 or 2 of control groups.
-fn throttled_time(stat: &str) -> Option<Duration> {
-    stat.lines().find_map(|line| match line.split_once(' ')? {
-        ("throttled_time", number) => number.parse().ok().map(Duration::from_nanos),
-        ("throttled_usec", number) => number.parse().ok().map(Duration::from_micros),
-        _ => None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -192,17 +127,6 @@ mod tests {
             let times = ProcessorTimes { running, waiting, throttled };
             assert_eq!(times.shortage_since(ProcessorTimes::default(), CHECK_INTERVAL), expected, "{case}");
             assert_eq!(times.shortage_since(times, CHECK_INTERVAL), None, "after {case}");
-        }
-    }
-
-    #[test]
-    fn both_versions_of_control_groups_are_read() {
-        let folders = cgroup_folders("3:cpuset:/other\n2:cpu,cpuacct:/pods/a:b\n0::/unused\n");
-        assert_eq!(folders, ["/sys/fs/cgroup/cpu/pods/a:b", "/sys/fs/cgroup/cpu"].map(PathBuf::from));
-        let folders = cgroup_folders("0::/system.slice/weave.service\n");
-        assert_eq!(folders[0], Path::new("/sys/fs/cgroup/system.slice/weave.service"));
-        for stat in ["nr_throttled 7\nthrottled_time 2000000\n", "usage_usec 9\nthrottled_usec 2000\n"] {
-            assert_eq!(throttled_time(stat), Some(Duration::from_millis(2)));
         }
     }
 }

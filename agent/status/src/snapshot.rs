@@ -41,10 +41,12 @@ pub struct StatusSnapshot {
 }
 
 impl StatusSnapshot {
+    /// Wraps a status that lists all peers.
     pub fn complete(status: Status, found: Problems) -> Self {
         Self { status: Arc::new(status), found, requests: None, names: None }
     }
 
+    /// Wraps a status that lists no peers. The event loop answers `requests` with the complete one.
     pub fn brief(status: Status, found: Problems, requests: mpsc::Sender<StatusRequest>) -> Self {
         Self { requests: Some(requests), ..Self::complete(status, found) }
     }
@@ -56,6 +58,7 @@ impl StatusSnapshot {
         Self::complete(status, found)
     }
 
+    /// Like [`Self::waiting`], with the reason that the status itself gives.
     pub fn starting(status: Status) -> Self {
         let problem = Problem::new(ProblemKind::Starting, status.waiting_for.concat());
         Self::waiting(status, problem)
@@ -86,11 +89,15 @@ impl Deref for StatusSnapshot {
     }
 }
 
-/// Returns the current status with all peers, and with the names of containers.
+/// Returns the current status with all peers, and with the names of containers. If the event loop does not
+/// answer, returns the brief one with a warning.
 pub async fn complete_status(receiver: &StatusReceiver) -> Arc<Status> {
     let StatusSnapshot { mut status, requests, names, .. } = receiver.borrow().clone();
     if let Some(requests) = requests {
-        status = request_complete(status, requests).await;
+        match tokio::time::timeout(COMPLETE_TIMEOUT, request_complete(requests)).await {
+            Ok(Some(complete)) => status = complete,
+            Ok(None) | Err(_) => warn_of_old_status(Arc::make_mut(&mut status)),
+        }
     }
     if let Some(names) = names
         && let Some(ipam) = &mut Arc::make_mut(&mut status).ipam
@@ -101,20 +108,17 @@ pub async fn complete_status(receiver: &StatusReceiver) -> Arc<Status> {
     status
 }
 
-/// Asks the event loop for the complete status. If it does not answer, returns the brief one with a warning.
-async fn request_complete(mut status: Arc<Status>, requests: mpsc::Sender<StatusRequest>) -> Arc<Status> {
-    let ask = async {
-        let (request, answer) = oneshot::channel();
-        requests.send(request).await.ok()?;
-        answer.await.ok()
-    };
-    if let Ok(Some(complete)) = tokio::time::timeout(COMPLETE_TIMEOUT, ask).await {
-        return complete;
-    }
+/// Asks the event loop for the complete status. `None` if the event loop has stopped.
+async fn request_complete(requests: mpsc::Sender<StatusRequest>) -> Option<Arc<Status>> {
+    let (request, answer) = oneshot::channel();
+    requests.send(request).await.ok()?;
+    answer.await.ok()
+}
+
+/// Adds a warning to a brief status that stands in for the complete one.
+fn warn_of_old_status(brief: &mut Status) {
     let text = "the agent is overloaded or stopping, so this status is old and lists no peers";
-    let brief = Arc::make_mut(&mut status);
     let problem = Problem::new(ProblemKind::OldStatus, text);
     brief.warnings.extend(problem.sentences());
     brief.problems.push(problem.into_status(unix_time(), None));
-    status
 }

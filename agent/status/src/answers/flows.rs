@@ -24,10 +24,16 @@ impl FlowCollector {
 
     /// Adds a node's parsed answer, or the reason why there is none.
     pub fn add(&mut self, peer: PeerName, answer: Result<serde_json::Result<NodeFlows>, Failure>) {
-        let invalid = |error| Failure::new(FailureCode::Internal, format!("its answer is invalid: {error}"));
+        let flows = match answer {
+            Ok(Ok(flows)) => Ok(flows.on_clock(unix_time())),
+            Ok(Err(error)) => {
+                Err(Failure::new(FailureCode::Internal, format!("its answer is invalid: {error}")))
+            }
+            Err(failure) => Err(failure),
+        };
+        // The flows of a node that was not expected still count, although it has no host name here.
         let node = self.unanswered.remove(&peer).unwrap_or_default();
-        let answer = answer.and_then(|parsed| parsed.map_err(invalid));
-        self.report.add(&node, answer.map(|flows| flows.on_clock(unix_time())));
+        self.report.add(&node, flows);
     }
 
     /// Returns the report. It names the nodes for which the caller has not waited.

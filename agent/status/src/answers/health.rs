@@ -9,6 +9,7 @@ use weave_reporting::notes::ProblemKind;
 
 use crate::problems::Problem;
 
+/// The query whose answer has a node's problems.
 pub const QUERY: Query = Query::Status { brief: true };
 /// How long a node may take to answer, in seconds.
 pub const NODE_TIMEOUT: u32 = 3;
@@ -22,7 +23,14 @@ const MAX_PROBLEMS: usize = 16;
 const MAX_TEXT_LENGTH: usize = 1000;
 const MAX_VERSION_LENGTH: usize = 32;
 
-/// What a node has said about itself.
+/// What a node has said about itself. It is part of the JSON of `weave nodes`, and so has three flat fields:
+///
+/// | the node | `version` | `problems` | `no_answer` |
+/// |---|---|---|---|
+/// | has answered | set | set | |
+/// | has answered, but hides its problems from this one | set | | |
+/// | has not answered | | | set |
+/// | was not asked | | | |
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct NodeHealth {
     pub version: Option<String>,
@@ -64,6 +72,7 @@ pub fn brief(status: &Status) -> Status {
 }
 
 impl NodeHealth {
+    /// Converts the parsed answer to [`QUERY`], or the reason why there is none.
     pub fn from_answer(answer: Result<serde_json::Result<HealthAnswer>, Failure>) -> Self {
         match answer {
             Ok(Ok(answer)) => Self::answered(answer),
@@ -86,17 +95,16 @@ impl NodeHealth {
             problems.push(problem.into_status(started_at, Some(waiting_for.join("; "))));
         }
         problems.truncate(MAX_PROBLEMS);
-        for ProblemStatus { summary, detail, remedy, .. } in &mut problems {
-            for text in [summary].into_iter().chain(detail).chain(remedy) {
-                *text = one_line(text, MAX_TEXT_LENGTH);
-            }
+        for problem in &mut problems {
+            sanitize(problem);
         }
 
-        let version = Some(one_line(&version, MAX_VERSION_LENGTH));
-        if is_restricted && problems.is_empty() {
-            return Self { version, problems: None, no_answer: None };
+        let is_hidden = is_restricted && problems.is_empty();
+        Self {
+            version: Some(one_line(&version, MAX_VERSION_LENGTH)),
+            problems: if is_hidden { None } else { Some(problems) },
+            no_answer: None,
         }
-        Self { version, problems: Some(problems), no_answer: None }
     }
 
     /// Returns whether the node has answered without its problems.
@@ -105,6 +113,15 @@ impl NodeHealth {
     }
 }
 
+/// Makes the texts of another node's problem safe to print.
+fn sanitize(problem: &mut ProblemStatus) {
+    problem.summary = one_line(&problem.summary, MAX_TEXT_LENGTH);
+    for text in [&mut problem.detail, &mut problem.remedy].into_iter().flatten() {
+        *text = one_line(text, MAX_TEXT_LENGTH);
+    }
+}
+
+/// Shortens a text, and replaces its control characters by spaces.
 fn one_line(text: &str, max_length: usize) -> String {
     text.chars().take(max_length).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }

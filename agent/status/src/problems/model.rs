@@ -38,6 +38,12 @@ impl Problem {
         vec![self.summary.clone()]
     }
 
+    /// Returns false if another line of `weave status` covers the problem. All reasons for not being ready share
+    /// one line. The lines on failed connections and unreachable peers name the peers with another secret.
+    fn has_own_line(&self) -> bool {
+        self.kind.category() != ProblemCategory::NotReady && self.kind != ProblemKind::SecretMismatch
+    }
+
     /// Returns the entry for the status document. `detail` describes the affected objects.
     pub(crate) fn into_status(self, since: u64, detail: Option<String>) -> ProblemStatus {
         let Self { kind, summary, remedy, .. } = self;
@@ -53,8 +59,10 @@ pub(super) fn if_affected(
     affected: Vec<Affected>,
     remedy: Option<&str>,
 ) -> Option<Problem> {
-    let problem = Problem { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) };
-    if problem.affected.is_empty() { None } else { Some(problem) }
+    if affected.is_empty() {
+        return None;
+    }
+    Some(Problem { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) })
 }
 
 /// An object that a problem affects.
@@ -69,7 +77,7 @@ pub(super) struct Affected {
 impl Affected {
     /// Returns a named object. An empty reason, as the status has it for an unknown one, is left out.
     pub(super) fn new(object: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self { object: Some(object.into()), ..Self::this_node(reason.into()) }
+        Self { object: Some(object.into()), reason: non_empty(reason.into()) }
     }
 
     pub(super) fn without_reason(object: impl Into<String>) -> Self {
@@ -77,7 +85,7 @@ impl Affected {
     }
 
     pub(super) fn this_node(reason: String) -> Self {
-        Self { object: None, reason: if reason.is_empty() { None } else { Some(reason) } }
+        Self { object: None, reason: non_empty(reason) }
     }
 
     /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object
@@ -97,6 +105,10 @@ impl Affected {
             None => notes.join(", "),
         }
     }
+}
+
+fn non_empty(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
 }
 
 /// All problems at one moment. Cheap to clone.
@@ -130,13 +142,8 @@ impl Problems {
 
     /// Returns one problem per line of `weave status`, the worst first.
     pub(super) fn lines(&self) -> Vec<Problem> {
-        // The lines on failed connections and unreachable peers already name the peers with another secret.
-        let has_own_line = |problem: &&Problem| {
-            problem.kind.category() != ProblemCategory::NotReady
-                && problem.kind != ProblemKind::SecretMismatch
-        };
-        let mut lines =
-            Vec::from_iter(self.iter().filter(has_own_line).cloned().chain(self.not_ready_line()));
+        let mut lines: Vec<Problem> = self.iter().filter(|problem| problem.has_own_line()).cloned().collect();
+        lines.extend(self.not_ready_line());
 
         // The peers of a revoked node are well, and the advice to remove them would be wrong.
         if self.iter().any(|problem| problem.kind == ProblemKind::NotAdmitted) {
@@ -153,17 +160,22 @@ impl Problems {
 
     /// Joins all problems of the category `NotReady`. Their causes come first.
     fn not_ready_line(&self) -> Option<Problem> {
-        let all = || self.of(ProblemCategory::NotReady);
-        let causes =
-            all().flat_map(|problem| &problem.affected).filter_map(|affected| affected.reason.as_deref());
-        let reason = Vec::from_iter(causes.chain(all().map(|problem| problem.summary.as_str()))).join("; ");
+        let problems: Vec<&Problem> = self.of(ProblemCategory::NotReady).collect();
+        let first = problems.first()?;
+
+        let mut parts = Vec::new();
+        for affected in problems.iter().flat_map(|problem| &problem.affected) {
+            parts.extend(affected.reason.as_deref());
+        }
+        parts.extend(problems.iter().map(|problem| problem.summary.as_str()));
+
         Some(Problem {
-            kind: all().next()?.kind,
+            kind: first.kind,
             summary: "no pod can be attached".to_owned(),
             // Times are stored by object. Without a named object, the line keeps its time when the reason
             // changes.
-            affected: vec![Affected::this_node(reason)],
-            remedy: all().find_map(|problem| problem.remedy.clone()),
+            affected: vec![Affected::this_node(parts.join("; "))],
+            remedy: problems.iter().find_map(|problem| problem.remedy.clone()),
         })
     }
 }

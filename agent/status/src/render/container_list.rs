@@ -9,28 +9,42 @@ use super::EXPOSE;
 use super::table::Table;
 use crate::containers::{find, label, short_id};
 
+/// Stands in the table for an unknown MAC address.
+const NO_MAC: &str = "-";
+
 /// Lists the node's address and the containers with theirs. `wanted` selects containers: see [`find`].
 pub fn ps(status: &Status, wanted: &[String]) -> String {
     let mut table = Table::default();
     for (container, allocations) in containers(status, wanted) {
-        for allocation in &allocations {
-            let own = if container == EXPOSE { status.node.bridge_mac.clone() } else { None };
-            let mac = allocation.mac.clone().or(own).unwrap_or_else(|| "-".to_owned());
-            let pod = label(allocation).unwrap_or_default();
-            // Name the interface only if the container has several.
-            let has_several = allocations.len() > 1 && container != EXPOSE;
-            let interface = if has_several { allocation.interface.as_str() } else { "" };
-            let name = format!("{pod} {interface}").trim().to_owned();
-            table.row([short_id(allocation), mac, both_addresses(status, allocation.address), name]);
+        // Name the interface only if the container has several.
+        let names_interface = allocations.len() > 1 && container != EXPOSE;
+        for allocation in allocations {
+            let mut name = label(allocation).unwrap_or_default();
+            if names_interface {
+                name = format!("{name} {}", allocation.interface);
+            }
+            let mac = mac_of(status, allocation).unwrap_or(NO_MAC).to_owned();
+            let addresses = both_addresses(status, allocation.address);
+            table.row([short_id(allocation), mac, addresses, name.trim().to_owned()]);
         }
     }
 
+    // The address of a lost container belongs to another peer now.
     for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(selection(status, wanted)) {
-        let mac = lost.mac.clone().unwrap_or_else(|| "-".to_owned());
+        let mac = lost.mac.as_deref().unwrap_or(NO_MAC).to_owned();
         let name = format!("{} (lost: cut off, restart it)", label(lost).unwrap_or_default());
         table.row([short_id(lost), mac, with_prefix(status, lost.address), name]);
     }
     table.to_string()
+}
+
+/// Returns the MAC address of an allocation. The node's own address is on the bridge, and has that one's.
+fn mac_of<'a>(status: &'a Status, allocation: &'a AllocationStatus) -> Option<&'a str> {
+    match &allocation.mac {
+        Some(mac) => Some(mac),
+        None if allocation.container == EXPOSE => status.node.bridge_mac.as_deref(),
+        None => None,
+    }
 }
 
 /// Returns an address as [`with_prefix`] does, and the IPv6 address that belongs to it.
@@ -59,13 +73,14 @@ pub fn with_prefix(status: &Status, address: IpAddr) -> String {
 
 /// Returns the allocations that [`ps`] lists, by container.
 pub fn containers<'a>(status: &'a Status, wanted: &[String]) -> Vec<(&'a str, Vec<&'a AllocationStatus>)> {
-    allocations(status, wanted)
-        .chunk_by(|a, b| a.container == b.container)
-        .filter_map(|group| Some((group.first()?.container.as_str(), group.to_vec())))
-        .collect()
+    let mut containers = Vec::new();
+    for group in allocations(status, wanted).chunk_by(|a, b| a.container == b.container) {
+        containers.push((group[0].container.as_str(), group.to_vec()));
+    }
+    containers
 }
 
-/// Returns the allocations of [`containers`] as one list.
+/// Returns the allocations of [`containers`] as one list. The node's own address comes first.
 pub fn allocations<'a>(status: &'a Status, wanted: &[String]) -> Vec<&'a AllocationStatus> {
     let mut allocations: Vec<_> =
         status.ipam.iter().flat_map(|ipam| &ipam.allocations).filter(selection(status, wanted)).collect();

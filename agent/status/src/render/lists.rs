@@ -1,7 +1,5 @@
 //! Prints the detailed views of `weave status`: targets, connections, peers and the owners of addresses.
 
-use std::fmt::Write as _;
-
 use weave_proto::Cidr;
 use weave_proto::local::status::{
     ConnectionState, ConnectionStatus, MethodStatus, PeerLinkStatus, PeerStatus, ShareStatus, Status,
@@ -67,21 +65,33 @@ fn connection_info(status: &Status, connection: &ConnectionStatus) -> String {
 
     let text = match connection.state {
         ConnectionState::Established | ConnectionState::Pending => match &connection.method {
-            Some(method) if method.via.is_none() => {
-                let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
-                let transport = format!("{encrypted:<11} {:<6}", method.name);
-                let mtu = method.mtu.map(|mtu| format!("mtu={mtu}"));
-                let reason = non_empty(&method.reason).map(|reason| format!("({reason})"));
-                joined([Some(transport), peer, mtu, reason, info], " ")
-            }
+            Some(method) if method.via.is_none() => joined([Some(direct_text(method, peer)), info], " "),
             Some(_) | None => joined([peer, relay, info], " "),
         },
         ConnectionState::Retrying | ConnectionState::Failed => {
-            joined([joined([peer, info], ": "), retry_text(connection), relay], ", ")
+            let failure = joined([peer, info], ": ");
+            joined([failure, retry_text(connection), relay], ", ")
         }
-        ConnectionState::Connecting => joined([joined([peer, info], " "), relay], ", "),
+        ConnectionState::Connecting => {
+            let attempt = joined([peer, info], " ");
+            joined([attempt, relay], ", ")
+        }
     };
     text.unwrap_or_default()
+}
+
+/// Describes a direct path to `peer`. The encryption and the method are padded to their longest values.
+fn direct_text(method: &MethodStatus, peer: Option<String>) -> String {
+    let encrypted = if method.encrypted { "encrypted" } else { "unencrypted" };
+    let mut parts = vec![format!("{encrypted:<11} {:<6}", method.name)];
+    parts.extend(peer);
+    if let Some(mtu) = method.mtu {
+        parts.push(format!("mtu={mtu}"));
+    }
+    if let Some(reason) = non_empty(&method.reason) {
+        parts.push(format!("({reason})"));
+    }
+    parts.join(" ")
 }
 
 /// Says when a failed connection is tried again. `None` for an inbound one, which the other peer opens.
@@ -119,9 +129,10 @@ pub(super) fn peers(status: &Status) -> String {
     let widths = widths(status.router.peers.iter().flat_map(|peer| peer.links.iter().map(link_cells)));
     let mut out = String::new();
     for peer in &status.router.peers {
-        let _ = writeln!(out, "{}", peer_heading(status, peer));
+        out += &peer_heading(status, peer);
+        out.push('\n');
         for link in peer.links.iter() {
-            let _ = writeln!(out, "   {}", aligned(&link_cells(link), &widths));
+            out += &format!("   {}\n", aligned(&link_cells(link), &widths));
         }
     }
     out
@@ -142,16 +153,14 @@ fn peer_heading(status: &Status, peer: &PeerStatus) -> String {
 }
 
 fn link_cells(link: &PeerLinkStatus) -> Vec<String> {
-    vec![
-        // Only a link by TCP is advertised without a port.
-        if link.address.port() == 0 {
-            "by TCP".to_owned()
-        } else {
-            format!("{} {}", direction(link.outbound), link.address)
-        },
-        named(link.peer, link.nickname.as_ref()),
-        if link.established { "established" } else { "pending" }.to_owned(),
-    ]
+    // Only a link by TCP is advertised without a port.
+    let other_end = if link.address.port() == 0 {
+        "by TCP".to_owned()
+    } else {
+        format!("{} {}", direction(link.outbound), link.address)
+    };
+    let state = if link.established { "established" } else { "pending" };
+    vec![other_end, named(link.peer, link.nickname.as_ref()), state.to_owned()]
 }
 
 pub(super) fn ipam(status: &Status) -> String {
@@ -167,7 +176,7 @@ pub(super) fn ipam(status: &Status) -> String {
     let mut out =
         if ipam.shares.is_empty() { format!("{}\n", clean(&ipam.state)) } else { table.to_string() };
     for refused in &ipam.refused {
-        let _ = writeln!(out, "Refused: {}", clean(refused));
+        out += &format!("Refused: {}\n", clean(refused));
     }
     out
 }
@@ -175,9 +184,18 @@ pub(super) fn ipam(status: &Status) -> String {
 fn share_text(share: &ShareStatus, range: Cidr, excuse: Option<Excuse>) -> String {
     #[expect(clippy::cast_precision_loss, reason = "one decimal is shown")]
     let percentage = share.addresses as f64 * 100.0 / range.len() as f64;
-    let active = share.active.map(|active| format!(" ({active} active)")).unwrap_or_default();
-    let lost = if share.reachable { "" } else { " - unreachable!" };
-    let outside = if share.outside { " - outside the cluster" } else { "" };
-    let excuse = excuse.map(|reason| format!(" - {reason}")).unwrap_or_default();
-    format!("{:>8} IPs ({percentage:>4.1}% of total){active}{outside}{excuse}{lost}", share.addresses)
+    let mut text = format!("{:>8} IPs ({percentage:>4.1}% of total)", share.addresses);
+    if let Some(active) = share.active {
+        text += &format!(" ({active} active)");
+    }
+    if share.outside {
+        text += " - outside the cluster";
+    }
+    if let Some(excuse) = excuse {
+        text += &format!(" - {excuse}");
+    }
+    if !share.reachable {
+        text += " - unreachable!";
+    }
+    text
 }

@@ -15,68 +15,77 @@ fn schema() -> Value {
 pub fn assert_valid(status: &Status) {
     let schema = schema();
     let document = serde_json::to_value(status).unwrap();
-    assert_eq!(violations(&schema, &schema, &document), [""; 0]);
+    let found = violations(&schema, &schema, &document);
+    assert!(found.is_empty(), "{found:#?}");
 }
 
 /// Returns the values that violate `schema`, each with the rule. `root` is the whole schema.
 fn violations(root: &Value, schema: &Value, value: &Value) -> Vec<String> {
     let mut found = Vec::new();
-    let check = |schema: &Value, value: &Value| violations(root, schema, value);
     for (keyword, rule) in schema.as_object().unwrap() {
-        let rules = || rule.as_array().unwrap().iter();
-        let is_valid = match keyword.as_str() {
-            "$schema" | "$defs" | "title" | "description" | "default" | "format" | "pattern" => true,
-            "type" if rule.is_array() => rules().any(|name| has_type(value, name)),
-            "type" => has_type(value, rule),
-            "const" => value == rule,
-            "enum" => rules().any(|other| other == value),
-            "minimum" => value.as_f64().is_none_or(|value| value >= rule.as_f64().unwrap()),
-            "maximum" => value.as_f64().is_none_or(|value| value <= rule.as_f64().unwrap()),
-            "minItems" | "maxItems" => {
-                let (len, limit) = (value.as_array().map(Vec::len), rule.as_u64().unwrap() as usize);
-                len.is_none_or(|len| if keyword == "minItems" { len >= limit } else { len <= limit })
-            }
-            "anyOf" | "oneOf" => rules().any(|schema| check(schema, value).is_empty()),
-            "required" => rules().all(|name| value.get(name.as_str().unwrap()).is_some()),
+        match keyword.as_str() {
+            // These only describe a value.
+            "$schema" | "$defs" | "title" | "description" | "default" | "format" => {}
+            // The types that write a text check its pattern.
+            "pattern" => {}
             "$ref" => {
-                let definition = root.pointer(rule.as_str().unwrap().trim_start_matches('#')).unwrap();
-                found.extend(check(definition, value));
-                true
+                let pointer = rule.as_str().unwrap().trim_start_matches('#');
+                found.extend(violations(root, root.pointer(pointer).unwrap(), value));
             }
             "items" => {
-                found.extend(value.as_array().into_iter().flatten().flat_map(|item| check(rule, item)));
-                true
+                for item in value.as_array().into_iter().flatten() {
+                    found.extend(violations(root, rule, item));
+                }
             }
-            // The keys are names of peers, whose type checks them.
-            "patternProperties" => {
-                let values = || value.as_object().into_iter().flatten().map(|(_, value)| value);
-                found.extend(
-                    rule.as_object()
-                        .unwrap()
-                        .values()
-                        .flat_map(|rule| values().flat_map(|it| check(rule, it)).collect::<Vec<_>>()),
-                );
-                true
-            }
-            "additionalProperties" if rule == false => true,
-            "properties" | "additionalProperties" => {
-                let named = &schema["properties"];
-                for (name, value) in value.as_object().into_iter().flatten() {
-                    match (keyword.as_str(), named.get(name)) {
-                        ("properties", Some(schema)) => found.extend(check(schema, value)),
-                        ("additionalProperties", None) => found.extend(check(rule, value)),
-                        _ => {}
+            "properties" | "patternProperties" | "additionalProperties" => {
+                for (name, field) in value.as_object().into_iter().flatten() {
+                    for field_schema in schemas_of_field(schema, keyword, name) {
+                        found.extend(violations(root, field_schema, field));
                     }
                 }
-                true
             }
-            _ => panic!("the schema has the unknown keyword {keyword}"),
-        };
-        if !is_valid {
-            found.push(format!("{value} violates {keyword}: {rule}"));
+            _ => {
+                if !satisfies(root, keyword, rule, value) {
+                    found.push(format!("{value} violates {keyword}: {rule}"));
+                }
+            }
         }
     }
     found
+}
+
+/// Returns the schemas that one `keyword` of an object's `schema` has for the field `name`.
+fn schemas_of_field<'a>(schema: &'a Value, keyword: &str, name: &str) -> Vec<&'a Value> {
+    let rule = &schema[keyword];
+    let declared = schema["properties"].get(name);
+    match keyword {
+        "properties" => declared.into_iter().collect(),
+        // The fields are names of peers, whose type checks the pattern.
+        "patternProperties" => rule.as_object().unwrap().values().collect(),
+        // `false` forbids the names that match no pattern, which is not checked either.
+        "additionalProperties" if declared.is_some() || rule == false => Vec::new(),
+        "additionalProperties" => vec![rule],
+        _ => panic!("{keyword} is no keyword for fields"),
+    }
+}
+
+/// Returns whether a value satisfies the `rule` of a keyword that judges it as a whole.
+fn satisfies(root: &Value, keyword: &str, rule: &Value, value: &Value) -> bool {
+    let rules = || rule.as_array().unwrap().iter();
+    let length = value.as_array().map(|items| items.len() as u64);
+    match keyword {
+        "type" if rule.is_array() => rules().any(|name| has_type(value, name)),
+        "type" => has_type(value, rule),
+        "const" => value == rule,
+        "enum" => rules().any(|allowed| allowed == value),
+        "minimum" => value.as_f64().is_none_or(|number| number >= rule.as_f64().unwrap()),
+        "maximum" => value.as_f64().is_none_or(|number| number <= rule.as_f64().unwrap()),
+        "minItems" => length.is_none_or(|length| length >= rule.as_u64().unwrap()),
+        "maxItems" => length.is_none_or(|length| length <= rule.as_u64().unwrap()),
+        "anyOf" | "oneOf" => rules().any(|schema| violations(root, schema, value).is_empty()),
+        "required" => rules().all(|name| value.get(name.as_str().unwrap()).is_some()),
+        _ => panic!("the schema has the unknown keyword {keyword}"),
+    }
 }
 
 fn has_type(value: &Value, name: &Value) -> bool {
