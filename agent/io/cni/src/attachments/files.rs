@@ -1,0 +1,175 @@
+//! Reads and writes the files of attachments: one JSON document each, in a directory of their own.
+
+use std::fs::DirBuilder;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PendingDel};
+use weave_reporting::notes::{Notes, ProblemKind};
+
+use super::Attachment;
+
+/// The place of the files in the data directory. Released versions have written there, so the name must stay.
+const DIRECTORY: &str = "cni/records";
+
+// Only root may use the data directory.
+const DIR_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+
+/// Why the files of attachments cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum FileError {
+    #[error("cannot write the file of {key}: {error}")]
+    Write { key: AttachmentKey, error: io::Error },
+    #[error("cannot remove the file of {key}: {error}")]
+    Remove { key: AttachmentKey, error: io::Error },
+    #[error("cannot list the files of attachments in {}: {error}", dir.display())]
+    List { dir: PathBuf, error: io::Error },
+}
+
+impl From<FileError> for CniError {
+    fn from(error: FileError) -> Self {
+        Self::new(ErrorCode::Io, error.to_string())
+    }
+}
+
+/// The directory with the files of attachments.
+#[derive(Debug, Clone)]
+pub struct AttachmentFiles {
+    dir: PathBuf,
+    notes: Notes,
+}
+
+impl AttachmentFiles {
+    /// Returns the directory in the data directory.
+    pub fn new(data_dir: &Path) -> Self {
+        Self { dir: data_dir.join(DIRECTORY), notes: Notes::default() }
+    }
+
+    /// Makes the status warn while the directory cannot be read.
+    pub(crate) fn reporting_to(self, notes: &Notes) -> Self {
+        Self { notes: notes.clone(), ..self }
+    }
+
+    /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no
+    /// container survives a power failure.
+    pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
+        self.write(attachment).map_err(|error| FileError::Write { key: attachment.key.clone(), error })
+    }
+
+    fn write(&self, attachment: &Attachment) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(DIR_MODE).create(&self.dir)?;
+        let mut document = serde_json::to_vec(attachment)?;
+        document.push(b'\n');
+        let path = self.path(&attachment.key);
+        if attachment.is_only_description() {
+            weave_files::replace_without_sync(&path, &document, FILE_MODE)
+        } else {
+            weave_files::replace(&path, &document, FILE_MODE)
+        }
+    }
+
+    /// Returns an attachment. `None` if its file is missing or invalid: DEL then searches for the veth pair.
+    pub(crate) fn get(&self, key: &AttachmentKey) -> Option<Attachment> {
+        read(&self.path(key)).filter(|attachment| attachment.key == *key)
+    }
+
+    /// Removes the file of an attachment, if there is one.
+    pub(crate) fn remove(&self, key: &AttachmentKey) -> Result<(), FileError> {
+        let removed = weave_files::remove(&self.path(key));
+        removed.map_err(|error| FileError::Remove { key: key.clone(), error })
+    }
+
+    /// Like [`Self::try_list`], but returns no attachments after an error, which becomes a warning. This is
+    /// for work that also concerns the pods in the store: they need no file, and must keep their network.
+    pub fn list(&self) -> Vec<Attachment> {
+        self.try_list().unwrap_or_default()
+    }
+
+    /// Returns all attachments that have a file. Logs a warning for a file that cannot be read, and leaves it
+    /// out. Sets or ends the warning about the directory.
+    ///
+    /// # Errors
+    /// Returns an error if the directory exists and cannot be read.
+    pub(crate) fn try_list(&self) -> Result<Vec<Attachment>, FileError> {
+        let paths = self.file_paths().map_err(|error| FileError::List { dir: self.dir.clone(), error });
+        let warning = paths.as_ref().err().map(|error| {
+            format!("{error}; containers may lose their labels or their network until that is repaired")
+        });
+        self.notes.set(ProblemKind::UnreadAttachments, warning);
+        Ok(paths?.iter().filter_map(|path| read(path)).collect())
+    }
+
+    fn file_paths(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match std::fs::read_dir(&self.dir) {
+            Ok(entries) => entries,
+            // The first write creates the directory.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+
+        let mut paths = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            // The name of a file that is still being written starts with a dot.
+            if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                paths.push(entry.path());
+            }
+        }
+        Ok(paths)
+    }
+
+    fn path(&self, key: &AttachmentKey) -> PathBuf {
+        self.dir.join(PendingDel::file_name(key))
+    }
+}
+
+fn read(path: &Path) -> Option<Attachment> {
+    match std::fs::read(path).and_then(|bytes| parse(&bytes)) {
+        Ok(attachment) => attachment,
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read the file of an attachment");
+            None
+        }
+    }
+}
+
+fn parse(bytes: &[u8]) -> io::Result<Option<Attachment>> {
+    // A power failure can leave a description empty. Its file is removed with the container's address.
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(serde_json::from_slice(bytes)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_directory_is_an_error_and_a_warning_until_repaired() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let notes = Notes::default();
+        let files = AttachmentFiles::new(data_dir.path()).reporting_to(&notes);
+
+        // Permissions do not stop root, but a file in the directory's place does.
+        std::fs::create_dir_all(files.dir.parent().unwrap()).unwrap();
+        std::fs::write(&files.dir, "").unwrap();
+        assert!(files.list().is_empty());
+        assert!(notes.has(ProblemKind::UnreadAttachments));
+        assert!(matches!(files.try_list(), Err(FileError::List { .. })));
+
+        std::fs::remove_file(&files.dir).unwrap();
+        assert!(files.try_list().unwrap().is_empty(), "a missing directory is empty");
+        assert!(!notes.has(ProblemKind::UnreadAttachments));
+    }
+
+    #[test]
+    fn truncated_file_is_an_error_unless_it_is_empty() {
+        assert!(parse(b"").unwrap().is_none());
+        assert_eq!(parse(br#"{"key":"#).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    }
+}
