@@ -28,10 +28,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             // This fails while the agent stops. Its next start frees the addresses.
             if let Ok(containers) = self.stored_pods(ends_without_del).await {
                 has_attached = containers.iter().any(|pod| is_attached_interface(&pod.key.interface));
-                let error = self.free_ended_containers(containers).await.err();
-                let warning = error
-                    .map(|error| format!("cannot free the address of a container that has ended: {error}"));
-                self.notes.set(ProblemKind::EndedContainers, warning);
+                let freed = self.free_ended_containers(containers).await;
+                self.report_cleanup(freed);
             }
 
             if has_attached {
@@ -42,6 +40,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
             self.remove_stale_names().await;
         }
+    }
+
+    /// Sets or ends the warning about addresses that stay in use.
+    fn report_cleanup(&self, freed: Result<(), CniError>) {
+        let warning = match freed {
+            Ok(()) => None,
+            Err(error) => Some(format!("cannot free the address of a container that has ended: {error}")),
+        };
+        self.notes.set(ProblemKind::EndedContainers, warning);
     }
 
     /// Detaches those of the `containers` that have ended. Continues after an error of one container, and

@@ -55,10 +55,12 @@ impl LockedEndpoint {
     }
 }
 
+/// Returns the name that the container's end of a veth pair has while it is on the node.
 fn temporary_name(names: &Names, host_interface: &str) -> String {
     host_interface.replacen(names.host_interface_prefix, TEMPORARY_PREFIX, 1)
 }
 
+/// Returns an error for Docker, which shows only its text. So the code does not matter.
 fn failed(reason: impl std::fmt::Display) -> CniError {
     CniError::new(ErrorCode::Internal, reason.to_string())
 }
@@ -220,7 +222,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         sandbox: Option<&str>,
     ) -> Result<Option<EndpointInterface>, CniError> {
         let unknown = || failed(format!("weave has no endpoint {id}"));
-        let endpoint = self.lock_endpoint(|allocation| has_id(allocation, id)).await?.ok_or_else(unknown)?;
+        let endpoint = self.lock_endpoint_by_id(id).await?.ok_or_else(unknown)?;
         let port = endpoint.port().ok_or_else(unknown)?;
         let key = &endpoint.key;
 
@@ -318,7 +320,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         id: &str,
         description: ContainerDescription,
     ) -> Result<(), CniError> {
-        let Some(endpoint) = self.lock_endpoint(|allocation| has_id(allocation, id)).await? else {
+        let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
             return Ok(());
         };
         if endpoint.allocation.is_some() {
@@ -336,7 +338,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         addresses: &[IpAddr],
         names: &[String],
     ) -> Result<(), CniError> {
-        let Some(endpoint) = self.lock_endpoint(|allocation| has_id(allocation, id)).await? else {
+        let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
             return Ok(());
         };
         let Some(port) = endpoint.port() else { return Ok(()) };
@@ -362,6 +364,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.detach_now(&endpoint.key).await?;
         }
         Ok(())
+    }
+
+    async fn lock_endpoint_by_id(&self, id: &str) -> Result<Option<LockedEndpoint>, CniError> {
+        self.lock_endpoint(|allocation| has_id(allocation, id)).await
     }
 
     /// Finds the endpoint that `matches`, and locks its attachment. `None` if there is no such endpoint.

@@ -58,10 +58,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Continues after an error, and returns the first one.
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
-        let mut stale = self.files.try_list()?;
-        stale.retain(|file| !file.is_external_pod() && file.network() == Some(gc.network.as_str()));
-        stale.retain(|file| !valid.contains(&file.key) && !file.begun.is_after(&gc.begun));
-        self.detach_all(stale.into_iter().map(|file| file.key), &gc.begun).await
+        let mut stale = Vec::new();
+        for file in self.files.try_list()? {
+            let is_own_address = !file.is_external_pod() && file.network() == Some(gc.network.as_str());
+            // The list cannot have an address that was assigned after the runtime made it.
+            let may_be_in_use = valid.contains(&file.key) || file.begun.is_after(&gc.begun);
+            if is_own_address && !may_be_in_use {
+                stale.push(file.key);
+            }
+        }
+        self.detach_all(stale, &gc.begun).await
     }
 
     /// Frees the addresses of pods whose veth pairs are gone, and those that `weave-ipam` assigned before a
@@ -130,9 +136,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     async fn unlisted_veths(&self, gc: &Gc) -> Result<Vec<AttachmentKey>, CniError> {
         let devices = self.with_netlink(devices_with_alias).await?;
         let valid: BTreeSet<_> = gc.valid.iter().map(AttachmentKey::label).collect();
-        let aliases = devices.iter().filter_map(|device| device.alias.as_ref());
-        let stale = aliases.filter(|alias| alias.is_in_network(&gc.network) && !alias.is_among(&valid));
-        Ok(stale.filter_map(|alias| alias.key()).collect())
+        let mut unlisted = Vec::new();
+        for device in devices {
+            if let Some(alias) = device.alias
+                && alias.is_in_network(&gc.network)
+                && !alias.is_among(&valid)
+                && let Some(key) = alias.key()
+            {
+                unlisted.push(key);
+            }
+        }
+        Ok(unlisted)
     }
 
     /// Removes attachments that had no veth pair a moment ago, unless an ADD has created one since.
@@ -158,17 +172,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let results = join_all(requests.map(|request| self.detach(request, None))).await;
             errors.extend(results.into_iter().filter_map(Result::err));
         }
-
-        let others = errors.len().saturating_sub(1);
-        match errors.into_iter().next() {
-            None => Ok(()),
-            Some(first) if others == 0 => Err(first),
-            Some(first) => {
-                let details = format!("{} and {others} others could not be removed", first.details);
-                Err(first.with_details(details.trim_start()))
-            }
-        }
+        first_of(errors)
     }
+}
+
+/// Returns the first of the `errors`, with the number of the others in its details.
+fn first_of(errors: Vec<CniError>) -> Result<(), CniError> {
+    let mut errors = errors.into_iter();
+    let Some(first) = errors.next() else { return Ok(()) };
+    let others = errors.len();
+    if others == 0 {
+        return Err(first);
+    }
+    let details = format!("{} and {others} others could not be removed", first.details);
+    Err(first.with_details(details.trim_start()))
 }
 
 /// Returns whether this is the file of a Docker endpoint that should have its interface by now. Docker may

@@ -35,37 +35,44 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
 
-        let existing = self.addresses.lookup(key.clone()).await?;
+        let had_address = self.addresses.lookup(key.clone()).await?.is_some();
         let earlier_file = self.files.get(key);
         let kind = AttachmentKind::AddressOnly { network: allocate.network.clone() };
         let attachment = Attachment::new(key.clone(), allocate.begun.clone(), kind);
         self.write_attachment(attachment).await?;
 
-        let allocation = match self.addresses.allocate(key.clone(), allocate.settings.address, None).await {
-            Ok(allocation) => shim.check_connected().map(|()| allocation),
-            Err(error) => Err(error.into()),
+        let error = match self.assign_while_connected(allocate, shim).await {
+            Ok(address) => return Ok(Allocated { addresses: with_gateways(address, &bridge) }),
+            Err(error) => error,
         };
-        match allocation {
-            Ok(allocation) => {
-                let address = allocation.address;
-                let pod = allocate.pod.as_deref();
-                let netns = &allocate.netns;
-                tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
-                Ok(Allocated { addresses: with_gateways(address, &bridge) })
-            }
+
+        if had_address {
             // The interface keeps the address that an earlier request has assigned, in that request's
             // network.
-            Err(error) if existing.is_some() => {
-                if let Some(attachment) = earlier_file {
-                    self.write_attachment(attachment).await?;
-                }
-                Err(error)
+            if let Some(attachment) = earlier_file {
+                self.write_attachment(attachment).await?;
             }
-            Err(error) => match self.release_locked(key).await {
-                Ok(()) => Err(error),
-                Err(release_error) => Err(error.with_details(release_error.to_string())),
-            },
+        } else if let Err(release_error) = self.release_locked(key).await {
+            return Err(error.with_details(release_error.to_string()));
         }
+        Err(error)
+    }
+
+    /// Assigns the address. Returns an error also if the shim has disconnected meanwhile, because the runtime
+    /// then never learns the address.
+    async fn assign_while_connected(
+        &self,
+        allocate: &Allocate,
+        shim: ShimConnection<'_>,
+    ) -> Result<IpAddr, CniError> {
+        let key = &allocate.key;
+        let address = self.addresses.allocate(key.clone(), allocate.settings.address, None).await?.address;
+        shim.check_connected()?;
+
+        let pod = allocate.pod.as_deref();
+        let netns = &allocate.netns;
+        tracing::info!(container = %key, %address, pod, netns, "ipalloc: assigned an address for another CNI plugin");
+        Ok(address)
     }
 
     /// Releases an address. Succeeds if there is none. The address of a `weave-net` pod stays: only DEL

@@ -133,11 +133,10 @@ pub struct Cni<A, P> {
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Creates the service. [`server::Server`] accepts requests for it.
     pub fn new(addresses: A, ports: P, paths: Paths) -> Self {
-        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self {
             addresses,
             ports,
-            boot: boot.trim().to_owned(),
+            boot: read_boot_id(),
             locks: KeyLocks::default(),
             files: AttachmentFiles::new(&paths.data_dir),
             kernel_threads: Arc::new(Semaphore::new(KERNEL_THREADS)),
@@ -230,8 +229,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns the current time since boot.
     pub fn now(&self) -> BootTime {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        // This clock is never negative.
         let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
         let nanoseconds = seconds * NANOSECONDS_PER_SECOND + u64::try_from(time.tv_nsec).unwrap_or(0);
         BootTime { boot: self.boot.clone(), nanoseconds }
     }
+}
+
+/// Returns the kernel's boot id. Without `/proc` it is empty, as it is in the shim. Times of different boots
+/// then look alike, but pods can still be attached.
+fn read_boot_id() -> String {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    text.trim().to_owned()
 }

@@ -15,8 +15,8 @@ use super::device::{FoundDevice, devices_with_alias};
 use super::{AddressAllocator, Cni, PortManager};
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Returns the interfaces that lead out of a container but not to the bridge, for each of these host
-    /// interfaces.
+    /// Returns the names of the interfaces that lead out of a container but not to the bridge. The name of a
+    /// host end stands for its container, both in `host_interfaces` and as a key of the result.
     ///
     /// # Errors
     /// Returns an error if the kernel does not list the devices.
@@ -33,16 +33,24 @@ fn find_other_interfaces(
     host_interfaces: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
     let host_ends = devices_with_alias(host)?;
-    let own_ends: BTreeSet<_> = host_ends.iter().map(|end| (end.peer_netns, end.peer)).collect();
-
     let mut found = BTreeMap::new();
     for end in host_ends.iter().filter(|end| host_interfaces.contains(&end.name)) {
         let Some(netns) = end.peer_netns else { continue };
-        let mut others = devices_in(host, netns)?;
-        others.retain(|device| leads_out(device) && !own_ends.contains(&(Some(netns), Some(device.index))));
-        found.insert(end.name.clone(), others.into_iter().map(|device| device.name).collect());
+        let own = own_interfaces(&host_ends, netns);
+        let mut others = Vec::new();
+        for device in devices_in(host, netns)? {
+            if leads_out(&device) && !own.contains(&device.index) {
+                others.push(device.name);
+            }
+        }
+        found.insert(end.name.clone(), others);
     }
     Ok(found)
+}
+
+/// Returns the indexes of weave's interfaces in the namespace with this ID.
+fn own_interfaces(host_ends: &[FoundDevice], netns: i32) -> BTreeSet<u32> {
+    host_ends.iter().filter(|end| end.peer_netns == Some(netns)).filter_map(|end| end.peer).collect()
 }
 
 /// Returns whether a device's packets continue in another namespace, as with veth, macvlan and ipvlan. A port

@@ -24,7 +24,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Performs all pending DELs. Logs errors.
     pub(super) async fn run_pending_dels(&self) {
         let dir = self.pending_dels_dir();
-        let keys = pending(&dir).unwrap_or_else(|error| {
+        let keys = pending_keys(&dir).unwrap_or_else(|error| {
             tracing::warn!(path = %dir.display(), %error, "cannot list the pending DELs");
             Vec::new()
         });
@@ -40,7 +40,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) async fn run_pending_del(&self, key: &AttachmentKey) -> Result<(), CniError> {
         let path = self.pending_dels_dir().join(PendingDel::file_name(key));
         // An ADD must not go on after an error: the unread DEL could later remove what the ADD has made.
-        let pending = read(&path).map_err(|error| {
+        let pending = read_or_set_aside(&path).map_err(|error| {
             CniError::new(ErrorCode::Io, format!("cannot read the pending DEL {}: {error}", path.display()))
         })?;
         let Some(pending) = pending.filter(|pending| pending.del.key == *key) else { return Ok(()) };
@@ -93,19 +93,25 @@ pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> 
 }
 
 /// Returns the attachments with a pending DEL.
-fn pending(dir: &Path) -> std::io::Result<Vec<AttachmentKey>> {
+fn pending_keys(dir: &Path) -> std::io::Result<Vec<AttachmentKey>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if MISSING.contains(&error.kind()) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
-    paths.retain(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")));
+    let mut paths = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        // The name of a file that is invalid, or is still being written, starts with a dot.
+        if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            paths.push(entry.path());
+        }
+    }
     paths.sort();
 
     let mut keys = Vec::new();
     for path in paths {
-        match read(&path) {
+        match read_or_set_aside(&path) {
             Ok(Some(pending)) => keys.push(pending.del.key),
             Ok(None) => {}
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read a pending DEL"),
@@ -116,7 +122,7 @@ fn pending(dir: &Path) -> std::io::Result<Vec<AttachmentKey>> {
 
 /// Reads a pending DEL. `None` if the file is missing or invalid. Renames an invalid file, so that it is
 /// reported only once.
-fn read(path: &Path) -> std::io::Result<Option<PendingDel>> {
+fn read_or_set_aside(path: &Path) -> std::io::Result<Option<PendingDel>> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if MISSING.contains(&error.kind()) => return Ok(None),
@@ -126,11 +132,17 @@ fn read(path: &Path) -> std::io::Result<Option<PendingDel>> {
         Ok(pending) => Ok(Some(pending)),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "ignoring an invalid pending DEL");
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let _reported_again = std::fs::rename(path, path.with_file_name(format!(".invalid-{name}")));
+            set_aside(path);
             Ok(None)
         }
     }
+}
+
+/// Gives an invalid file a name that [`pending_keys`] skips.
+fn set_aside(path: &Path) {
+    let Some(name) = path.file_name() else { return };
+    // If this fails, the file is only reported again.
+    let _ = std::fs::rename(path, path.with_file_name(format!(".invalid-{}", name.display())));
 }
 
 #[cfg(test)]
@@ -140,7 +152,7 @@ mod tests {
     #[test]
     fn unreadable_file_is_an_error_and_a_missing_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(read(&dir.path().join("missing")).unwrap().is_none());
-        assert!(read(dir.path()).is_err());
+        assert!(read_or_set_aside(&dir.path().join("missing")).unwrap().is_none());
+        assert!(read_or_set_aside(dir.path()).is_err());
     }
 }

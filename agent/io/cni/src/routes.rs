@@ -91,41 +91,57 @@ pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Rou
 
 /// Plans the routes of a pod that already has other networks, with the routes `others`.
 fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePlan {
-    let name = &plan.interface;
-    let gateway = plan.gateway;
-    let mut standby = BTreeSet::new();
-    if is_attached_interface(name) {
-        standby.extend(others.iter().filter(|other| other.gw == Some(gateway)).map(|other| other.dst));
-    }
-
+    let standby = standby_routes(plan, index, others);
+    // With standby routes, an earlier interface reaches the same destinations already.
     let main_table = if standby.is_empty() {
-        additional_routes(&plan.routes, plan.subnet, gateway, others)
+        additional_routes(&plan.routes, plan.subnet, plan.gateway, others)
     } else {
         Vec::new()
     };
+
     let mut changes: Vec<_> =
         main_table.iter().map(|route| create(plan, route, on_link(index, route))).collect();
-    for route in standby.into_iter().map(|dst| Route { dst, gw: Some(gateway) }) {
+    changes.extend(standby);
+    changes.extend(own_table(plan, index));
+    RoutePlan { changes, main_table }
+}
+
+/// Returns the changes that copy the routes through the same gateway to a further interface of
+/// `weave attach`. Other interfaces get none.
+fn standby_routes(plan: &PodPlan, index: u32, others: &[Route]) -> Vec<ChangeRequest> {
+    if !is_attached_interface(&plan.interface) {
+        return Vec::new();
+    }
+    let gw = Some(plan.gateway);
+    let destinations: BTreeSet<_> =
+        others.iter().filter(|other| other.gw == gw).map(|other| other.dst).collect();
+    // A later interface has a higher index, so the routes of earlier ones take precedence.
+    let metric = if plan.gateway.is_ipv6() { IPV6_METRIC + index } else { index };
+
+    let mut changes = Vec::new();
+    for dst in destinations {
+        let route = Route { dst, gw };
         let mut message = on_link(index, &route);
-        // A later interface has a higher index, so the routes of earlier ones take precedence.
-        let metric = if gateway.is_ipv6() { IPV6_METRIC + index } else { index };
         message.attributes.push(RouteAttribute::Priority(metric));
         changes.push(create(plan, &route, message));
     }
+    changes
+}
 
-    // Packets from the interface's address use its own table.
+/// Returns the changes that create the interface's own table, and the rule that selects it for packets from
+/// the interface's address.
+fn own_table(plan: &PodPlan, index: u32) -> [ChangeRequest; 2] {
+    let gateway = plan.gateway;
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
     let mut in_own_table = on_link(index, &default);
     in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
     in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
-    changes.push(create(plan, &default, in_own_table));
 
     let mut rule = rule_from(plan.address);
     rule.header.action = RuleAction::ToTable;
     rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
-    let step = format!("route packets from {} through {name}", plan.address);
-    changes.push(ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule)));
-    RoutePlan { changes, main_table }
+    let step = format!("route packets from {} through {}", plan.address, plan.interface);
+    [create(plan, &default, in_own_table), ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule))]
 }
 
 fn create(plan: &PodPlan, route: &Route, message: RouteMessage) -> ChangeRequest {
