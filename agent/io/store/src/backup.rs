@@ -139,6 +139,11 @@ impl NodeState {
         Ok(state)
     }
 
+    /// Returns the files next to the store, each with its content. `None` if the node lacks that file.
+    fn files(&self) -> [(&'static FileKind, Option<&str>); 2] {
+        [(SECRET, self.secret.as_deref()), (MESH_OPTIONS, self.mesh_options.as_deref())]
+    }
+
     /// Returns the changes that write these rows to a store.
     fn to_changes(&self) -> Changes {
         let mut changes = Changes::new();
@@ -265,29 +270,41 @@ impl Backup {
     /// The store of another peer is archived. One of the same peer stays, because
     /// [`Self::check_present_store`] has found it no older.
     pub fn install(&self, data_dir: &Path, machine: &Machine) -> io::Result<Store> {
-        let keeps_store = matches!(self.present_store(data_dir), PresentStore::SamePeer(_));
-        let store = if keeps_store {
-            file::open_with_retry(data_dir, || Store::open_or_create(data_dir, file::lock(data_dir)?))
-        } else {
-            file::open_with_retry(data_dir, || replace_store(data_dir))
+        let store = match self.present_store(data_dir) {
+            PresentStore::SamePeer(_) => self.complete_present_state(data_dir)?,
+            PresentStore::OtherPeer(_) | PresentStore::Unusable => self.replace_present_state(data_dir)?,
         };
-        let store = store.map_err(Error::other)?;
+        adopt(&store, machine).map_err(Error::other)?;
+        Ok(store)
+    }
 
-        for (kind, content) in [(SECRET, &self.state.secret), (MESH_OPTIONS, &self.state.mesh_options)] {
+    /// Opens the store in `data_dir`, and adds the files of the backup that are missing there.
+    fn complete_present_state(&self, data_dir: &Path) -> io::Result<Store> {
+        let open = || Store::open_or_create(data_dir, file::lock(data_dir)?);
+        let store = file::open_with_retry(data_dir, open).map_err(Error::other)?;
+        for (kind, content) in self.state.files() {
             let file = kind.at(data_dir);
-            if keeps_store && file.exists() {
-                continue;
+            if let Some(content) = content
+                && !file.exists()
+            {
+                file.write(content)?;
             }
+        }
+        Ok(store)
+    }
+
+    /// Replaces the store and the files in `data_dir` by those of the backup.
+    fn replace_present_state(&self, data_dir: &Path) -> io::Result<Store> {
+        let store = file::open_with_retry(data_dir, || replace_store(data_dir)).map_err(Error::other)?;
+        for (kind, content) in self.state.files() {
+            let file = kind.at(data_dir);
             match content {
                 Some(content) => file.write(content)?,
                 None => file.remove()?,
             }
         }
-
-        if !keeps_store {
-            store.apply(self.state.to_changes()).map_err(Error::other)?;
-        }
-        adopt(&store, machine).map_err(Error::other)?;
+        // The rows come last. With them, a repeated restore would keep the files that it finds.
+        store.apply(self.state.to_changes()).map_err(Error::other)?;
         Ok(store)
     }
 }

@@ -1,11 +1,30 @@
 //! Errors of the store. Each message names the file and says what helps.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use weave_state_files::identity::IdentityError;
 
 /// An error of redb, of the file system or of a row, or a check of the store that has failed.
 type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// The parts of the store's format. Each has its own version numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FormatLayer {
+    /// The formats of the rows.
+    Schema,
+    /// redb's file format.
+    File,
+}
+
+impl fmt::Display for FormatLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Schema => "schema",
+            Self::File => "file format",
+        })
+    }
+}
 
 /// Why the store cannot be opened, or a change cannot be saved.
 #[derive(Debug, thiserror::Error)]
@@ -32,13 +51,7 @@ pub enum StoreError {
         "the store {path} was written by a later version of weave ({layer} {found}, this version supports up to \
          {supported}): run that version or a later one; nothing was changed"
     )]
-    TooNew {
-        path: PathBuf,
-        /// What the numbers count: the schema of the rows, or redb's file format.
-        layer: &'static str,
-        found: u32,
-        supported: u32,
-    },
+    TooNew { path: PathBuf, layer: FormatLayer, found: u32, supported: u32 },
     #[error(
         "the store {path} is damaged: {reason}. Nothing was changed. Restore the file from a copy, or move it away \
          and start again: this node then joins as a new peer, and `weave rmpeer` on another node frees the \

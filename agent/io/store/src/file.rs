@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use redb::backends::InMemoryBackend;
 use redb::{Builder, Database, DatabaseError, StorageBackend, StorageError};
 
-use super::{FILE_NAME, Store, StoreError, migrations, table};
+use super::{FILE_NAME, FormatLayer, Store, StoreError, migrations, table};
 
 /// Maximum size of redb's cache. The agent reads the file only at the start, and a commit needs a few dozen
 /// pages.
@@ -222,7 +222,7 @@ fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, StoreError> {
     if let Some(version) = later_format(&bytes) {
         return Err(StoreError::TooNew {
             path: path.to_owned(),
-            layer: "file format",
+            layer: FormatLayer::File,
             found: version.into(),
             supported: REDB_VERSION.into(),
         });

@@ -55,7 +55,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
-pub use error::StoreError;
+pub use error::{FormatLayer, StoreError};
 pub use file::{Presence, files, is_in_use};
 pub use members::{SavedMembership, SavedRequest};
 pub use rows::Loaded;

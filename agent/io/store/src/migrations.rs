@@ -25,8 +25,8 @@ use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{Base, CheckpointState, ImportedEntry};
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 
-use super::StoreError;
 use super::table::{self, Changes, Table};
+use super::{FormatLayer, StoreError};
 
 /// The highest schema that this version reads and writes.
 pub(super) const SCHEMA: u32 = 3;
@@ -105,9 +105,12 @@ pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreErro
     match row.and_then(|(_, value)| serde_json::from_slice::<u32>(value).ok()) {
         None | Some(0) => Err(StoreError::damaged(path, "it does not say which schema it has")),
         Some(FIRST_SCHEMA..=SCHEMA) => Ok(()),
-        Some(found) => {
-            Err(StoreError::TooNew { path: path.to_owned(), layer: "schema", found, supported: SCHEMA })
-        }
+        Some(found) => Err(StoreError::TooNew {
+            path: path.to_owned(),
+            layer: FormatLayer::Schema,
+            found,
+            supported: SCHEMA,
+        }),
     }
 }
 

@@ -49,12 +49,15 @@ pub(super) fn write(database: &Database, changes: &Changes) -> Result<(), redb::
     // One fdatasync per commit is enough: see docs/adr/0005-redb.md.
     transaction.set_durability(Durability::Immediate)?;
     transaction.set_two_phase_commit(false);
-    // The changes are sorted by table, so each table is opened once.
-    let changes: Vec<_> = changes.iter().collect();
-    for rows in changes.chunk_by(|((table, _), _), ((next_table, _), _)| table == next_table) {
-        let ((table, _), _) = rows[0];
+
+    // Opening a table takes time, so each is opened once.
+    let mut by_table: BTreeMap<Table, Vec<_>> = BTreeMap::new();
+    for ((table, key), value) in changes {
+        by_table.entry(*table).or_default().push((key, value));
+    }
+    for (table, rows) in by_table {
         let mut table = transaction.open_table(table.definition())?;
-        for ((_, key), value) in rows {
+        for (key, value) in rows {
             match value {
                 Some(value) => table.insert(key.as_str(), value.as_slice())?,
                 None => table.remove(key.as_str())?,

@@ -1,4 +1,6 @@
 //! Writes changes to the store's file, and keeps them for another attempt if that fails.
+//!
+//! The writer also keeps the store's *schema* up to date: see [`migrations`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -101,6 +103,9 @@ impl Writer {
 
     /// Adds the rows that `op` changes, and the schema that they need.
     pub(super) fn add_changes(&mut self, changes: &mut Changes, op: StoreOp) -> Result<(), StoreError> {
+        if let StoreOp::Members(lists) = &op {
+            self.is_locked = members::is_locked(lists);
+        }
         if let Some(schema) = self.schema_after(&op) {
             changes.extend(migrations::schema_row(schema));
         }
@@ -108,13 +113,12 @@ impl Writer {
     }
 
     /// Returns the schema that the store needs after a change. `None` if the present one is enough.
-    fn schema_after(&mut self, op: &StoreOp) -> Option<u32> {
-        if let StoreOp::Members(lists) = op {
-            self.is_locked = members::is_locked(lists);
+    fn schema_after(&self, op: &StoreOp) -> Option<u32> {
+        if matches!(op, StoreOp::Members(_)) {
             return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
         }
-        let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return None };
-        if matches!(state.phase, IpamPhase::Checkpointed(_)) && !self.is_locked {
+        // The schema of a locked mesh allows checkpoints already.
+        if stores_checkpoint(op) && !self.is_locked {
             return Some(migrations::UNLOCKED_SCHEMA);
         }
         None
@@ -130,10 +134,15 @@ impl Writer {
             self.database = None;
         }
 
-        self.failure = self.try_write(path).err().map(WriteFailure::new);
-        match &self.failure {
-            None => Ok(()),
-            Some(failure) => Err(Arc::clone(&failure.error)),
+        match self.try_write(path) {
+            Ok(()) => {
+                self.failure = None;
+                Ok(())
+            }
+            Err(error) => {
+                let failure = self.failure.insert(WriteFailure::new(error));
+                Err(Arc::clone(&failure.error))
+            }
         }
     }
 
@@ -149,4 +158,10 @@ impl Writer {
         self.database = Some(database);
         Ok(())
     }
+}
+
+/// Returns whether `op` stores a ring with a checkpoint, which the first schema does not have.
+fn stores_checkpoint(op: &StoreOp) -> bool {
+    let StoreOp::Ipam(weave_ipam::StoreOp::PutState(state)) = op else { return false };
+    matches!(state.phase, IpamPhase::Checkpointed(_))
 }
