@@ -18,6 +18,9 @@ use tempfile::{Builder, NamedTempFile};
 /// How the name of a file begins while it is written. A crash can leave such a file behind.
 pub const TEMPORARY_PREFIX: &str = ".weave-tmp";
 
+/// Only the owner may use a socket, or a file that is still being written.
+const PRIVATE_MODE: u32 = 0o600;
+
 /// Writes a file, or replaces it. Its permissions are `mode`, regardless of the umask.
 ///
 /// # Errors
@@ -40,7 +43,8 @@ pub fn replace_with(
     persist(file, path).map(drop)
 }
 
-/// Like [`replace`], for content that a reboot makes useless. It does not wait for the disk, so a power failure can leave the file empty.
+/// Like [`replace`], for content that a reboot makes useless. It does not wait for the disk, so a power
+/// failure can leave the file empty.
 ///
 /// # Errors
 /// Returns an error if the directory does not exist or cannot be written to. Then the old file is unchanged.
@@ -55,7 +59,8 @@ fn write_temporary(
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<NamedTempFile> {
     // `tempfile_in` would put the random name into its error, so that each attempt would look like a new problem.
-    let create = |temporary: &Path| File::options().write(true).create_new(true).mode(0o600).open(temporary);
+    let create =
+        |temporary: &Path| File::options().write(true).create_new(true).mode(PRIVATE_MODE).open(temporary);
     let mut file = Builder::new().prefix(TEMPORARY_PREFIX).make_in(directory(path), create)?;
     write(file.as_file_mut())?;
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
@@ -77,7 +82,7 @@ pub fn replace_with_link(path: &Path, target: &Path) -> io::Result<()> {
 /// Returns an error if the directory does not exist or cannot be written to.
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
     let socket = Builder::new().make_in(directory(path), |temporary| UnixListener::bind(temporary))?;
-    fs::set_permissions(socket.path(), Permissions::from_mode(0o600))?;
+    fs::set_permissions(socket.path(), Permissions::from_mode(PRIVATE_MODE))?;
     persist(socket, path)
 }
 
@@ -102,6 +107,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Renames a temporary file to `path` and waits for the disk. Returns its open file or socket.
 fn persist<T>(temporary: NamedTempFile<T>, path: &Path) -> io::Result<T> {
     let object = temporary.persist(path)?;
     File::open(directory(path))?.sync_all()?;

@@ -12,6 +12,8 @@ use std::path::Path;
 /// The name of the presence file in the run directory.
 pub const PRESENCE_FILE: &str = "agents";
 
+const FILE_MODE: u32 = 0o600;
+
 /// For how long a start counts, in the kernel's ticks of 10 ms. The kubelet waits up to five minutes between
 /// two starts.
 const START_LIFETIME_TICKS: u64 = 15 * 60 * 100;
@@ -31,22 +33,28 @@ impl Presence {
     /// Locks the file, and adds this process to it. The agent also runs without the file, so errors are
     /// ignored.
     pub fn enter(run_dir: &Path) -> Self {
-        let path = run_dir.join(PRESENCE_FILE);
-        let Ok(file) = File::options().read(true).append(true).create(true).mode(0o600).open(path) else {
-            return Self { file: None, killed_agents: 0 };
-        };
-        let is_first = file.try_lock().is_ok() && file.unlock().is_ok();
-        if file.lock_shared().is_err() {
-            return Self { file: None, killed_agents: 0 };
-        }
+        Self::try_enter(run_dir).unwrap_or(Self { file: None, killed_agents: 0 })
+    }
 
-        let earlier_starts = note_start(&file).unwrap_or_default();
-        let killed_agents = if is_first { earlier_starts } else { 0 };
-        Self { file: Some(file), killed_agents }
+    fn try_enter(run_dir: &Path) -> io::Result<Self> {
+        let path = run_dir.join(PRESENCE_FILE);
+        let file = File::options().read(true).append(true).create(true).mode(FILE_MODE).open(path)?;
+        // Only a file that no agent holds can be locked exclusively.
+        let is_alone = file.try_lock().is_ok() && file.unlock().is_ok();
+        file.lock_shared()?;
+
+        let killed_agents = match note_start(&file) {
+            Ok(Start::New { recent_starts }) if is_alone => recent_starts,
+            // The other starts may be those of running agents.
+            Ok(Start::New { .. } | Start::InPlace) => 0,
+            // The lock still shows that this agent runs.
+            Err(_) => 0,
+        };
+        Ok(Self { file: Some(file), killed_agents })
     }
 
     /// Returns how many agents were killed recently. It is 0 if another agent runs, and after a restart in
-    /// place.
+    /// place, in which the process executes its program again.
     pub const fn killed_agents(&self) -> usize {
         self.killed_agents
     }
@@ -54,22 +62,33 @@ impl Presence {
     /// Empties the file. Returns true if no other agent holds the lock.
     pub fn leave(self) -> bool {
         let Some(file) = self.file else { return true };
+        // If this fails, the next agent only counts this one as killed.
         let _ = file.set_len(0);
         file.unlock().is_ok() && file.try_lock().is_ok()
     }
 }
 
-/// Adds this process to the presence file. Returns the number of recent starts without an end, or `None` at a
-/// restart in place.
-fn note_start(mut file: &File) -> Option<usize> {
-    let own = start_time()?;
-    let noted = io::read_to_string(file).ok()?;
+/// What the presence file shows about this process.
+enum Start {
+    /// With the number of recent starts that have had no end.
+    New { recent_starts: usize },
+    /// The process has executed its program again, and is in the file already.
+    InPlace,
+}
+
+/// Adds this process to the presence file, unless it is there.
+fn note_start(mut file: &File) -> io::Result<Start> {
+    let own = start_time().ok_or_else(|| io::Error::other("the start time of this process is unknown"))?;
+    let noted = io::read_to_string(file)?;
+    // A line that is no number was not written by an agent.
     let starts: Vec<u64> = noted.lines().filter_map(|line| line.parse().ok()).collect();
     if starts.contains(&own) {
-        return None;
+        return Ok(Start::InPlace);
     }
-    writeln!(file, "{own}").ok()?;
-    Some(starts.iter().filter(|&&start| own.abs_diff(start) < START_LIFETIME_TICKS).count())
+
+    writeln!(file, "{own}")?;
+    let recent_starts = starts.iter().filter(|&&start| own.abs_diff(start) < START_LIFETIME_TICKS).count();
+    Ok(Start::New { recent_starts })
 }
 
 /// Returns the field `starttime` of proc_pid_stat(5), which stays when the process executes its program
