@@ -41,18 +41,13 @@ const LABELS: &str = "WEAVE_LABELS";
 /// Longest interface name in bytes: IFNAMSIZ without the final zero.
 const MAX_INTERFACE_NAME: usize = 15;
 
-impl Environment {
-    /// Parses the environment of this process. Returns `None` without CNI_COMMAND: an operator started the
-    /// program.
-    pub(crate) fn read() -> Option<Result<Self, crate::Failure>> {
-        let variables: Vec<_> = std::env::vars_os().collect();
-        let has_command = variables.iter().any(|(name, value)| name == "CNI_COMMAND" && !value.is_empty());
-        if !has_command {
-            return None;
-        }
-        Some(Self::parse(&variables).map_err(Into::into))
-    }
+/// Returns whether the variables name a verb. If not, an operator has started the program.
+pub(crate) fn has_command(variables: &[(OsString, OsString)]) -> bool {
+    !variable(variables, "CNI_COMMAND").is_empty()
+}
 
+impl Environment {
+    /// Returns an error if the verb is unknown, or a variable that it needs is missing or invalid.
     pub(crate) fn parse(variables: &[(OsString, OsString)]) -> Result<Self, CniError> {
         let command = variable(variables, "CNI_COMMAND");
         let Some(verb) = Verb::ALL.into_iter().find(|verb| verb.name() == command) else {
@@ -79,6 +74,7 @@ impl Environment {
 
     /// Returns the variables that another plugin needs to find the container.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, OsString)> {
+        // Joining fails for a directory with a colon. The other plugin then gets no CNI_PATH.
         let path = std::env::join_paths(&self.path).unwrap_or_default();
         let variables = [
             ("CNI_CONTAINERID", OsString::from(&self.key.container)),

@@ -31,56 +31,93 @@ mod result;
 mod verbs;
 mod version;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use weave_cni::{agent, netns};
 use weave_proto::local::cni::CniError;
 
 use crate::env::{Environment, Verb};
+use crate::netavark::Subcommand;
 use crate::version::{VERSIONS, Version};
 
 /// The JSON document that the shim prints on standard output. `None` for verbs without output.
 type ShimOutput = Option<Value>;
 
-fn main() -> ExitCode {
-    let mut arguments = std::env::args_os();
-    let program = arguments.next().unwrap_or_default();
-    let name = std::path::Path::new(&program).file_name().and_then(OsStr::to_str).unwrap_or_default();
-    if name == "portmap" {
-        print(&Failure::from(portmap::execute()).document());
-        return ExitCode::FAILURE;
-    }
+/// A CNI plugin that this program implements itself.
+#[derive(Debug, Clone, Copy)]
+enum Plugin {
+    WeaveNet,
+    WeaveIpam,
+    Loopback,
+}
 
-    let first = arguments.next().unwrap_or_default();
-    if first == "--version" || first == "-V" {
-        return print_line(concat!("weave-net ", env!("CARGO_PKG_VERSION")));
-    }
-    let netns = arguments.next().unwrap_or_default();
-    if let Some(exit) = netavark::run(&first.to_string_lossy(), netns.to_string_lossy().into_owned()) {
-        return exit;
-    }
+/// What the program's name and arguments ask for.
+enum Invocation {
+    Cni(Plugin),
+    Portmap,
+    Netavark { subcommand: Subcommand, netns: String },
+    Version,
+}
 
-    let Some(environment) = Environment::read() else { return print_usage() };
-    match environment.and_then(|environment| run(&environment, name)) {
-        Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(document)) => print(&document),
-        Err(failure) => {
-            print(&failure.document());
-            ExitCode::FAILURE
+impl Invocation {
+    fn parse(mut arguments: impl Iterator<Item = OsString>) -> Self {
+        let program = arguments.next().map(PathBuf::from);
+        let plugin = match program.as_deref().and_then(Path::file_name).and_then(OsStr::to_str) {
+            Some("portmap") => return Self::Portmap,
+            Some("weave-ipam") => Plugin::WeaveIpam,
+            Some("loopback") => Plugin::Loopback,
+            // The main plugin is installed under several names.
+            Some(_) | None => Plugin::WeaveNet,
+        };
+
+        // CNI runtimes pass no arguments.
+        let mut arguments = arguments.map(|argument| argument.to_string_lossy().into_owned());
+        let Some(first) = arguments.next() else { return Self::Cni(plugin) };
+        if matches!(first.as_str(), "--version" | "-V") {
+            return Self::Version;
+        }
+        match Subcommand::parse(&first) {
+            // As with CNI_NETNS, a missing path is an empty one.
+            Some(subcommand) => Self::Netavark { subcommand, netns: arguments.next().unwrap_or_default() },
+            None => Self::Cni(plugin),
         }
     }
 }
 
-/// Performs the verb as the plugin with this name.
-fn run(environment: &Environment, name: &str) -> Result<ShimOutput, Failure> {
+fn main() -> ExitCode {
+    match Invocation::parse(std::env::args_os()) {
+        Invocation::Cni(plugin) => serve_runtime(plugin),
+        // This call returns only if the standard plugin cannot be started.
+        Invocation::Portmap => Failure::from(portmap::execute()).report(),
+        Invocation::Netavark { subcommand, netns } => netavark::run(subcommand, netns),
+        Invocation::Version => print_line(concat!("weave-net ", env!("CARGO_PKG_VERSION"))),
+    }
+}
+
+/// Performs the verb in the environment, and prints its result or its error.
+fn serve_runtime(plugin: Plugin) -> ExitCode {
+    let variables: Vec<_> = std::env::vars_os().collect();
+    if !env::has_command(&variables) {
+        return print_usage();
+    }
+    match run(plugin, &variables) {
+        Ok(None) => ExitCode::SUCCESS,
+        Ok(Some(document)) => print(&document),
+        Err(failure) => failure.report(),
+    }
+}
+
+fn run(plugin: Plugin, variables: &[(OsString, OsString)]) -> Result<ShimOutput, Failure> {
+    let environment = Environment::parse(variables)?;
     // The reference library does not read standard input for this verb either.
     if environment.verb == Verb::Version {
         let document = VersionDocument { cni_version: Version::NEWEST.text(), supported_versions: &VERSIONS };
-        return Ok(serde_json::to_value(document).ok());
+        return Ok(Some(json!(document)));
     }
 
     let input = conf::read_input()?;
@@ -91,10 +128,10 @@ fn run(environment: &Environment, name: &str) -> Result<ShimOutput, Failure> {
     }
 
     let version = conf.version.text();
-    let output = match name {
-        "weave-ipam" => ipam::run(environment, &conf),
-        "loopback" => loopback::run(environment, &conf),
-        _ => verbs::run(environment, &conf, &input),
+    let output = match plugin {
+        Plugin::WeaveNet => verbs::run(&environment, &conf, &input),
+        Plugin::WeaveIpam => ipam::run(&environment, &conf),
+        Plugin::Loopback => loopback::run(&environment, &conf),
     };
     output.map_err(|error| Failure { version, error })
 }
@@ -112,9 +149,11 @@ impl From<CniError> for Failure {
 }
 
 impl Failure {
-    fn document(&self) -> ErrorDocument<'_> {
+    /// Prints the error for the runtime.
+    fn report(&self) -> ExitCode {
         let CniError { code, msg, details } = &self.error;
-        ErrorDocument { cni_version: self.version, code: u32::from(*code), details, msg }
+        print(&ErrorDocument { cni_version: self.version, code: u32::from(*code), details, msg });
+        ExitCode::FAILURE
     }
 }
 

@@ -14,14 +14,15 @@ mod network;
 mod ports;
 mod status;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
 use crate::conf::{self, Conf};
-use crate::env::{Environment, Verb};
+use crate::env::{DNS_NAMES, Environment, Verb};
 use crate::result::CniResult;
 use crate::{print, verbs};
 use network::Network;
@@ -75,27 +76,57 @@ struct ErrorDocument {
     error: String,
 }
 
-/// Performs a subcommand. Returns `None` if it is none of netavark's.
-pub(crate) fn run(subcommand: &str, netns: String) -> Option<ExitCode> {
-    let result = match subcommand {
-        "info" => Ok(print(&Info { api_version: API_VERSION, version: env!("CARGO_PKG_VERSION") })),
-        "create" => read_input().and_then(Network::create).map(|network| print(&network)),
-        "setup" => read_input().and_then(|container| setup(&container, netns)).map(|status| print(&status)),
-        "teardown" => {
-            read_input().and_then(|container| teardown(&container, netns)).map(|()| ExitCode::SUCCESS)
-        }
-        _ => return None,
-    };
-    match result {
-        Ok(exit) => Some(exit),
-        Err(error) => {
-            print(&ErrorDocument { error: error.to_string() });
-            Some(ExitCode::FAILURE)
+/// The first argument of a call by netavark.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Subcommand {
+    Info,
+    Create,
+    Setup,
+    Teardown,
+}
+
+impl Subcommand {
+    pub(crate) fn parse(argument: &str) -> Option<Self> {
+        match argument {
+            "info" => Some(Self::Info),
+            "create" => Some(Self::Create),
+            "setup" => Some(Self::Setup),
+            "teardown" => Some(Self::Teardown),
+            _ => None,
         }
     }
 }
 
-fn read_input<T: for<'a> Deserialize<'a>>() -> Result<T, CniError> {
+/// Performs a subcommand, and prints its output or its error.
+pub(crate) fn run(subcommand: Subcommand, netns: String) -> ExitCode {
+    match perform(subcommand, netns) {
+        Ok(exit) => exit,
+        Err(error) => {
+            print(&ErrorDocument { error: error.to_string() });
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn perform(subcommand: Subcommand, netns: String) -> Result<ExitCode, CniError> {
+    match subcommand {
+        Subcommand::Info => Ok(print(&Info { api_version: API_VERSION, version: env!("CARGO_PKG_VERSION") })),
+        Subcommand::Create => {
+            let network: Network = read_input()?;
+            Ok(print(&network.create()?))
+        }
+        Subcommand::Setup => {
+            let status = setup(&read_input()?, netns)?;
+            Ok(print(&status))
+        }
+        Subcommand::Teardown => {
+            teardown(&read_input()?, netns)?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+fn read_input<T: DeserializeOwned>() -> Result<T, CniError> {
     serde_json::from_slice(&conf::read_input()?).map_err(|error| {
         CniError::new(ErrorCode::Decode, format!("cannot read the input of netavark: {error}"))
     })
@@ -141,25 +172,38 @@ fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
 fn environment(container: &Container, verb: Verb, netns: String) -> Environment {
     let interface = container.network_options.interface_name.clone();
     let key = AttachmentKey { container: container.container_id.clone(), interface };
+    let args = vec![(DNS_NAMES.to_owned(), container.dns_names().join(","))];
+    Environment { verb, key, netns, args, path: plugin_dirs() }
+}
 
+/// Returns the directories in which `portmap` is searched.
+fn plugin_dirs() -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
     // `weave setup-cni --bin-dir` installs this program where the node has its other plugins.
-    let program = std::env::current_exe().ok();
-    let own_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
-    let path = own_dir.into_iter().chain(PLUGIN_DIRS.map(PathBuf::from)).collect();
-
-    let mut names = Vec::from_iter(container.container_name.as_deref());
-    for alias in container.network_options.aliases.as_deref().unwrap_or_default() {
-        // DNS finds the short ID without an entry.
-        if container.container_id.get(..SHORT_ID_LEN) != Some(alias) {
-            names.push(alias);
-        }
+    if let Ok(program) = std::env::current_exe()
+        && let Some(own_dir) = program.parent()
+    {
+        dirs.push(own_dir.to_owned());
     }
-    Environment { verb, key, netns, args: vec![(crate::env::DNS_NAMES.to_owned(), names.join(","))], path }
+    dirs.extend(PLUGIN_DIRS.map(PathBuf::from));
+    dirs
 }
 
 impl Container {
     fn port_mappings(&self) -> &[PortMapping] {
         self.port_mappings.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the container's name and its aliases.
+    fn dns_names(&self) -> Vec<&str> {
+        let mut names = Vec::from_iter(self.container_name.as_deref());
+        for alias in self.network_options.aliases.as_deref().unwrap_or_default() {
+            // DNS finds the short ID without an entry.
+            if self.container_id.get(..SHORT_ID_LEN) != Some(alias) {
+                names.push(alias);
+            }
+        }
+        names
     }
 }
 

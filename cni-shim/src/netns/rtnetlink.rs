@@ -35,39 +35,56 @@ const FLAGS_OFFSET: usize = HEADERS - 2 * size_of::<u32>();
 /// The kernel's largest netlink datagram, in bytes.
 const MAX_REPLY: usize = 32 * 1024;
 
+/// What the kernel has replied to a request.
+enum Reply {
+    /// A whole message that describes the device.
+    Device(Vec<u8>),
+    Acknowledged,
+    NoSuchDevice,
+}
+
 /// Returns the MAC address of a device. `None` if it does not exist.
 pub(super) fn mac(socket: &OwnedFd, name: &str) -> io::Result<Option<[u8; 6]>> {
-    let reply = exchange(socket, &device_request(RTM_GETLINK, name))?;
-    Ok(device_mac(&reply))
+    let Some(device) = get_device(socket, name)? else { return Ok(None) };
+    Ok(device_mac(&device))
 }
 
 /// Returns whether a device exists and has `IFF_LOWER_UP`.
 pub(super) fn has_carrier(socket: &OwnedFd, name: &str) -> io::Result<bool> {
-    let reply = exchange(socket, &device_request(RTM_GETLINK, name))?;
-    let Some(flags) = read_bytes(&reply, FLAGS_OFFSET) else { return Ok(false) };
-    Ok(u32::from_ne_bytes(flags) & IFF_LOWER_UP != 0)
+    let Some(device) = get_device(socket, name)? else { return Ok(false) };
+    let flags = read_bytes(&device, FLAGS_OFFSET).map(u32::from_ne_bytes);
+    Ok(flags.is_some_and(|flags| flags & IFF_LOWER_UP != 0))
 }
 
 /// Sets a device up, if it exists.
 pub(super) fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    let mut request = device_request(RTM_SETLINK, name);
+    let mut request = device_request(RTM_SETLINK, NLM_F_REQUEST | NLM_F_ACK, name);
     // Set `ifi_flags`, and the same bit in `ifi_change`, the mask of the flags that change.
     request[FLAGS_OFFSET..HEADERS].copy_from_slice([IFF_UP.to_ne_bytes(); 2].as_flattened());
-    exchange(socket, &request).map(drop)
+    exchange(socket, &request)?;
+    Ok(())
 }
 
 /// Deletes a device, if it exists.
 pub(super) fn delete(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    exchange(socket, &device_request(RTM_DELLINK, name)).map(drop)
+    exchange(socket, &device_request(RTM_DELLINK, NLM_F_REQUEST | NLM_F_ACK, name))?;
+    Ok(())
+}
+
+/// Returns the message that describes a device. `None` if it does not exist.
+fn get_device(socket: &OwnedFd, name: &str) -> io::Result<Option<Vec<u8>>> {
+    match exchange(socket, &device_request(RTM_GETLINK, NLM_F_REQUEST, name))? {
+        Reply::Device(message) => Ok(Some(message)),
+        Reply::Acknowledged | Reply::NoSuchDevice => Ok(None),
+    }
 }
 
 /// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an
 /// attribute.
-fn device_request(kind: u16, name: &str) -> Vec<u8> {
+fn device_request(kind: u16, flags: u16, name: &str) -> Vec<u8> {
     // The name ends with a zero byte.
     let attribute = ATTRIBUTE_HEADER + name.len() + 1;
     let length = HEADERS + attribute.next_multiple_of(ATTRIBUTE_HEADER);
-    let flags = if kind == RTM_GETLINK { NLM_F_REQUEST } else { NLM_F_REQUEST | NLM_F_ACK };
 
     let mut message = Vec::with_capacity(length);
     message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
@@ -82,22 +99,22 @@ fn device_request(kind: u16, name: &str) -> Vec<u8> {
     message
 }
 
-/// Sends a request and returns the reply. The reply is empty if the device does not exist.
-fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
+/// Sends a request and waits for the reply.
+fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
     send(socket, request, SendFlags::empty())?;
     let mut reply = vec![0; MAX_REPLY];
     let (length, _) = recv(socket, reply.as_mut_slice(), RecvFlags::empty())?;
     reply.truncate(length);
     if read_u16(&reply, TYPE_OFFSET) != Some(NLMSG_ERROR) {
-        return Ok(reply);
+        return Ok(Reply::Device(reply));
     }
 
-    // A negated errno follows the header. 0 acknowledges the request.
-    let code = read_bytes(&reply, NLMSG_HDRLEN).map_or(0, i32::from_ne_bytes);
-    if code == 0 || -code == Errno::NODEV.raw_os_error() {
-        return Ok(Vec::new());
+    // A negated errno follows the header.
+    match read_bytes(&reply, NLMSG_HDRLEN).map(i32::from_ne_bytes) {
+        Some(0) | None => Ok(Reply::Acknowledged),
+        Some(code) if -code == Errno::NODEV.raw_os_error() => Ok(Reply::NoSuchDevice),
+        Some(code) => Err(io::Error::from_raw_os_error(-code)),
     }
-    Err(io::Error::from_raw_os_error(-code))
 }
 
 /// Returns the MAC address in a reply about a device.
