@@ -21,6 +21,7 @@ use weave_topology::{DialId, Reason, Target};
 
 use super::admission::{Admission, SourceAddress, Verdict};
 use super::attempt::{ConnectionAttempt, HandshakeGuard};
+use super::data::DataAttempt;
 use super::endpoint::{self, Protocol};
 use super::event::PeerEvent;
 use super::proxy::ProxySettings;
@@ -170,35 +171,29 @@ impl ConnectionManager {
 
     fn on_dial_tcp(&mut self, dial: DialId, target: Target) {
         let attempt = self.attempt(Protocol::Tcp);
-        let proxy = self.proxy.clone();
-        self.tasks.spawn(async move {
-            match dial_tcp(&target, &proxy, &attempt.trust).await {
-                Ok(TcpEndpoint { endpoint, carrier, addr }) => {
-                    carrier.run_beside(attempt.dial(dial, endpoint, addr, Some(target))).await
-                }
-                Err(reason) => attempt.shared.send(PeerEvent::DialFailed { dial, reason }).await,
-            }
-        });
+        self.tasks.spawn(dial_link_by_tcp(attempt, dial, target, self.proxy.clone()));
     }
 
     /// Dials a connection for pods' packets with the same protocol as the link with this address and key.
     fn on_dial_data(&mut self, addr: SocketAddr, key: PeerKey) {
-        let tcp_link =
-            lock(&self.shared.tcp_links).values().find(|link| link.addr == addr && link.key == key).cloned();
-        let protocol = if tcp_link.is_some() { Protocol::Tcp } else { Protocol::Udp };
+        let tcp_target = self.tcp_target_of_link(addr, key);
+        let protocol = if tcp_target.is_some() { Protocol::Tcp } else { Protocol::Udp };
         let Some(attempt) = self.attempt(protocol).for_data() else { return };
 
-        let udp = self.endpoint.clone();
-        let proxy = self.proxy.clone();
-        self.tasks.spawn(async move {
-            let Some(tcp_link) = tcp_link else { return attempt.dial(&udp, addr, key).await };
-            match dial_tcp(&tcp_link.target, &proxy, &attempt.trust).await {
-                Ok(TcpEndpoint { endpoint, carrier, addr }) => {
-                    carrier.run_beside(attempt.dial(&endpoint, addr, key)).await
-                }
-                Err(reason) => attempt.report_failure(key, reason),
+        match tcp_target {
+            Some(target) => self.tasks.spawn(dial_data_by_tcp(attempt, key, target, self.proxy.clone())),
+            None => {
+                let endpoint = self.endpoint.clone();
+                self.tasks.spawn(async move { attempt.dial(&endpoint, addr, key).await });
             }
-        });
+        }
+    }
+
+    /// Returns the target of the link with this address and key, if this peer has dialled it by TCP.
+    fn tcp_target_of_link(&self, addr: SocketAddr, key: PeerKey) -> Option<Target> {
+        let tcp_links = lock(&self.shared.tcp_links);
+        let link = tcp_links.values().find(|link| link.addr == addr && link.key == key)?;
+        Some(link.target.clone())
     }
 
     fn attempt(&self, protocol: Protocol) -> ConnectionAttempt {
@@ -217,6 +212,26 @@ async fn accept_tcp(listener: Option<&TcpListener>) -> (TcpStream, SocketAddr) {
             Err(error) => tracing::debug!(%error, "cannot accept a TCP connection"),
         }
         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+    }
+}
+
+/// Dials a TCP target, and runs the link on that connection.
+async fn dial_link_by_tcp(attempt: ConnectionAttempt, dial: DialId, target: Target, proxy: ProxySettings) {
+    match dial_tcp(&target, &proxy, &attempt.trust).await {
+        Ok(TcpEndpoint { endpoint, carrier, addr }) => {
+            carrier.run_beside(attempt.dial(dial, endpoint, addr, Some(target))).await;
+        }
+        Err(reason) => attempt.shared.send(PeerEvent::DialFailed { dial, reason }).await,
+    }
+}
+
+/// Dials a TCP target, and carries the connection for pods' packets until it is closed.
+async fn dial_data_by_tcp(attempt: DataAttempt, key: PeerKey, target: Target, proxy: ProxySettings) {
+    match dial_tcp(&target, &proxy, &attempt.trust).await {
+        Ok(TcpEndpoint { endpoint, carrier, addr }) => {
+            carrier.run_beside(attempt.dial(&endpoint, addr, key)).await;
+        }
+        Err(reason) => attempt.report_failure(key, reason),
     }
 }
 

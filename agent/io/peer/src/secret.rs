@@ -118,16 +118,21 @@ impl Secrets {
     pub fn from_lines(text: &str, origin: &str) -> Result<Self, SecretError> {
         let mut texts = Zeroizing::new(Vec::new());
         let mut seen = BTreeSet::new();
-        // Trimming removes blanks, but keeps a byte order mark.
-        let lines = text.lines().map(str::trim);
-        for (index, line) in lines.clone().enumerate().filter(|(_, line)| !is_comment(line)) {
+        let mut has_marked_comment = false;
+        for (number, line) in (1..).zip(text.lines()) {
+            // Trimming removes blanks, but keeps a byte order mark.
+            let line = line.trim();
+            if is_comment(line) {
+                has_marked_comment |= line.starts_with(BOM);
+                continue;
+            }
             let is_new = seen.insert(line);
             if !is_new {
                 continue;
             }
             if line.len() > MAX_SECRET_LEN {
                 let origin = origin.to_owned();
-                return Err(SecretError::TooLong { origin, line: index + 1, len: line.len() });
+                return Err(SecretError::TooLong { origin, line: number, len: line.len() });
             }
             texts.push(line.to_owned());
         }
@@ -139,7 +144,6 @@ impl Secrets {
         if texts.len() > MAX_SECRETS {
             return Err(SecretError::TooMany { origin, count: texts.len() });
         }
-        let has_marked_comment = lines.filter(|line| is_comment(line)).any(|line| line.starts_with(BOM));
         Ok(Self { texts, source: Source::Lines { origin, has_marked_comment }, seed_file: None })
     }
 
@@ -166,9 +170,11 @@ impl Secrets {
 
     /// Returns true if both have a secret in common.
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.texts
-            .iter()
-            .any(|text| other.texts.iter().any(|other| without_mark(other) == without_mark(text)))
+        self.texts.iter().any(|text| other.contains(text))
+    }
+
+    fn contains(&self, secret: &str) -> bool {
+        self.texts.iter().any(|own| without_mark(own) == without_mark(secret))
     }
 
     /// Returns the secrets in the format of the file.

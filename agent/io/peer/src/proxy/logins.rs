@@ -39,12 +39,32 @@ pub struct ProxyLogins {
 #[derive(Debug, Clone, Copy)]
 enum LastLogin {
     Accepted(Instant),
-    /// `step` is the index in [`DELAYS`].
-    Refused {
-        at: Instant,
-        status: u16,
-        step: usize,
-    },
+    Refused(RefusedLogin),
+}
+
+/// The last of one or more refusals in a row.
+#[derive(Debug, Clone, Copy)]
+struct RefusedLogin {
+    at: Instant,
+    status: u16,
+    /// The index of its delay in [`DELAYS`].
+    step: usize,
+}
+
+impl RefusedLogin {
+    const fn delay(&self) -> Duration {
+        DELAYS[self.step]
+    }
+
+    fn delays_logins(&self) -> bool {
+        self.at.elapsed() < self.delay()
+    }
+
+    /// Returns the step of a further refusal.
+    fn next_step(&self) -> usize {
+        // A refusal during the delay is that of a concurrent login. The two count as one.
+        if self.delays_logins() { self.step } else { (self.step + 1).min(DELAYS.len() - 1) }
+    }
 }
 
 /// The results are no part of the settings that contain them.
@@ -65,8 +85,7 @@ impl ProxyLogins {
     ) -> Result<(u16, T), TunnelError> {
         let turn = self.turn.lock().await;
         self.check_delay()?;
-        let is_accepted =
-            matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME);
+        let is_accepted = self.was_recently_accepted();
 
         let mut login = pin!(async {
             let (status, stream) = request.await?;
@@ -86,17 +105,19 @@ impl ProxyLogins {
         login.await
     }
 
+    fn was_recently_accepted(&self) -> bool {
+        matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME)
+    }
+
     fn handle_status(&self, status: u16) {
         let mut last = lock(&self.last);
         let at = Instant::now();
         if is_refusal(status) {
             let step = match *last {
-                // Concurrent logins count as one.
-                Some(LastLogin::Refused { at, step, .. }) if at.elapsed() < DELAYS[step] => step,
-                Some(LastLogin::Refused { step, .. }) => step + 1,
+                Some(LastLogin::Refused(earlier)) => earlier.next_step(),
                 Some(LastLogin::Accepted(_)) | None => 0,
             };
-            *last = Some(LastLogin::Refused { at, status, step: step.min(DELAYS.len() - 1) });
+            *last = Some(LastLogin::Refused(RefusedLogin { at, status, step }));
         } else if SUCCESS.contains(&status) {
             *last = Some(LastLogin::Accepted(at));
         }
@@ -105,8 +126,8 @@ impl ProxyLogins {
     /// Returns an error during the delay after a refusal.
     fn check_delay(&self) -> Result<(), TunnelError> {
         match *lock(&self.last) {
-            Some(LastLogin::Refused { at, status, step }) if at.elapsed() < DELAYS[step] => {
-                Err(TunnelError::PasswordRefused { status, delay: DELAYS[step] })
+            Some(LastLogin::Refused(refusal)) if refusal.delays_logins() => {
+                Err(TunnelError::PasswordRefused { status: refusal.status, delay: refusal.delay() })
             }
             Some(_) | None => Ok(()),
         }
@@ -139,7 +160,7 @@ mod tests {
             let (first, second) = tokio::join!(login(407), login(407));
             assert_eq!((sent.take(), &first), (1, &second));
             assert!(first.unwrap_err().contains(&format!("waits {seconds} s")));
-            if let Some(LastLogin::Refused { at, .. }) = &mut *lock(&logins.last) {
+            if let Some(LastLogin::Refused(RefusedLogin { at, .. })) = &mut *lock(&logins.last) {
                 *at -= Duration::from_secs(seconds);
             }
         }
