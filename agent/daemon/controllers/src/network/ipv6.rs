@@ -34,8 +34,7 @@ pub struct Ipv6Gate {
     /// The last check of the kernel's settings. `None` until a range is wanted.
     kernel_check: Option<KernelCheck>,
     history: Ipv6History,
-    /// How packets to each range of the history are routed, other than this node's own.
-    other_ranges: BTreeMap<Cidr, OtherRange>,
+    other_ranges: OtherRanges,
 }
 
 /// The decision about the range of the last spec.
@@ -72,23 +71,51 @@ enum RouteCheck {
     Failed(Refusal),
 }
 
-/// How packets to a peer's other range, or to an earlier one, are routed. It is decided once per range,
-/// because each decision lists all routes of the node.
+/// The result of the search for routes of other programs that overlap a peer's other range, or an earlier
+/// one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OtherRange {
-    Unreachable,
+    Free,
     /// A route of another program overlaps the range. A peer's wrong prefix must not block that network.
     InUse,
+    /// The routes could not be listed.
+    Unknown,
 }
 
-impl OtherRange {
-    fn decide(names: &Names, range: Cidr) -> Self {
-        match overlap::find(names, range) {
-            Ok(Some(_)) => Self::InUse,
-            Ok(None) => Self::Unreachable,
-            // Only a known overlap spares a range, because packets to it leave unencrypted.
-            Err(_) => Self::Unreachable,
+/// Decides which ranges other than this node's own get an `unreachable` route. It keeps the result of each
+/// successful search, because a search lists all routes of the node.
+#[derive(Default)]
+struct OtherRanges(BTreeMap<Cidr, OtherRange>);
+
+impl OtherRanges {
+    /// Returns whether the range gets an `unreachable` route. Calls `find_overlap` unless an earlier call for
+    /// the range has succeeded.
+    fn must_block(
+        &mut self,
+        range: Cidr,
+        find_overlap: impl FnOnce() -> Result<Option<Overlap>, KernelError>,
+    ) -> bool {
+        let state = self.0.entry(range).or_insert(OtherRange::Unknown);
+        if *state == OtherRange::Unknown {
+            match find_overlap() {
+                Ok(Some(_)) => *state = OtherRange::InUse,
+                Ok(None) => *state = OtherRange::Free,
+                Err(error) => {
+                    tracing::debug!(%range, %error, "cannot check an IPv6 range for overlapping routes")
+                }
+            }
         }
+        // Only a known overlap spares a range, because packets to it leave unencrypted.
+        *state != OtherRange::InUse
+    }
+
+    /// Returns whether a search has failed, and must be retried.
+    fn needs_retry(&self) -> bool {
+        self.0.values().any(|state| *state == OtherRange::Unknown)
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&Cidr) -> bool) {
+        self.0.retain(|range, _| is_kept(range));
     }
 }
 
@@ -139,7 +166,7 @@ impl Ipv6Gate {
             free_range: None,
             policy_range: PolicyRange::Unsent,
             kernel_check: None,
-            other_ranges: BTreeMap::new(),
+            other_ranges: OtherRanges::default(),
         }
     }
 
@@ -234,15 +261,14 @@ impl Ipv6Gate {
             // an earlier range.
             None => others.retain(|range| of_peers.contains(range)),
         }
-        self.other_ranges.retain(|range, _| others.contains(range));
+        self.other_ranges.retain(|range| others.contains(range));
         if others.is_empty() || !self.accepts_routes() {
             return;
         }
 
         let names = spec.options.names;
         for range in others {
-            let routing = *self.other_ranges.entry(range).or_insert_with(|| OtherRange::decide(names, range));
-            if routing == OtherRange::Unreachable {
+            if self.other_ranges.must_block(range, || overlap::find(names, range)) {
                 spec.options.unreachable_ipv6.insert(range);
             }
         }
@@ -264,9 +290,10 @@ impl Ipv6Gate {
         self.notes.set(ProblemKind::EarlierIpv6Prefix, warning);
     }
 
-    /// Returns whether [`Self::admit`] may decide differently now.
+    /// Returns whether [`Self::admit`] or [`Self::block_other_ranges`] may decide differently now.
     pub(crate) fn is_outdated(&self) -> bool {
         matches!(self.admission, Admission::Refused { .. })
+            || self.other_ranges.needs_retry()
             || self.history.is_outdated(Instant::now())
             || self.kernel_check.as_ref().is_some_and(|check| check.is_outdated(&self.sysctl_root))
     }
@@ -293,4 +320,25 @@ fn narrow_paths(spec: &NodeSpec) -> Option<String> {
         "large IPv6 packets to {peer}{others} may be lost: the path carries {mtu} bytes, and IPv6 needs {IPV6_MIN_MTU}; raise \
          the MTU between the nodes, or allow sleeve (UDP 6785)"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_listing_blocks_the_range_until_a_retry_succeeds() {
+        let range: Cidr = "fd00:1::a20:0/108".parse().unwrap();
+        let overlap = Overlap { mesh_range: range, destination: range, device: None, table: 0 };
+        for (found, is_blocked) in [(Some(overlap), false), (None, true)] {
+            let mut ranges = OtherRanges::default();
+            let error = KernelError::Observe { what: "routes", error: io::ErrorKind::Interrupted.into() };
+            assert!(ranges.must_block(range, || Err(error)));
+            assert!(ranges.needs_retry());
+
+            assert_eq!(ranges.must_block(range, || Ok(found)), is_blocked);
+            assert!(!ranges.needs_retry());
+            assert_eq!(ranges.must_block(range, || panic!("the routes are listed again")), is_blocked);
+        }
+    }
 }
