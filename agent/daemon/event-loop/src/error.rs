@@ -15,6 +15,23 @@ pub enum EventLoopError {
     Stopping,
 }
 
+impl From<EventLoopError> for Failure {
+    fn from(error: EventLoopError) -> Self {
+        let code = match &error {
+            EventLoopError::NotStored(_) | EventLoopError::Stopping => FailureCode::Internal,
+            EventLoopError::Refused(
+                RequestError::NotReady { .. }
+                | RequestError::NoSpace { .. }
+                | RequestError::DuplicateIdentity(_),
+            ) => FailureCode::NotReady,
+            EventLoopError::Refused(RequestError::TimedOut { .. }) => FailureCode::TimedOut,
+            EventLoopError::Refused(RequestError::OwnsNothing(_)) => FailureCode::NotFound,
+            EventLoopError::Refused(_) => FailureCode::Refused,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 /// Returns the failure for an error that the caller cannot correct.
 pub fn internal(error: impl ToString) -> Failure {
     Failure::new(FailureCode::Internal, error.to_string())

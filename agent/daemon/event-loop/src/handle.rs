@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
 use weave_ipam::reclaim::RingSnapshot;
-use weave_ipam::{Answer, Request};
+use weave_ipam::{Allocation, Answer, Request};
 use weave_os::random::random_bytes;
-use weave_proto::local::control::Failure;
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{PeerKey, PeerName};
@@ -15,10 +14,12 @@ use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 use crate::error::{EventLoopError, internal};
-use crate::input::{CommitSender, Input, TargetOrigin};
+use crate::input::{CommitSender, EarlierTargets, Input, TargetOrigin, respond};
 
-/// Sends inputs to the event loop. Cheap to clone. Each request fails if the agent is stopping, and a change
-/// also if the disk cannot be written.
+/// Sends requests to the event loop. Cheap to clone.
+///
+/// A request fails with [`EventLoopError::Stopping`] if the event loop has ended. A request that waits for
+/// the disk fails with [`EventLoopError::NotStored`] if the disk cannot be written.
 #[derive(Debug, Clone)]
 pub struct EventLoopHandle {
     inputs: mpsc::Sender<Input>,
@@ -35,20 +36,8 @@ impl EventLoopHandle {
         self.call(|caller| Input::Request(request, caller)).await?
     }
 
-    /// Sends an input with a channel for its answer, and waits for the answer.
-    async fn call<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<T, EventLoopError> {
-        let (caller, answer) = oneshot::channel();
-        self.inputs.send(input(caller)).await.map_err(|_| EventLoopError::Stopping)?;
-        answer.await.map_err(|_| EventLoopError::Stopping)
-    }
-
-    /// Sends a change, and waits until it is on the disk.
-    async fn store(&self, input: impl FnOnce(CommitSender) -> Input) -> Result<(), Failure> {
-        self.call(input).await.map_err(internal)?.map_err(internal)
-    }
-
     /// Returns all allocations of this node.
-    pub async fn allocations(&self) -> Result<Vec<weave_ipam::Allocation>, EventLoopError> {
+    pub async fn allocations(&self) -> Result<Vec<Allocation>, EventLoopError> {
         self.call(Input::List).await
     }
 
@@ -60,51 +49,53 @@ impl EventLoopHandle {
 
     /// Calls `read` with the router, and returns its result. The event loop is blocked meanwhile.
     pub async fn read<T: Send + 'static>(&self, read: fn(&Router) -> T) -> Result<T, EventLoopError> {
-        self.call(|caller| Input::Read(Box::new(move |router| drop(caller.send(read(router)))))).await
+        self.call(|caller| Input::Read(Box::new(move |router| respond(caller, read(router))))).await
     }
 
     /// Like [`Self::read`], for a function that changes the router. Returns when the change is on the disk.
     pub async fn change<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut Router, Instant) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, EventLoopError> {
         let (caller, result) = oneshot::channel();
-        let change = Box::new(|router: &mut Router, now| drop(caller.send(change(router, now))));
-        self.store(|done| Input::Change(change, done)).await?;
-        result.await.map_err(internal)
+        let change = Box::new(|router: &mut Router, now| respond(caller, change(router, now)));
+        self.commit(|done| Input::Change(change, done)).await?;
+        result.await.map_err(|_| EventLoopError::Stopping)
     }
 
     /// Publishes the labels of this node's containers.
     pub async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
-        self.inputs.send(Input::Labels(labels)).await.map_err(|_| EventLoopError::Stopping)
+        self.send(Input::Labels(labels)).await
     }
 
-    /// Adds peers to connect to. With `replace`, removes all others. Returns when the change is on the disk.
-    pub async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.store(|done| Input::Connect { targets, replace, origin: TargetOrigin::Operator, done }).await
+    /// Adds peers to connect to. Returns when the change is on the disk.
+    pub async fn connect(&self, targets: Vec<Target>, earlier: EarlierTargets) -> Result<(), EventLoopError> {
+        self.commit(|done| Input::Connect { targets, earlier, origin: TargetOrigin::Operator, done }).await
     }
 
     /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh
     /// each dials only some.
-    pub async fn connect_nodes(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.store(|done| Input::Connect { targets, replace, origin: TargetOrigin::Cluster, done }).await
+    pub async fn connect_nodes(
+        &self,
+        targets: Vec<Target>,
+        earlier: EarlierTargets,
+    ) -> Result<(), EventLoopError> {
+        self.commit(|done| Input::Connect { targets, earlier, origin: TargetOrigin::Cluster, done }).await
     }
 
     /// Removes peers to connect to. Returns when the change is on the disk.
-    pub async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
-        self.store(|done| Input::Forget { targets, done }).await
+    pub async fn forget(&self, targets: Vec<Target>) -> Result<(), EventLoopError> {
+        self.commit(|done| Input::Forget { targets, done }).await
     }
 
     /// Replaces the keys that the Nodes of the cluster list.
     pub async fn set_node_keys(&self, keys: BTreeSet<PeerKey>) {
-        // Fails only if the agent is stopping.
-        let _ = self.inputs.send(Input::NodeKeys(keys)).await;
+        self.notify(Input::NodeKeys(keys)).await;
     }
 
     /// Replaces the owners that the status shows as deleted Nodes.
     pub async fn set_deleted_nodes(&self, peers: BTreeSet<PeerName>) {
-        // Fails only if the agent is stopping.
-        let _ = self.inputs.send(Input::DeletedNodes(peers)).await;
+        self.notify(Input::DeletedNodes(peers)).await;
     }
 
     /// Merges the cluster's roster of outside machines, and returns what to do about it. See
@@ -117,24 +108,47 @@ impl EventLoopHandle {
         self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
     }
 
-    /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Returns the
-    /// answer in JSON. Dropping the future cancels the work.
+    /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Dropping the
+    /// future cancels the work.
+    ///
+    /// Returns the answer in JSON, or the failure that the peer has sent. Local errors take the same form,
+    /// because the operator gets either.
     pub async fn ask(&self, peer: PeerName, query: &Query, timeout: Duration) -> QueryResult {
         let text = serde_json::to_string(query).map_err(internal)?;
         let id = QueryId(u64::from_ne_bytes(random_bytes()));
         let question = Question { id, peer, text, timeout, max_answer: query.max_answer() };
-        self.call(|caller| Input::Ask(question, caller)).await.map_err(internal)?
+        self.call(|caller| Input::Ask(question, caller)).await?
     }
 
     /// Sends the result of a query to the peer that has asked.
     pub async fn answer(&self, from: PeerName, id: QueryId, result: QueryResult) {
-        // Fails only if the agent is stopping.
-        let _ = self.inputs.send(Input::Answer { from, id, result }).await;
+        self.notify(Input::Answer { from, id, result }).await;
     }
 
     /// Asks the agent to stop, and returns at once.
     pub fn stop(&self) {
         // If the queue is full, the agent is stopping already.
         let _ = self.stop.try_send(());
+    }
+
+    async fn send(&self, input: Input) -> Result<(), EventLoopError> {
+        self.inputs.send(input).await.map_err(|_| EventLoopError::Stopping)
+    }
+
+    /// Sends an input that matters only to a running event loop, so its loss at the end is no error.
+    async fn notify(&self, input: Input) {
+        let _ = self.send(input).await;
+    }
+
+    /// Sends an input with a channel for its answer, and waits for the answer.
+    async fn call<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<T, EventLoopError> {
+        let (caller, answer) = oneshot::channel();
+        self.send(input(caller)).await?;
+        answer.await.map_err(|_| EventLoopError::Stopping)
+    }
+
+    /// Sends a change, and waits until it is on the disk.
+    async fn commit(&self, input: impl FnOnce(CommitSender) -> Input) -> Result<(), EventLoopError> {
+        self.call(input).await?
     }
 }

@@ -27,6 +27,12 @@ pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
 /// The channel that confirms that a change is on the disk, or says why it is not.
 pub type CommitSender = oneshot::Sender<Result<(), EventLoopError>>;
 
+/// Sends an answer to the caller of a request.
+pub(crate) fn respond<T>(caller: oneshot::Sender<T>, answer: T) {
+    // This fails only if the caller has cancelled the request, and so needs no answer.
+    let _ = caller.send(answer);
+}
+
 /// A function that changes the router.
 type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
 
@@ -39,6 +45,13 @@ pub enum TargetOrigin {
     Cluster,
 }
 
+/// What happens to the present targets when others are added.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EarlierTargets {
+    Keep,
+    Remove,
+}
+
 /// An input of the event loop.
 pub enum Input {
     /// A link was established. Its later events come through the queue of events.
@@ -48,13 +61,7 @@ pub enum Input {
     /// A request to the allocator.
     Request(Request, ReplySender),
     /// Adds peers to connect to.
-    Connect {
-        targets: Vec<Target>,
-        /// Removes all earlier targets.
-        replace: bool,
-        origin: TargetOrigin,
-        done: CommitSender,
-    },
+    Connect { targets: Vec<Target>, earlier: EarlierTargets, origin: TargetOrigin, done: CommitSender },
     /// The operator removes peers to connect to.
     Forget { targets: Vec<Target>, done: CommitSender },
     /// The fingerprints of the accepted cluster secrets.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   peers ─────────────────┐                              ┌─> store     (committed first)
-//!   CNI   ─┐   Input    ┌──v─────────┐ Effect ┌──────────┐├─> peers
+//!   CNI   ─┐   Input    ┌──v─────────┐ Batch  ┌──────────┐├─> peers
 //!   CLI   ─┼──────────> │ event loop │ ─────> │ executor │├─> kernel, data plane
 //!   DNS   ─┤            └────────────┘        └──────────┘├─> DNS
 //!   timer ─┘                │                             └─> replies to callers
@@ -20,12 +20,14 @@
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+mod effect;
 mod error;
 mod executor;
 mod handle;
 mod input;
 mod log;
 pub mod lookup;
+mod outputs;
 pub mod status_publisher;
 
 use std::collections::BTreeMap;
@@ -40,13 +42,14 @@ use weave_peer::PeerEvent;
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_reporting::recorder::recorder;
-use weave_router::{Output, QueryId, Router};
+use weave_router::{QueryId, Router};
 
+pub use effect::{Batch, QueryEvent};
 pub use error::{EventLoopError, internal};
-pub use executor::{Effect, Executor, QueryEvent, run_executor};
+pub use executor::{Executor, run_executor};
 pub use handle::EventLoopHandle;
-pub use input::{CommitSender, Inbox, Input, TargetOrigin};
-use input::{QuerySender, ReplySender};
+pub use input::{CommitSender, EarlierTargets, Inbox, Input, TargetOrigin};
+use input::{QuerySender, ReplySender, respond};
 
 /// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
@@ -61,7 +64,7 @@ pub type MembersReceiver = watch::Receiver<MembersView>;
 pub struct EventLoop {
     router: Router,
     inbox: Inbox,
-    effects: mpsc::Sender<Vec<Effect>>,
+    batches: mpsc::Sender<Batch>,
     pods: mpsc::Sender<PodAddress>,
     directory: watch::Sender<Directory>,
     allocations: watch::Sender<Vec<Allocation>>,
@@ -81,14 +84,14 @@ impl EventLoop {
     pub fn new(
         router: Router,
         inbox: Inbox,
-        effects: mpsc::Sender<Vec<Effect>>,
+        batches: mpsc::Sender<Batch>,
         pods: mpsc::Sender<PodAddress>,
         status: status_publisher::StatusPublisher,
     ) -> Self {
         Self {
             router,
             inbox,
-            effects,
+            batches,
             pods,
             directory: watch::Sender::default(),
             allocations: watch::Sender::default(),
@@ -127,9 +130,9 @@ impl EventLoop {
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time,
     /// because no caller gets an answer before the executor has carried out what it depends on.
     pub async fn run(mut self) {
-        let mut batch = Vec::with_capacity(INPUTS_PER_TURN);
+        let mut inputs = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
-            if self.send_effects(Vec::new()).await.is_err() {
+            if self.send_batch(Vec::new()).await.is_err() {
                 return;
             }
 
@@ -137,7 +140,7 @@ impl EventLoop {
             let mut event = None;
             let mut report = None;
             tokio::select! {
-                taken = self.inbox.inputs.recv_many(&mut batch, INPUTS_PER_TURN) => {
+                taken = self.inbox.inputs.recv_many(&mut inputs, INPUTS_PER_TURN) => {
                     if taken == 0 {
                         return;
                     }
@@ -153,7 +156,7 @@ impl EventLoop {
             let now = Instant::now();
             self.router.set_wall_clock(unix_time(), now);
             let mut changes = Vec::new();
-            for input in batch.drain(..) {
+            for input in inputs.drain(..) {
                 self.handle_input(input, &mut changes, now);
             }
             self.handle_messages(event, report, &mut changes, now);
@@ -163,7 +166,7 @@ impl EventLoop {
             }
             self.drop_cancelled(now);
 
-            if self.send_effects(changes).await.is_err() {
+            if self.send_batch(changes).await.is_err() {
                 return;
             }
             recorder().turns.observe(now.elapsed().as_secs_f64());
@@ -201,7 +204,7 @@ impl EventLoop {
 
     fn wake_at(&self) -> Option<Instant> {
         let router = self.router.poll_timeout().map(|(at, _)| at);
-        status_publisher::earliest(router, self.status.due())
+        earliest(router, self.status.due())
     }
 
     /// Handles an input. `changes` collects the callers that wait until their change is on the disk.
@@ -215,12 +218,12 @@ impl EventLoop {
                 self.callers.insert(id, caller);
                 self.router.handle_request(RequestId(id), request, now);
             }
-            Input::Connect { targets, replace, origin, done } => {
+            Input::Connect { targets, earlier, origin, done } => {
                 match origin {
                     TargetOrigin::Operator => self.router.insist(&targets),
                     TargetOrigin::Cluster => self.router.insist(&[]),
                 }
-                self.router.connect(targets, replace, now);
+                self.router.connect(targets, earlier == EarlierTargets::Remove, now);
                 changes.push(done);
             }
             Input::Forget { targets, done } => {
@@ -231,7 +234,7 @@ impl EventLoop {
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
             Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
             Input::Roster(stored, peers, caller) => {
-                drop(caller.send(self.router.sync_roster(stored.as_deref(), peers, now)));
+                respond(caller, self.router.sync_roster(stored.as_deref(), peers, now));
                 self.status.mark_changed();
             }
             Input::Ask(question, caller) => {
@@ -239,9 +242,8 @@ impl EventLoop {
                 self.router.ask(question, now);
             }
             Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
-            // Sending fails only if the caller has gone.
-            Input::List(caller) => drop(caller.send(self.router.ipam().allocations().cloned().collect())),
-            Input::Ring(caller) => drop(caller.send(self.router.ipam().ring_snapshot())),
+            Input::List(caller) => respond(caller, self.router.ipam().allocations().cloned().collect()),
+            Input::Ring(caller) => respond(caller, self.router.ipam().ring_snapshot()),
             Input::Entries(entries) => self.router.set_entries(entries, now),
             Input::Labels(labels) => self.router.set_labels(labels, now),
             Input::Read(read) => read(&self.router),
@@ -297,131 +299,12 @@ impl EventLoop {
             self.router.cancel_query(id, now);
         }
     }
-
-    /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the
-    /// status if it is due.
-    async fn send_effects(&mut self, changes: Vec<CommitSender>) -> Result<(), ExecutorGone> {
-        let mut effects = Vec::new();
-        while let Some(output) = self.router.poll_output() {
-            if let Output::Members(view) = &output {
-                self.status.set_members(view);
-            }
-            if let Some(effect) = self.dispatch(output) {
-                effects.push(effect);
-            }
-        }
-        effects.extend(changes.into_iter().map(Effect::Ack));
-
-        if effects.iter().any(Effect::is_store_change) {
-            self.publish_allocations();
-        }
-        self.update_status(&effects);
-
-        if effects.is_empty() {
-            return Ok(());
-        }
-        self.effects.send(effects).await.map_err(|_| ExecutorGone)
-    }
-
-    /// Publishes the status if that is due, or if the effects confirm a change: a caller that then reads the
-    /// status must see it.
-    fn update_status(&mut self, effects: &[Effect]) {
-        // Probes change only measurements ("figures"), such as round-trip times. These are published less
-        // often.
-        if effects.iter().any(|effect| !matches!(effect, Effect::Output(Output::Probe(_)))) {
-            self.status.mark_changed();
-        } else if !effects.is_empty() {
-            self.status.mark_figures_changed();
-        }
-
-        // A brief status need not show the change, because callers then request the complete one.
-        let must_show_change = !self.status.is_brief() && effects.iter().any(Effect::is_store_change);
-        let confirms_targets =
-            must_show_change && effects.iter().any(|effect| matches!(effect, Effect::Ack(_)));
-        let confirms_addresses =
-            must_show_change && effects.iter().any(|effect| matches!(effect, Effect::Reply(..)));
-        // The admin node's command reports that this node knows a list, so the status must have it by then.
-        let has_new_list = must_show_change
-            && effects.iter().any(|effect| matches!(effect, Effect::Output(Output::Members(_))));
-
-        // Only a whole update shows new targets. For addresses, a partial update is enough, and is cheaper.
-        if confirms_targets || has_new_list {
-            return self.status.publish(&self.router, Instant::now());
-        }
-        let has_published = self.status.publish_if_due(&self.router, Instant::now());
-        if confirms_addresses && !has_published {
-            self.status.publish_addresses(&self.router, Instant::now());
-        }
-    }
-
-    /// Carries out an output that concerns only the event loop. Returns any other as an effect for the
-    /// executor.
-    fn dispatch(&mut self, output: Output) -> Option<Effect> {
-        match output {
-            Output::Reply { request, result } => {
-                let caller = self.callers.remove(&request.0)?;
-                Some(Effect::Reply(caller, Box::new(result)))
-            }
-            Output::PodAddresses(pods) => {
-                // Sending fails if nothing enforces policies, or too many pods are new.
-                for pod in pods {
-                    drop(self.pods.try_send(pod));
-                }
-                None
-            }
-            Output::Listed(peer, listed) => {
-                self.directory.send_modify(|directory| {
-                    match listed {
-                        Some(listed) => directory.insert(peer, listed),
-                        None => directory.remove(&peer),
-                    };
-                });
-                None
-            }
-            Output::LabelsChanged => {
-                self.label_changes.send_replace(());
-                None
-            }
-            Output::QueryAnswered { id, result } => {
-                // Sending fails only if the caller has gone.
-                drop(self.asking.remove(&id)?.send(result));
-                None
-            }
-            Output::Lost(allocations) => {
-                log::lost(&allocations);
-                None
-            }
-            Output::Notify(notice) => {
-                log::notice(&notice);
-                // The status shows the same event.
-                self.status.mark_changed();
-                None
-            }
-            output @ (Output::Persist(_)
-            | Output::Hello(_)
-            | Output::Send { .. }
-            | Output::Dial { .. }
-            | Output::DialTcp { .. }
-            | Output::Punch(_)
-            | Output::Watch(..)
-            | Output::Resolve(_)
-            | Output::Close { .. }
-            | Output::Publish(_)
-            | Output::Members(_)
-            | Output::Probe(_)
-            | Output::Offer { .. }
-            | Output::UnlinkedPeers(_)
-            | Output::CloseSessions(_)
-            | Output::Handshake { .. }
-            | Output::Query { .. }
-            | Output::QueryEnded { .. }
-            | Output::Rejoin) => Some(Effect::Output(output)),
-        }
-    }
 }
 
-/// The executor has ended, so the event loop must end, too.
-struct ExecutorGone;
+/// Returns the earlier of two deadlines.
+fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    first.into_iter().chain(second).min()
+}
 
 async fn sleep_until(at: Option<Instant>) {
     match at {

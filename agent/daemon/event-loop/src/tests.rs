@@ -16,6 +16,7 @@ use weave_state_files::identity::{self, Identity};
 use weave_status::{StatusReceiver, complete_status};
 use weave_topology::{Direction, LinkId, LinkUp};
 
+use super::effect::Effect;
 use super::status_publisher::StaticStatus;
 use super::*;
 
@@ -55,7 +56,7 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
     inputs.try_send(Input::Request(Request::Allocate { key, port: None }, caller)).ok().unwrap();
     let mut batches = 0;
     let is_answer = |effect: &Effect| matches!(effect, Effect::Reply(_, result) if result.is_ok());
-    while !performed.recv().await.unwrap().iter().any(is_answer) {
+    while !performed.recv().await.unwrap().effects.iter().any(is_answer) {
         batches += 1;
     }
     assert!(batches <= MAX_BATCHES, "{batches} batches came before the answer");
@@ -168,7 +169,8 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
 
     inputs.send(Input::Peer(PeerEvent::LinkUp(Box::new(link)))).await.ok().unwrap();
     // The queue holds only the first of the two pods.
-    let (pods, number) = (vec![other.clone(), other.clone()], (member.uid(), 1));
+    let pods = vec![other.clone(), other.clone()];
+    let number = weave_proto::peer::AnnouncementNumber { uid: member.uid(), count: 1 };
     let signature = AnnouncementSignature { number, value: member.sign(&pods_text(&pods, number)).into() };
     let announcement = PodAnnouncement { src, dst: vec![me.name()], hops_left: 0, pods, signature };
     for message in
@@ -180,7 +182,7 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     assert!(announced.try_recv().is_err());
 
     let is_announcement = |effect: &Effect| {
-        let Effect::Output(Output::Send { message: Message::PodAddresses(sent), .. }) = effect else {
+        let Effect::Send { message: Message::PodAddresses(sent), .. } = effect else {
             return false;
         };
         sent.dst == [src] && sent.pods == [own.clone()]
@@ -191,7 +193,7 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
         assert!(Instant::now() < deadline, "the pod is not announced");
         let _ = attached.try_send(vec![own.clone()]);
         let batch = tokio::time::timeout(Duration::from_millis(20), performed.recv()).await;
-        if batch.is_ok_and(|batch| batch.unwrap().iter().any(is_announcement)) {
+        if batch.is_ok_and(|batch| batch.unwrap().effects.iter().any(is_announcement)) {
             break;
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{interval, sleep};
 use weave_cni_server::conflist;
-use weave_proto::local::control::Failure;
+use weave_event_loop::{EarlierTargets, EventLoopError};
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Target;
 
@@ -84,7 +84,7 @@ impl Cluster {
             if let Some(desired) = desired {
                 match send_targets(context, last_sent.as_ref(), &desired).await {
                     Ok(()) => last_sent = Some(desired),
-                    Err(failure) => tracing::debug!(%failure.message, "cannot update the targets"),
+                    Err(error) => tracing::debug!(failure.message = %error, "cannot update the targets"),
                 }
             }
             if cache.changed().await.is_err() {
@@ -168,16 +168,16 @@ async fn send_targets(
     context: &AgentContext,
     last_sent: Option<&BTreeSet<Target>>,
     desired: &BTreeSet<Target>,
-) -> Result<(), Failure> {
+) -> Result<(), EventLoopError> {
     let Some(last_sent) = last_sent else {
         let all = desired.iter().chain(&context.configured_peers).cloned().collect();
-        return context.event_loop.connect_nodes(all, true).await;
+        return context.event_loop.connect_nodes(all, EarlierTargets::Remove).await;
     };
     let new: Vec<_> = desired.difference(last_sent).cloned().collect();
     let mut gone: Vec<_> = last_sent.difference(desired).cloned().collect();
     gone.retain(|target| !context.configured_peers.contains(target));
     if !new.is_empty() {
-        context.event_loop.connect_nodes(new, false).await?;
+        context.event_loop.connect_nodes(new, EarlierTargets::Keep).await?;
     }
     if !gone.is_empty() {
         context.event_loop.forget(gone).await?;

@@ -12,8 +12,8 @@ use weave_controllers::flow_log::LogAccess;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_controllers::network::hidden::HiddenSetting;
-use weave_event_loop::{EventLoopError, EventLoopHandle, internal};
-use weave_ipam::{Answer, Request, RequestError};
+use weave_event_loop::{EarlierTargets, EventLoopError, EventLoopHandle, internal};
+use weave_ipam::{Answer, Request};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{ClusterState, Compiler};
 use weave_policy_advice::ProbePorts;
@@ -55,21 +55,22 @@ impl ControlAdapter {
     /// Requests the removal of a peer, possibly this one. Returns the peer that takes over its addresses, and
     /// their number.
     async fn remove(&self, request: Request) -> Result<(PeerName, u64), Failure> {
-        match self.event_loop.request(request).await {
-            Ok(Answer::Removed { heir, addresses }) => Ok((heir, addresses)),
-            Ok(other) => Err(internal(unexpected(&other))),
-            Err(error) => Err(Failure::new(failure_code(&error), error.to_string())),
-        }
+        let answer = self.event_loop.request(request).await?;
+        let Answer::Removed { heir, addresses } = answer else {
+            return Err(internal(unexpected(&answer)));
+        };
+        Ok((heir, addresses))
     }
 }
 
 impl Control for ControlAdapter {
     async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        self.event_loop.connect(targets, replace).await
+        let earlier = if replace { EarlierTargets::Remove } else { EarlierTargets::Keep };
+        Ok(self.event_loop.connect(targets, earlier).await?)
     }
 
     async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure> {
-        self.event_loop.forget(targets).await
+        Ok(self.event_loop.forget(targets).await?)
     }
 
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
@@ -119,7 +120,7 @@ impl Control for ControlAdapter {
 
         let mut status = self.status.clone();
         let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
-        let status = reported.map_err(|_| internal(EventLoopError::Stopping))?;
+        let status = reported.map_err(|_| EventLoopError::Stopping)?;
         if is_hidden && let Some(problem) = status.node.problems.first() {
             return Err(internal(format!("the setting is saved, but may have no effect yet: {problem}")));
         }
@@ -146,9 +147,9 @@ impl Control for ControlAdapter {
         })?;
 
         let mut status = self.status.clone();
-        let applied =
-            status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted).await;
-        applied.map(drop).map_err(|_| internal(EventLoopError::Stopping))
+        let applied = status.wait_for(|status| status.node.extra_addresses.contains(&address) == is_wanted);
+        applied.await.map_err(|_| EventLoopError::Stopping)?;
+        Ok(())
     }
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
@@ -200,17 +201,5 @@ impl Control for ControlAdapter {
     async fn shutdown(&self) -> Result<(), Failure> {
         self.event_loop.stop();
         Ok(())
-    }
-}
-
-fn failure_code(error: &EventLoopError) -> FailureCode {
-    match error {
-        EventLoopError::NotStored(_) | EventLoopError::Stopping => FailureCode::Internal,
-        EventLoopError::Refused(
-            RequestError::NotReady { .. } | RequestError::NoSpace { .. } | RequestError::DuplicateIdentity(_),
-        ) => FailureCode::NotReady,
-        EventLoopError::Refused(RequestError::TimedOut { .. }) => FailureCode::TimedOut,
-        EventLoopError::Refused(RequestError::OwnsNothing(_)) => FailureCode::NotFound,
-        EventLoopError::Refused(_) => FailureCode::Refused,
     }
 }

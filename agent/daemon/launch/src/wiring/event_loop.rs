@@ -9,7 +9,7 @@ use weave_api::queries::Responder;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
-use weave_event_loop::{Effect, EventLoop, Executor, run_executor};
+use weave_event_loop::{Batch, EventLoop, Executor, run_executor};
 use weave_members::MembersView;
 use weave_peer::{MeshTrust, PeerNet};
 use weave_proto::peer::Hello;
@@ -22,7 +22,7 @@ use crate::agent::EXECUTOR;
 /// The event loop, and the channels of its executor.
 pub(super) struct Core {
     pub(super) event_loop: EventLoop,
-    pub(super) effects: mpsc::Receiver<Vec<Effect>>,
+    pub(super) effects: mpsc::Receiver<Batch>,
     pub(super) hello: watch::Sender<Hello>,
     pub(super) members: watch::Sender<MembersView>,
     pub(super) snapshots: watch::Sender<Option<NodeSnapshot>>,

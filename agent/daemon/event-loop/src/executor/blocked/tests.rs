@@ -1,11 +1,17 @@
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use weave_peer::{PeerEvent, Secrets, Settings};
+use tokio::sync::watch;
+use weave_members::MembersView;
+use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_proto::PeerUid;
+use weave_proto::peer::Hello;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};
 use weave_proto::peer::member_exchange::Inventory;
+use weave_reporting::notes::Notes;
 use weave_state_files::identity::{Identity, Machine};
+use weave_store::Store;
 
 use super::*;
 
@@ -45,23 +51,23 @@ async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
     };
     let universe = "10.32.0.0/12".parse().unwrap();
     let state = IpamState { universe, phase: IpamPhase::Electing(BTreeMap::new()) };
-    let (mut blocked, mut lookups) = (None, task::TaskGroup::new("resolve"));
-    executor.block(&mut blocked, "no space left".to_owned());
+    let mut blocked = Blocked::default();
+    let mut tasks = TaskGroup::new("resolve");
+    blocked.note_failure(&executor, "no space left".to_owned());
     let (closed, state) = (LinkId(up.link.0 + 1), Message::Ipam(Box::new(state)));
     for (link, message) in [(up.link, Message::Donations(Vec::new())), (closed, state)] {
-        let effect = Effect::Output(Output::Send { link, message });
-        executor.perform_blocked(effect, blocked.as_mut().unwrap(), &mut lookups);
+        blocked.perform(&executor, Effect::Send { link, message }, &mut tasks);
     }
-    executor.block(&mut blocked, "no space left".to_owned());
-    assert_eq!(blocked.unwrap().messages.into_keys().collect::<Vec<_>>(), [up.link]);
+    blocked.note_failure(&executor, "no space left".to_owned());
+    assert_eq!(blocked.delayed_messages.into_keys().collect::<Vec<_>>(), [up.link]);
 
     let mut blocked = Blocked::default();
     for decisions in [0, 1] {
         let view = MembersView { decisions, ..MembersView::default() };
         let message = Message::Members(MembersMessage::Inventory(Inventory::default()));
-        for output in [Output::Members(view), Output::Send { link: up.link, message }] {
-            executor.perform_blocked(Effect::Output(output), &mut blocked, &mut lookups);
+        for effect in [Effect::PublishMembers(view), Effect::Send { link: up.link, message }] {
+            blocked.perform(&executor, effect, &mut tasks);
         }
-        assert_eq!(blocked.messages.is_empty(), decisions == 0);
+        assert_eq!(blocked.delayed_messages.is_empty(), decisions == 0);
     }
 }
