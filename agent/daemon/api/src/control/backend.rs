@@ -6,7 +6,7 @@ use std::time::Duration;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
-use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
+use weave_proto::local::control::{Failure, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::migration::MigrationStatus;
@@ -34,12 +34,7 @@ pub trait Control {
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure>;
 
     /// Changes the member list of a locked mesh, or its admin key.
-    async fn members(&self, _request: MembersRequest) -> Result<MembersAnswer, Failure> {
-        Err(Failure::new(
-            FailureCode::NotReady,
-            "the agent is not in a mesh yet: `weave status` says what it waits for",
-        ))
-    }
+    async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure>;
 
     /// Closes the node's own address to containers, or opens it.
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure>;
@@ -55,9 +50,7 @@ pub trait Control {
     async fn workloads(&self, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), Failure>;
 
     /// Returns the addresses that this node's pods have got for domain names.
-    async fn resolved(&self) -> Resolved {
-        Resolved::new()
-    }
+    async fn resolved(&self) -> Resolved;
 
     /// Reads or changes DNS names.
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure>;

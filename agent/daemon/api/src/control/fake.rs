@@ -18,6 +18,7 @@ use weave_proto::peer::members::SeenStamps;
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::Target;
 use weave_status::answers::list_progress::ListProgress;
+use weave_status::answers::policies::Resolved;
 use weave_status::applied::Applied;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
@@ -31,6 +32,7 @@ pub const ADMIN_KEY: &str = "first line\nsecond line\n";
 pub struct FakeAgent {
     status: Arc<watch::Sender<StatusSnapshot>>,
     requests: Arc<Mutex<Vec<String>>>,
+    /// Whether a recorded request gets no answer.
     hangs: bool,
     silent_peer: Arc<Mutex<Option<PeerName>>>,
     policies: Option<ClusterState>,
@@ -101,6 +103,34 @@ impl FakeAgent {
         self.requests.lock().unwrap().clone()
     }
 
+    fn is_reachable(&self, peer: PeerName) -> bool {
+        self.status.borrow().router.peers.iter().any(|known| known.name == peer && known.reachable)
+    }
+
+    /// Returns the answer of a reachable peer. Unless tests need more, it has only the peer's name.
+    fn answer(&self, peer: PeerName, query: &Query) -> serde_json::Value {
+        match (query, &self.flows) {
+            (Query::Check { peers, only }, _) => {
+                let tests_all_others = only.is_empty() || only.contains(&peer);
+                let tested = if tests_all_others { peers.len() - 1 } else { only.len() };
+                let firewall = Some(FirewallCheck::default());
+                serde_json::to_value(CheckReport { tested, firewall, ..CheckReport::default() }).unwrap()
+            }
+            (Query::Rollout {}, _) => {
+                let progress = ListProgress {
+                    admin_key: PeerKey([0; 32]),
+                    seen: SeenStamps::default(),
+                    applied: Applied::Yes,
+                    is_unsaved: false,
+                };
+                serde_json::to_value(progress).unwrap()
+            }
+            (Query::Flows(_), Some(flows)) => flows.clone(),
+            _ => serde_json::json!({ "name": peer }),
+        }
+    }
+
+    /// Records a request. A hanging agent never returns from here.
     async fn record(&self, line: String) {
         self.requests.lock().unwrap().push(line);
         if self.hangs {
@@ -131,12 +161,11 @@ impl Control for FakeAgent {
 
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure> {
         self.record(format!("remove {peer}")).await;
-        let status = self.status.borrow().clone();
-        let is_reachable = status.router.peers.iter().any(|known| known.name == peer && known.reachable);
-        if is_reachable {
+        if self.is_reachable(peer) {
             let error = weave_ipam::RequestError::StillAlive(peer);
             return Err(Failure::new(FailureCode::Refused, error.to_string()));
         }
+        let status = self.status.borrow();
         let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
         Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
     }
@@ -159,20 +188,9 @@ impl Control for FakeAgent {
             return Ok(MembersAnswer::Key(SecretText(ADMIN_KEY.to_owned())));
         }
         self.record(format!("members {}", serde_json::to_string(&request).unwrap())).await;
-        self.change_list(|list| {
-            list.locked |= matches!(request, MembersRequest::Lock { .. });
-            if let MembersRequest::Cancel { invitation } = &request {
-                list.invitations.iter_mut().find(|listed| listed.id == *invitation).unwrap().state =
-                    InvitationState::Cancelled;
-            }
-            if let MembersRequest::Revoke { peers, .. } = &request {
-                let revoked = list.members.extract_if(.., |member| peers.contains(&member.name));
-                list.revoked.extend(
-                    revoked.map(|member| RevokedStatus { name: member.name, nickname: member.nickname }),
-                );
-            }
-        });
-        Ok(MembersAnswer::Changed(Box::new(self.status.borrow().membership.as_deref().unwrap().clone())))
+        self.change_list(|list| apply_to_list(list, &request));
+        let list = self.status.borrow().membership.as_deref().unwrap().clone();
+        Ok(MembersAnswer::Changed(Box::new(list)))
     }
 
     async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
@@ -194,21 +212,29 @@ impl Control for FakeAgent {
         Ok((self.policies().await?, ProbePorts::new()))
     }
 
+    async fn resolved(&self) -> Resolved {
+        Resolved::new()
+    }
+
     async fn dns(&self, request: DnsRequest) -> Result<DnsStatus, Failure> {
         self.record(format!("dns {}", serde_json::to_string(&request).unwrap())).await;
         let status = self.status.borrow();
-        let names = [("db", 2, Some("4f2a9c81d3e7")), ("printer", 7, None), ("web", 3, Some("b71e05c9aa42"))];
-        let names = names.map(|(name, last, container): (&str, u8, Option<&str>)| NameStatus {
+        let entry = |name: &str, address: [u8; 4], container: Option<&str>| NameStatus {
             name: name.to_owned(),
-            address: if container.is_some() { [10, 32, 0, last] } else { [192, 0, 2, last] }.into(),
+            address: address.into(),
             container: container.map(str::to_owned),
             peer: status.name,
-        });
+        };
+        let names = vec![
+            entry("db", [10, 32, 0, 2], Some("4f2a9c81d3e7")),
+            entry("printer", [192, 0, 2, 7], None),
+            entry("web", [10, 32, 0, 3], Some("b71e05c9aa42")),
+        ];
         Ok(DnsStatus {
             unchanged: false,
             domain: Some("weave.local".to_owned()),
             address: status.node.address,
-            names: names.into(),
+            names,
         })
     }
 
@@ -232,16 +258,13 @@ impl Control for FakeAgent {
     }
 
     async fn migration(&self) -> Result<MigrationStatus, Failure> {
-        let node = |(name, is_labelled, old_pods, new_pods): (&str, _, _, _)| MigratingNode {
-            other_pods: 0,
-            name: name.to_owned(),
-            is_ready: true,
-            is_labelled,
-            old_pods,
-            new_pods,
-        };
-        let nodes =
-            [("node1", true, 0, 9), ("node2", false, 14, 0), ("node3", false, 11, 0)].map(node).into();
+        let ready =
+            |name: &str| MigratingNode { name: name.to_owned(), is_ready: true, ..MigratingNode::default() };
+        let nodes = vec![
+            MigratingNode { is_labelled: true, new_pods: 9, ..ready("node1") },
+            MigratingNode { old_pods: 14, ..ready("node2") },
+            MigratingNode { old_pods: 11, ..ready("node3") },
+        ];
         Ok(MigrationStatus { from: "flannel".parse().unwrap(), nodes, obstacle: None, warning: None })
     }
 
@@ -253,42 +276,33 @@ impl Control for FakeAgent {
         // The query of a check names many peers.
         let text = if let Query::Check { .. } = query { "Check".to_owned() } else { format!("{query:?}") };
         self.record(format!("ask {peer} {text}")).await;
-        let status = self.status.borrow().clone();
         let is_silent = *self.silent_peer.lock().unwrap() == Some(peer);
-        if !is_silent && status.router.peers.iter().any(|known| known.name == peer && known.reachable) {
-            if let Query::Check { peers, only } = query {
-                let tested =
-                    if only.is_empty() || only.contains(&peer) { peers.len() - 1 } else { only.len() };
-                let report = CheckReport {
-                    tested,
-                    firewall: Some(FirewallCheck::default()),
-                    ..CheckReport::default()
-                };
-                return Ok(serde_json::to_value(report).unwrap());
-            }
-            if let Query::Rollout {} = query {
-                let progress = ListProgress {
-                    admin_key: PeerKey([0; 32]),
-                    seen: SeenStamps::default(),
-                    applied: Applied::Yes,
-                    is_unsaved: false,
-                };
-                return Ok(serde_json::to_value(progress).unwrap());
-            }
-            if let (Query::Flows(_), Some(flows)) = (query, &self.flows) {
-                return Ok(flows.clone());
-            }
-            Ok(serde_json::json!({ "name": peer }))
-        } else {
-            Err(Failure::new(FailureCode::Unreachable, "no link"))
+        if is_silent || !self.is_reachable(peer) {
+            return Err(Failure::new(FailureCode::Unreachable, "no link"));
         }
+        Ok(self.answer(peer, query))
     }
 
     async fn shutdown(&self) -> Result<(), Failure> {
         self.record("shutdown".to_owned()).await;
         if let Some(end) = self.end.lock().unwrap().take() {
+            // The test may have ended already.
             let _ = end.send(());
         }
         Ok(())
+    }
+}
+
+/// Applies the requests whose effect tests check. All others are only recorded.
+fn apply_to_list(list: &mut MembershipStatus, request: &MembersRequest) {
+    if let MembersRequest::Lock { .. } = request {
+        list.locked = true;
+    } else if let MembersRequest::Cancel { invitation } = request {
+        let listed = list.invitations.iter_mut().find(|listed| listed.id == *invitation).unwrap();
+        listed.state = InvitationState::Cancelled;
+    } else if let MembersRequest::Revoke { peers, .. } = request {
+        for member in list.members.extract_if(.., |member| peers.contains(&member.name)) {
+            list.revoked.push(RevokedStatus { name: member.name, nickname: member.nickname });
+        }
     }
 }

@@ -9,8 +9,10 @@ use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
+use weave_status::answers::policies::Resolved;
 use weave_topology::Target;
 
 /// Answers the command line until the agent has joined.
@@ -44,6 +46,11 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
+    async fn members(&self, _: MembersRequest) -> Result<MembersAnswer, Failure> {
+        let message = "the agent is not in a mesh yet: `weave status` says what it waits for";
+        Err(Failure::new(FailureCode::NotReady, message))
+    }
+
     async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
         Err(Self::failure())
     }
@@ -58,6 +65,11 @@ impl Control for NotJoined {
 
     async fn workloads(&self, _: &[String]) -> Result<(ClusterState, ProbePorts), Failure> {
         Err(Self::failure())
+    }
+
+    /// No pod has resolved a name through this agent yet.
+    async fn resolved(&self) -> Resolved {
+        Resolved::new()
     }
 
     async fn dns(&self, _: DnsRequest) -> Result<DnsStatus, Failure> {
