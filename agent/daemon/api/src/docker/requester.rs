@@ -51,17 +51,21 @@ impl RequesterSearch {
             return None;
         }
 
+        let engine = engine?;
         let is_short = lock(&self.short_searches_until).is_some_and(|end| Instant::now() < end);
         let limit = if is_short { SHORT_SEARCH_TIMEOUT } else { SEARCH_TIMEOUT };
-        let found = timeout(limit, only_locked_container(engine?, candidates)).await;
-        if found.is_err() {
+        let Ok(found) = timeout(limit, only_locked_container(engine, candidates)).await else {
             *lock(&self.short_searches_until) = Some(Instant::now() + SHORT_SEARCH_PERIOD);
-        }
-        found.ok()?
+            return None;
+        };
+        found
     }
 }
 
 /// Returns the name of the one container that Docker does not describe, if it is one of `candidates`.
+///
+/// Any error of Docker ends the search without a result. The container then gets a new address, and still
+/// starts.
 async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {
     let list = get_json(engine, "/containers/json?all=1").await.ok()?;
     let list: Vec<ListedContainer> = serde_json::from_value(list).ok()?;
@@ -71,6 +75,7 @@ async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> 
         undescribed.insert(listed.id.as_deref()?, listed.own_names().next().unwrap_or_default());
     }
 
+    // The candidates sort last, and so are asked first. Once all of them are described, the search can end.
     let mut unasked: Vec<_> = undescribed.keys().copied().collect();
     unasked.sort_by_key(|id| candidates.contains(undescribed[id]));
     let mut requests = FuturesUnordered::new();

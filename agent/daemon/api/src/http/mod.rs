@@ -9,6 +9,8 @@
 //! most [`listener::MAX_CONNECTIONS`], and [`listener::REQUEST_TIMEOUT`] and [`listener::IDLE_TIMEOUT`] close slow ones, so
 //! clients cannot use up the agent's memory or file descriptors. The tasks may be cancelled at any moment.
 
+mod addresses;
+mod filters;
 mod listener;
 mod map;
 pub mod metrics;

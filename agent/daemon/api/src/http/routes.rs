@@ -1,24 +1,23 @@
 //! The HTTP paths and their answers.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Path, Query, Request, State};
-use axum::http::header::{ACCEPT, ALLOW, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
-use axum::http::{HeaderMap, Method, StatusCode};
-use axum::middleware::{self, Next};
+use axum::extract::{Query, Request, State};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use weave_proto::local::status::Status;
-use weave_status::containers::is_called;
 use weave_status::render::{self, View};
 use weave_status::{StatusReceiver, StatusSnapshot, complete_status, selection};
 
+use super::filters::{refuse_changes, require_local_host};
 use super::map::{self, MapSource};
 use super::response::{json_response, plain};
-use super::{metrics, page};
+use super::{addresses, metrics, page};
 
 /// Maximum time that `/ring` waits. Less than [`super::listener::IDLE_TIMEOUT`].
 const RING_TIMEOUT: Duration = Duration::from_secs(50);
@@ -48,8 +47,8 @@ pub(super) fn status(receiver: StatusReceiver, map_source: MapSource) -> Router 
         .route("/ui/health", get(map::health).with_state((map_source.clone(), receiver.clone())))
         .route("/ui/containers", get(map::containers).with_state(map_source.clone()))
         .route("/ui/flows", get(map::flows).with_state(map_source))
-        .route("/ip", get(addresses))
-        .route("/ip/{container}", get(addresses_of))
+        .route("/ip", get(addresses::list))
+        .route("/ip/{container}", get(addresses::of_container))
         .route("/ring", get(ring))
         .route("/healthz", get(health))
         .route("/readyz", get(readiness))
@@ -67,47 +66,6 @@ pub(super) fn metrics_only(receiver: StatusReceiver) -> Router {
         .fallback(|request: Request| async move { unknown(&request, "/metrics: for Prometheus\n") })
         .layer(middleware::from_fn(refuse_changes))
         .with_state(receiver)
-}
-
-async fn refuse_changes(request: Request, next: Next) -> Response {
-    if matches!(*request.method(), Method::GET | Method::HEAD) {
-        return next.run(request).await;
-    }
-    let message = "this server is read-only; make changes with the command line, as root: `weave connect`, \
-                   `weave forget`, `weave rmpeer`, `weave reset`\n";
-    let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, message.to_owned());
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-    response
-}
-
-/// Refuses a request that names a host other than an IP address or `localhost`. This stops DNS rebinding: a
-/// web page can point its own host name to this machine, but the browser still sends that name.
-async fn require_local_host(request: Request, next: Next) -> Response {
-    let is_local = |host: &HeaderValue| host.to_str().is_ok_and(is_local_name);
-    let has_local_uri = request.uri().host().is_none_or(is_local_name);
-    if has_local_uri && request.headers().get_all(HOST).iter().all(is_local) {
-        return next.run(request).await;
-    }
-    let message = "the Host header is neither an address nor localhost: use http://127.0.0.1:6784\n";
-    plain(StatusCode::FORBIDDEN, message.to_owned())
-}
-
-/// Returns true if a host is empty, an IP address or `localhost`, with or without a port.
-fn is_local_name(host: &str) -> bool {
-    if let Some(bracketed) = host.strip_prefix('[') {
-        let Some((address, port)) = bracketed.split_once(']') else { return false };
-        return address.parse::<IpAddr>().is_ok() && (port.is_empty() || is_port(port));
-    }
-    let name = match host.split_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        Some(_) => return false,
-        None => host,
-    };
-    name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
-fn is_port(text: &str) -> bool {
-    text.strip_prefix(':').is_some_and(|port| port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 fn unknown(request: &Request, paths: &'static str) -> Response {
@@ -157,50 +115,6 @@ async fn report(State(receiver): State<StatusReceiver>, Query(query): Query<Repo
     }
 }
 
-/// The addresses of this node's containers, with the field names of Weave Net.
-#[derive(Serialize)]
-struct OwnedAddresses<'a> {
-    owned: Vec<ContainerAddresses<'a>>,
-}
-
-#[derive(Serialize)]
-struct ContainerAddresses<'a> {
-    addrs: Vec<String>,
-    containerid: &'a str,
-}
-
-/// Returns all addresses in Weave Net's format: `{"owned":[{"containerid":…,"addrs":[…]}]}`.
-async fn addresses(State(receiver): State<StatusReceiver>) -> Response {
-    let status = complete_status(&receiver).await;
-    let mut owned = Vec::new();
-    for (container, allocations) in render::containers(&status, &[]) {
-        let addrs =
-            allocations.iter().map(|allocation| render::with_prefix(&status, allocation.address)).collect();
-        owned.push(ContainerAddresses { addrs, containerid: container });
-    }
-    json_response(StatusCode::OK, serde_json::to_string(&OwnedAddresses { owned }).map(|text| text + "\n"))
-}
-
-async fn addresses_of(State(receiver): State<StatusReceiver>, Path(container): Path<String>) -> Response {
-    let status = complete_status(&receiver).await;
-    let found = render::containers(&status, &[])
-        .into_iter()
-        .find(|(_, all)| all.iter().any(|allocation| is_called(allocation, &container)));
-    match found {
-        Some((_, allocations)) => {
-            let addresses: Vec<_> = allocations
-                .iter()
-                .map(|allocation| render::with_prefix(&status, allocation.address))
-                .collect();
-            plain(StatusCode::OK, addresses.join(" ") + "\n")
-        }
-        None => plain(
-            StatusCode::NOT_FOUND,
-            format!("no container {container:?} has an address on this node: /ip lists those that have\n"),
-        ),
-    }
-}
-
 #[derive(Debug, Deserialize)]
 struct PageQuery {
     /// The peer whose details are open.
@@ -209,6 +123,7 @@ struct PageQuery {
 
 /// Returns the part of the report that the page shows.
 async fn ui_report(State(receiver): State<StatusReceiver>, Query(query): Query<PageQuery>) -> Response {
+    // A text that is no peer name opens no details, like the name of an unknown peer.
     let open = query.peer.and_then(|name| name.parse().ok());
     let overview = selection::overview(&*complete_status(&receiver).await, open);
     json_response(StatusCode::OK, serde_json::to_string(&overview))

@@ -12,6 +12,7 @@ pub(super) struct Process {
     pub(super) max_fds: Option<f64>,
     pub(super) virtual_bytes: Option<f64>,
     pub(super) resident_bytes: Option<f64>,
+    /// In seconds since 1970.
     pub(super) started: Option<f64>,
     pub(super) threads: Option<f64>,
     pub(super) processor: ProcessorTimes,
@@ -34,39 +35,57 @@ impl Process {
         let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
         let memory = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-        let open = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count());
-        Self {
-            open_fds: open.map(super::float),
-            processor: ProcessorTimes::observe(),
-            ..Self::parse(&stat, &boot, &memory, &limits)
+        let mut process = Self::parse(&stat, &boot, &memory, &limits);
+        if let Ok(descriptors) = fs::read_dir("/proc/self/fd") {
+            process.open_fds = Some(super::float(descriptors.count()));
         }
+        process.processor = ProcessorTimes::observe();
+        process
     }
 
+    /// Returns the values that are in the texts of these four files.
     fn parse(stat: &str, boot: &str, memory: &str, limits: &str) -> Self {
-        // The name can contain spaces and brackets. The fields after the last bracket cannot.
-        let fields: Vec<&str> =
-            stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
-        let field =
-            |number: usize| fields.get(number - FIRST_AFTER_NAME)?.parse::<u64>().ok().map(super::float);
-        let seconds = |ticks: f64| ticks / TICKS_PER_SECOND;
-        let bytes = |label: &str| number_after(memory, label).map(|kibibytes| kibibytes * 1024.0);
-        let booted = number_after(boot, "btime");
-        Self {
-            cpu_seconds: field(UTIME).zip(field(STIME)).map(|(user, system)| seconds(user + system)),
-            open_fds: None,
+        let mut process = Self {
             max_fds: number_after(limits, "Max open files"),
-            virtual_bytes: bytes("VmSize:"),
-            resident_bytes: bytes("VmRSS:"),
-            started: booted.zip(field(START_TICKS)).map(|(boot, ticks)| boot + seconds(ticks)),
-            threads: field(THREADS),
-            processor: ProcessorTimes::default(),
+            virtual_bytes: bytes_after(memory, "VmSize:"),
+            resident_bytes: bytes_after(memory, "VmRSS:"),
+            threads: stat_field(stat, THREADS),
+            ..Self::default()
+        };
+        if let Some(user) = stat_field(stat, UTIME)
+            && let Some(system) = stat_field(stat, STIME)
+        {
+            process.cpu_seconds = Some((user + system) / TICKS_PER_SECOND);
         }
+        if let Some(booted) = number_after(boot, "btime")
+            && let Some(ticks_since_boot) = stat_field(stat, START_TICKS)
+        {
+            process.started = Some(booted + ticks_since_boot / TICKS_PER_SECOND);
+        }
+        process
     }
+}
+
+/// Returns the field of /proc/self/stat with this number.
+fn stat_field(stat: &str, number: usize) -> Option<f64> {
+    // The name can contain spaces and brackets. The fields after the last bracket cannot.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    parse_count(after_name.split_whitespace().nth(number - FIRST_AFTER_NAME)?)
+}
+
+/// Returns the size on the line that begins with `label`. The kernel writes it in KiB.
+fn bytes_after(text: &str, label: &str) -> Option<f64> {
+    Some(number_after(text, label)? * 1024.0)
 }
 
 /// Returns the first number on the line that begins with `label`.
 fn number_after(text: &str, label: &str) -> Option<f64> {
     let word = text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?;
+    parse_count(word)
+}
+
+/// Returns `None` for a word such as `unlimited`.
+fn parse_count(word: &str) -> Option<f64> {
     word.parse::<u64>().ok().map(super::float)
 }
 
