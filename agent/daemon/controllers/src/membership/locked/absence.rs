@@ -1,4 +1,4 @@
-//! Marks invitations, and revokes temporary nodes after their absence.
+//! Revokes temporary nodes after their absence.
 //!
 //! An admin node that is cut off misses all nodes. So an absence counts only while it has *witnesses* of its
 //! own connection: it reaches another member, and most of those that should always be on. For a node that was
@@ -14,15 +14,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use weave_proto::PeerName;
-use weave_proto::local::control::Failure;
-use weave_proto::local::members::{AbsenceMark, MembersAnswer, MembersRequest};
+use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{ConnectionState, Status};
-use weave_proto::peer::members::{Change, InvitationId};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
 use weave_settings::table::TEMPORARY;
-use weave_status::absence::{MIN_ABSENCE_SECS, marks, with_mark};
-use weave_status::membership;
+use weave_status::absence::{MIN_ABSENCE_SECS, marks};
 
 use super::commands::MemberCommands;
 
@@ -30,28 +27,6 @@ use super::commands::MemberCommands;
 const ROUND_SECS: u32 = 5;
 
 impl MemberCommands {
-    /// Marks a new invitation. If that fails, the operator does not get its token, so it admits no node.
-    pub(super) async fn mark(
-        &self,
-        answer: MembersAnswer,
-        mark: Option<AbsenceMark>,
-    ) -> Result<MembersAnswer, Failure> {
-        let (MembersAnswer::Invited { invitation, .. }, Some(mark)) = (&answer, mark) else {
-            return Ok(answer);
-        };
-
-        // Two invitations at the same time must not overwrite each other's marks.
-        let _turn = self.marking.lock().await;
-        let mesh = membership::status(&self.members.borrow()).unwrap_or_default();
-        let marked = self.change(Change::Set(with_mark(&mesh, &invitation.id, mark))).await;
-        if marked.is_err()
-            && let Ok(id) = invitation.id.parse::<InvitationId>()
-        {
-            drop(self.change(Change::Cancel(id)).await);
-        }
-        marked.map(|_| answer)
-    }
-
     /// Revokes temporary nodes while this is the admin node. Runs until the agent stops.
     pub async fn revoke_absent_nodes(mut self, notes: Notes) -> Result<()> {
         let mut absences = Absences::default();
@@ -91,7 +66,7 @@ fn reachable_peers(router: &Router) -> BTreeSet<PeerName> {
 struct Absences(BTreeMap<PeerName, u32>);
 
 impl Absences {
-    /// Returns the nodes whose time is over.
+    /// Counts one round against each absent temporary node. Returns the nodes whose time is over.
     fn count_round(&mut self, status: &Status, reachable: &BTreeSet<PeerName>) -> Vec<PeerName> {
         let earlier = std::mem::take(&mut self.0);
         let Some(mesh) = &status.membership else { return Vec::new() };
@@ -103,26 +78,34 @@ impl Absences {
         let has_witnesses = has_witnesses(steady.map(|member| member.name), reachable);
         let has_outside_link = has_outside_link(status);
 
-        // The revocation of a former admin node also needs a new admin key.
-        for member in
-            mesh.members.iter().filter(|member| !reachable.contains(&member.name) && !member.has_admin_key)
-        {
+        let mut expired = BTreeSet::new();
+        for member in &mesh.members {
+            // The revocation of a former admin node also needs a new admin key.
+            if reachable.contains(&member.name) || member.has_admin_key {
+                continue;
+            }
             let Some(&AbsenceMark::Temporary(limit)) = marks.get(&member.name) else { continue };
-            let last = status.router.absent_peers.iter().find(|peer| peer.name == member.name);
-            let was_outside = last.is_some_and(|peer| !peer.underlay.is_some_and(is_private));
+            let counts_round = has_witnesses && (has_outside_link || !was_outside(status, member.name));
 
             let left = match earlier.get(&member.name) {
-                Some(left) if has_witnesses && (has_outside_link || !was_outside) => {
-                    left.saturating_sub(ROUND_SECS)
-                }
+                Some(left) if counts_round => left.saturating_sub(ROUND_SECS),
                 // The node may be back already, and needs time to find the admin node again.
                 Some(&left) => left.max(MIN_ABSENCE_SECS),
                 None => limit.max(MIN_ABSENCE_SECS),
             };
             self.0.insert(member.name, left);
+            if left == 0 {
+                expired.insert(member.name);
+            }
         }
-        self.0.iter().filter(|(_, left)| **left == 0).map(|(peer, _)| *peer).collect()
+        expired.into_iter().collect()
     }
+}
+
+/// Returns whether the status lists a peer as absent, without a last address in a private network.
+fn was_outside(status: &Status, peer: PeerName) -> bool {
+    let absent = status.router.absent_peers.iter().find(|absent| absent.name == peer);
+    absent.is_some_and(|absent| !absent.underlay.is_some_and(is_private))
 }
 
 /// Returns whether this node reaches another member, and most of the `steady` ones, which should always be

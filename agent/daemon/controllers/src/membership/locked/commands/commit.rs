@@ -1,0 +1,91 @@
+//! Changes the member list in three steps: the router signs a proposal, the store saves it, and only then the
+//! router uses it. So no peer receives a list that a restart would forget.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+use weave_event_loop::internal;
+use weave_members::{MembersCommand, Proposal};
+use weave_proto::PeerKey;
+use weave_proto::local::control::Failure;
+use weave_proto::peer::members::Change;
+use weave_state_files::identity::Identity;
+use weave_store::StoreOp;
+
+use super::{MemberCommands, refused, unchanged};
+use crate::membership::locked::admin_key::{self, AdminKeyFile};
+
+impl MemberCommands {
+    pub(super) async fn change(&self, change: Change) -> Result<(), Failure> {
+        self.commit(MembersCommand::Change(change), None).await
+    }
+
+    /// Makes a change with `key`, which becomes this node's admin key.
+    pub(super) async fn change_with_key(&self, key: Identity, change: Change) -> Result<(), Failure> {
+        self.commit(MembersCommand::Change(change), Some(key)).await
+    }
+
+    /// Stores the result of a command, and only then lets the router use it. `key` becomes this
+    /// node's admin key.
+    pub(super) async fn commit(&self, command: MembersCommand, key: Option<Identity>) -> Result<(), Failure> {
+        let file = Arc::clone(&self.key_file).lock_owned().await;
+        let commands = self.clone();
+        // Unlike this future, a thread cannot be cancelled between the steps.
+        let committed = spawn_blocking(move || {
+            let (stored, result) = match commands.store_proposal(command, key, &file) {
+                Ok(proposal) => (Some(proposal), Ok(())),
+                Err(failure) => (None, Err(failure)),
+            };
+            let concluded = commands.event_loop.change(|router, now| router.conclude_members(stored, now));
+            // A stored change holds, even if the disk is full by now or the agent stops.
+            drop(Handle::current().block_on(concluded));
+            result
+        });
+        committed.await.map_err(internal)?
+    }
+
+    /// Lets the router sign the result of a command, and writes it to the store. Blocks.
+    fn store_proposal(
+        &self,
+        command: MembersCommand,
+        key: Option<Identity>,
+        file: &AdminKeyFile,
+    ) -> Result<Proposal, Failure> {
+        let trusted = self.members.borrow().admin_key;
+        let signer = key.clone().map(admin_key::signer);
+        let proposed = self.event_loop.change(|router, now| router.propose_members(command, signer, now));
+        let proposal = Handle::current().block_on(proposed).map_err(unchanged)?;
+        let proposal = proposal.map_err(refused)?;
+
+        let mut ops = vec![StoreOp::Members(proposal.lists.clone())];
+        ops.extend(proposal.policies.clone().map(StoreOp::Policies));
+        let store = self.store.upgrade().ok_or_else(|| unchanged("the agent is stopping"))?;
+        let write = || store.commit_or_discard(ops).map_err(io::Error::other);
+        match key {
+            Some(key) => replace_key(file, &key, trusted, write)?,
+            None => write().map_err(unchanged)?,
+        }
+        Ok(proposal)
+    }
+}
+
+/// Saves a new admin key together with the list that `write` stores. Deletes the former key only if it is the
+/// `trusted` one: the operator has asked to replace this mesh's key, but no other.
+fn replace_key(
+    file: &AdminKeyFile,
+    key: &Identity,
+    trusted: Option<PeerKey>,
+    write: impl FnOnce() -> io::Result<()>,
+) -> Result<(), Failure> {
+    // An unreadable file counts as the key of another mesh, so it is kept.
+    let had_trusted_key = matches!(file.read(), Ok(Some(former)) if Some(former.key()) == trusted);
+    let Some(former) = file.replace(key, write).map_err(unchanged)? else { return Ok(()) };
+
+    let is_deleted = had_trusted_key && std::fs::remove_file(&former).is_ok();
+    if !is_deleted {
+        tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
+    }
+    Ok(())
+}

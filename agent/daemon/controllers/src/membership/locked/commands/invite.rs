@@ -1,0 +1,68 @@
+//! Carries out `weave invite`: adds an invitation to the member list, and returns the command that uses it.
+
+use weave_event_loop::internal;
+use weave_members::MembersView;
+use weave_peer::InvitationKeys;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::members::{AbsenceMark, MembersAnswer, SecretText};
+use weave_proto::peer::members::{Change, InvitationId};
+use weave_settings::values::parse_targets;
+use weave_status::absence::with_mark;
+
+use super::{MemberCommands, new_key, refused};
+
+/// The invitation that the operator asks for.
+pub(super) struct InvitationRequest {
+    pub(super) lifetime_secs: u64,
+    /// How many nodes it admits.
+    pub(super) uses: u32,
+    /// The addresses at which these nodes reach this one. If there are none, the agent finds them.
+    pub(super) addresses: Vec<String>,
+    /// How the mesh treats the absence of these nodes.
+    pub(super) mark: Option<AbsenceMark>,
+}
+
+impl MemberCommands {
+    pub(super) async fn invite(
+        &self,
+        view: &MembersView,
+        request: InvitationRequest,
+    ) -> Result<MembersAnswer, Failure> {
+        let InvitationRequest { lifetime_secs, uses, addresses, mark } = request;
+        if view.is_restored {
+            return Err(refused(
+                "this node is restored from a backup, so a new node could get addresses that are in use: see in `weave status` who is \
+                 back, and then run `weave admin accept`",
+            ));
+        }
+
+        let signer = new_key()?;
+        let keys = view.admin_key.map(|admin_key| InvitationKeys { admin_key, seed: *signer.seed() });
+        let command = self.inviter.command(parse_targets(&addresses)?, keys);
+        let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
+        self.change(Change::Invite { key: signer.key(), lifetime_secs, uses }).await?;
+
+        let id = InvitationId::from_key(&signer.key()).to_string();
+        let invitation = self.status().invitations.into_iter().find(|invitation| invitation.id == id);
+        let invitation = invitation.ok_or_else(|| internal("the member list lacks the new invitation"))?;
+        if let Some(mark) = mark {
+            self.mark_or_cancel(&invitation.id, mark).await?;
+        }
+        Ok(MembersAnswer::Invited { invitation, command: SecretText(command) })
+    }
+
+    /// Stores the mark of a new invitation in the settings of the mesh. Cancels the invitation if that fails.
+    async fn mark_or_cancel(&self, invitation: &str, mark: AbsenceMark) -> Result<(), Failure> {
+        // Two invitations at the same time must not overwrite each other's marks.
+        let _turn = self.marking.lock().await;
+        let settings = with_mark(&self.status(), invitation, mark);
+        let marked = self.change(Change::Set(settings)).await;
+        if marked.is_err()
+            && let Ok(id) = invitation.parse::<InvitationId>()
+        {
+            // An invitation that stays admits no node either, because the operator does not get its token.
+            let _ = self.change(Change::Cancel(id)).await;
+        }
+        marked
+    }
+}

@@ -1,0 +1,77 @@
+//! Carries out `weave lock`: turns the peers of an open mesh into the members of a locked one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_members::MembersView;
+use weave_proto::PeerKey;
+use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::members::{LockCandidate, LockPreview};
+use weave_proto::peer::Features;
+use weave_proto::peer::members::Change;
+use weave_router::Router;
+
+use super::{MemberCommands, new_key, refused};
+
+impl MemberCommands {
+    /// Returns what the operator must confirm before the mesh is locked.
+    pub(super) async fn preview(&self) -> Result<LockPreview, Failure> {
+        if self.settings.identity.open_to_anyone {
+            return Err(refused(
+                "a mesh with --open-to-anyone cannot be locked: first restart all nodes with the same --secret-file instead",
+            ));
+        }
+        let peers = self.event_loop.read(candidates).await?;
+        Ok(LockPreview {
+            kubernetes: self.inviter.is_cluster,
+            gateway: !self.settings.network.no_gateway,
+            peers,
+        })
+    }
+
+    /// Locks the mesh. The peers with these keys become its members.
+    pub(super) async fn lock(&self, view: &MembersView, keys: Vec<PeerKey>) -> Result<(), Failure> {
+        if let Some(option) = self.settings.option_against_lock() {
+            return Err(refused(format!("an agent with {option} cannot lock its mesh")));
+        }
+        let status = self.inviter.status.borrow().clone();
+        if status.ipam.as_ref().is_none_or(|ipam| ipam.universe.is_none()) {
+            let message = "this node is not in a mesh yet: see `weave status` for the reason";
+            return Err(Failure::new(FailureCode::NotReady, message));
+        }
+
+        let candidates = self.preview().await?.peers;
+        let all_encrypt = self.settings.network.encrypt && status.router.plaintext_peers.is_none();
+        let keys = BTreeSet::from_iter(keys);
+        let known = candidates.into_iter().filter_map(|peer| peer.key.zip(peer.nickname));
+        let peers = known.filter(|(key, _)| keys.contains(key)).collect();
+
+        let shared = view.list.as_ref().map(|list| list.settings.value.clone()).unwrap_or_default();
+        let settings = self.inviter.settings.borrow().changes_for_lock(shared, all_encrypt);
+        let change = Change::Lock { peers, settings };
+        // The nodes of a mesh that was locked before still trust its admin key.
+        match view.admin_key {
+            Some(_) => self.change(change).await,
+            None => self.change_with_key(new_key()?, change).await,
+        }
+    }
+}
+
+/// Returns the peers in reach and the owners of addresses.
+fn candidates(router: &Router) -> Vec<LockCandidate> {
+    let mut peers = BTreeMap::new();
+    for name in router.ipam().ring_snapshot().owners {
+        let saved = router.topology().known_peer(name);
+        let nickname = saved.map(|peer| peer.nickname.clone());
+        let key = saved.map(|peer| peer.key);
+        let supported = saved.is_some_and(|peer| peer.features.has(Features::MEMBERS));
+        peers.insert(name, LockCandidate { name, nickname, key, reachable: false, supported });
+    }
+    for peer in router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement) {
+        let name = peer.name;
+        let nickname = Some(peer.nickname.clone());
+        let key = Some(peer.key);
+        let supported = peer.features.has(Features::MEMBERS);
+        peers.insert(name, LockCandidate { name, nickname, key, reachable: true, supported });
+    }
+    peers.into_values().collect()
+}
