@@ -33,13 +33,18 @@ impl Ipv6History {
         let mut expiries = BTreeMap::new();
         let read = file.read(|reader| {
             for line in reader.lines().take(MAX_RANGES) {
-                let range = line?.parse::<Cidr>().ok().filter(|&range| Ipv6Range::try_from(range).is_ok());
-                expiries.insert(range.ok_or_else(|| io::Error::other("a line is no IPv6 range"))?, None);
+                let range = parse_range(&line?).ok_or_else(|| io::Error::other("a line is no IPv6 range"))?;
+                expiries.insert(range, None);
             }
             Ok(())
         });
-        let is_intact = read.inspect_err(|error| file.handle_damage(error)).is_ok();
-        let saved = if is_intact { Some(expiries.keys().copied().collect()) } else { None };
+        let saved = match read {
+            Ok(_) => Some(expiries.keys().copied().collect()),
+            Err(error) => {
+                file.handle_damage(&error);
+                None
+            }
+        };
         Self { file, expiries, saved }
     }
 
@@ -49,10 +54,10 @@ impl Ipv6History {
 
     /// Sets the ranges that nodes have now, and forgets expired ones.
     pub(crate) fn update(&mut self, present: impl Iterator<Item = Cidr>, now: Instant) {
-        let earlier = std::mem::replace(
-            &mut self.expiries,
-            present.take(MAX_RANGES).map(|range| (range, None)).collect(),
-        );
+        let earlier = std::mem::take(&mut self.expiries);
+        for range in present.take(MAX_RANGES) {
+            self.expiries.insert(range, None);
+        }
         for (range, expiry) in earlier {
             let expiry = expiry.unwrap_or(now + RANGE_LIFETIME);
             if expiry > now && self.expiries.len() < MAX_RANGES {
@@ -63,16 +68,32 @@ impl Ipv6History {
 
     /// Returns whether a range has expired, or a change is not saved.
     pub(crate) fn is_outdated(&self, now: Instant) -> bool {
-        self.expiries.values().flatten().any(|&expiry| expiry <= now) || self.saved != Some(self.ranges())
+        let has_expired = self.expiries.values().flatten().any(|&expiry| expiry <= now);
+        has_expired || !self.is_saved()
+    }
+
+    fn is_saved(&self) -> bool {
+        self.saved == Some(self.ranges())
     }
 
     /// Writes the file if the ranges have changed.
     pub(crate) fn save(&mut self) {
-        if self.saved != Some(self.ranges()) {
-            let text: String = self.expiries.keys().map(|range| format!("{range}\n")).collect();
-            self.saved = if self.file.write(text).is_ok() { Some(self.ranges()) } else { None };
+        if self.is_saved() {
+            return;
         }
+        let text: String = self.expiries.keys().map(|range| format!("{range}\n")).collect();
+        // The file shows a failure in the status, and the next call retries.
+        self.saved = match self.file.write(text) {
+            Ok(_) => Some(self.ranges()),
+            Err(_) => None,
+        };
     }
+}
+
+/// Returns `None` unless the line has a range that pods can have.
+fn parse_range(line: &str) -> Option<Cidr> {
+    let range: Cidr = line.parse().ok()?;
+    if Ipv6Range::try_from(range).is_ok() { Some(range) } else { None }
 }
 
 #[cfg(test)]

@@ -8,50 +8,37 @@
 //! intervals for the kernel's counters.
 
 mod counters;
+mod peers;
+mod status;
 
-use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::attachments::{external_ports, translations};
 use weave_event_loop::Input;
 use weave_flow_cache::FlowCache;
-use weave_kernel::names::{self, Mac};
-use weave_node::net::send_rates::SendRates;
-use weave_node::net::{NodeHealth, NodeNetwork, damaged_packets, mtu};
+use weave_kernel::names::Mac;
+use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
-use weave_node::spec::{HostOptions, NodeSpec, PeerSpec};
-use weave_paths::{ForwardingTable, PeerRoute, Vtep};
-use weave_proto::local::cni::PodPort;
+use weave_node::spec::{HostOptions, NodeSpec};
+use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
-use weave_proto::{Names, PeerName};
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::notes::Notes;
 use weave_router::NodeSnapshot;
-use weave_status::problems::BAD_CHECKSUM;
 use weave_store::Presence;
 
 use self::counters::Counters;
+use self::peers::{ENCRYPTION_OVERHEAD, derived_mtu, peer_specs, underlay_addresses};
+pub(crate) use self::status::pod_label;
 use super::ipv6::Ipv6Gate;
 use crate::flow_log::FlowLogHandle;
 use crate::identity::Identities;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
-/// The peers' counters are read every `1 + peers / PEERS_PER_INTERVAL` intervals, because reading those of
-/// 5,000 takes a tenth of a second.
-const PEERS_PER_INTERVAL: usize = 1000;
-
-const FLUSH_WARNING: &str = "another program has deleted the agent's nftables tables, so connections of pods to other \
-     networks may have been reset; the rules are restored: remove `flush ruleset` from the host's firewall configuration";
-/// How long the status has that warning. A slow scrape of the metrics still sees it.
-const FLUSH_WARNING_LIFETIME: Duration = Duration::from_secs(120);
-
-/// Bytes that an encrypted record adds to a packet, beyond those of VXLAN.
-const ENCRYPTION_OVERHEAD: u32 = weave_dataplane::driver::SLEEVE_EXTRA_OVERHEAD;
 
 /// The task that keeps the node's spec and status up to date.
 pub struct NodeSync {
@@ -124,12 +111,10 @@ impl NodeSync {
                 () = self.flow_cache.changed() => {}
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
-                () = async { drop(shutdown.wait_for(|stops| *stops).await) } => {
-                    return self.leave_packets_to_kernel().await;
-                }
+                () = wait_for_shutdown(&mut shutdown) => return self.leave_packets_to_kernel().await,
                 _ = interval.tick() => {
                     self.read_traffic(&mut counters).await;
-                    counters.top_senders = self.top_senders(&mut counters.send_rates).await;
+                    counters.top_senders = self.measure_top_senders(&mut counters.send_rates).await;
                     if self.ipv6.is_outdated() || self.has_outdated_mtu() {
                         self.apply().await;
                     }
@@ -137,35 +122,6 @@ impl NodeSync {
             }
             self.report(&mut counters).await;
         }
-    }
-
-    /// Reads the counters of VXLAN. In a large mesh, those of the peers are read less often, because new pods
-    /// wait meanwhile.
-    async fn read_traffic(&mut self, counters: &mut Counters) {
-        counters.intervals_since_received += 1;
-        let is_due = counters.intervals_since_received > counters.received.value.len() / PEERS_PER_INTERVAL;
-        if is_due {
-            let mut result = self.node.vxlan_traffic().await;
-            if let Ok(received) = &mut result {
-                self.flow_cache.add_received(received);
-                counters.intervals_since_received = 0;
-            }
-            counters.received.update(result);
-        }
-        counters.damaged = damaged_packets::count(self.options.names.vxlan_port);
-    }
-
-    /// Returns the pods that have sent the most since the last call, each with its bits per second.
-    async fn top_senders(&self, send_rates: &mut SendRates) -> BTreeMap<String, u64> {
-        let rates = send_rates.measure(self.options.names, Instant::now());
-        if rates.is_empty() {
-            return BTreeMap::new();
-        }
-        // The list is only a hint, and the next interval measures again.
-        let Ok(pods) = self.node.pods().await else { return BTreeMap::new() };
-        pods.iter()
-            .filter_map(|pod| rates.get(&pod.host_interface).map(|&rate| (pod_label(pod), rate)))
-            .collect()
     }
 
     /// Passes the spec for the newest snapshot to the network policies and to the reconciler.
@@ -209,7 +165,8 @@ impl NodeSync {
     /// Returns whether the underlay's MTU has changed. That causes a snapshot only if a path's MTU follows.
     fn has_outdated_mtu(&self) -> bool {
         let snapshot = self.snapshots.borrow().clone();
-        snapshot.map(|snapshot| self.pod_mtu(&underlay_addresses(&snapshot.table))) != self.applied_mtu
+        let wanted = snapshot.map(|snapshot| self.pod_mtu(&underlay_addresses(&snapshot.table)));
+        wanted != self.applied_mtu
     }
 
     /// Returns the MTU for new pods, if the peers have these underlay addresses.
@@ -241,7 +198,14 @@ impl NodeSync {
         let is_listed =
             |address: &IpAddr| self.options.no_masquerade.iter().any(|range| range.contains(*address));
         let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
-        let translations = self.translations(&snapshot);
+        let options = HostOptions {
+            translations: self.translations(&snapshot),
+            tcp_listeners: snapshot.tcp_listeners,
+            masqueraded_peers,
+            ..self.options.clone()
+        };
+        let mut pods = snapshot.pods;
+        pods.extend(external_ports(&self.data_dir));
         NodeSpec {
             name: self.name,
             bridge_mac: self.bridge_mac,
@@ -250,166 +214,16 @@ impl NodeSync {
             extra_addresses: snapshot.extra_addresses,
             own_ranges: snapshot.own_ranges,
             mtu,
-            peers: peers(self.options.names, &snapshot.table),
+            peers: peer_specs(self.options.names, &snapshot.table),
             vxlan_from: snapshot.table.vxlan_from.iter().copied().collect(),
             has_tun: self.has_tun,
-            pods: snapshot.pods.into_iter().chain(external_ports(&self.data_dir)).collect(),
-            options: HostOptions {
-                tcp_listeners: snapshot.tcp_listeners,
-                masqueraded_peers,
-                translations,
-                ..self.options.clone()
-            },
-        }
-    }
-
-    /// Raises or clears the problems because of which no pod can start.
-    fn report_refusals(&self, health: &NodeHealth) {
-        let full_bridge = if health.is_bridge_full { Some(names::BRIDGE_FULL.to_owned()) } else { None };
-        self.notes.set(ProblemKind::FullBridge, full_bridge);
-
-        let lacks_ipv6 = self.notes.has(ProblemKind::NoIpv6) || self.notes.has(ProblemKind::Ipv6Services);
-        let text =
-            "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
-        let refusal = if self.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
-        self.notes.set(ProblemKind::Ipv6Only, refusal);
-    }
-
-    /// Reads the reconciler's state, and publishes the node's status if it has changed.
-    async fn report(&mut self, counters: &mut Counters) {
-        // The reconciler applies the newest spec before it answers, so the health below includes that spec.
-        counters.drops.update(self.node.counters().await);
-        counters.dropped_pods.update(self.node.dropped_pods().await);
-        let health = self.node.health();
-        self.ipv6.report(&health);
-        self.report_refusals(&health);
-
-        let status = self.node_status(health, counters);
-        if *self.status.borrow() != status {
-            self.status.send_replace(status);
-            // If the queue is full, its inputs cause an update anyway.
-            let _ = self.inputs.try_send(Input::Refresh);
-        }
-    }
-
-    /// Returns the warnings about other programs, the flow cache, the store and the counters.
-    fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
-        let mut warnings = health.foreign_firewall.clone();
-        warnings.extend(health.foreign_routes.iter().cloned());
-        warnings.extend(self.flow_cache.warning());
-        if let Err(store_is_gone) = self.presence.check() {
-            warnings.push(store_is_gone.to_string());
-        }
-        warnings.extend(counters.warning());
-        warnings
-    }
-
-    fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
-        let bridge = self.node.bridge();
-        let mut warnings = self.warnings(&health, counters);
-        let policies = self.policies.status();
-        let has_lost_tables = health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME);
-        // Network policies have their own warning, with the same advice.
-        if has_lost_tables && policies.is_none() {
-            warnings.push(FLUSH_WARNING.to_owned());
-        }
-
-        let dropped_pods = &counters.dropped_pods.value;
-        let drops =
-            counters.drops.value.iter().map(|(reason, count)| (reason.name().to_owned(), count.packets));
-        NodeStatus {
-            bridge: self.options.names.bridge.to_owned(),
-            bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
-            address: bridge.as_ref().and_then(|bridge| bridge.address),
-            ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
-            ipv6_only: self.is_ipv6_only && self.options.ipv6.is_some(),
-            hidden: self.options.is_hidden,
-            extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
-            mtu: bridge.map(|bridge| bridge.mtu),
-            // The event loop counts the pods.
-            pods: 0,
-            problems: health.problems,
-            warnings,
-            repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
-            policies,
-            flow_cache: Some(self.flow_cache.status()),
-            flow_log: self.flow_log.status(),
-            drops: drops.chain([(BAD_CHECKSUM.to_owned(), counters.damaged)]).collect(),
-            dropped_pods: dropped_pods
-                .iter()
-                .map(|(reason, pods)| (reason.name().to_owned(), pods.iter().map(dropped_label).collect()))
-                .collect(),
-            top_senders: counters.top_senders.clone(),
-            vxlan_peers: counters.received.value.clone(),
+            pods,
+            options,
         }
     }
 }
 
-/// Names a pod whose packets are dropped, and the address that it has claimed.
-fn dropped_label((pod, claimed): &(PodPort, Option<IpAddr>)) -> String {
-    match claimed {
-        Some(address) => format!("{} announced {address}", pod_label(pod)),
-        None => pod_label(pod),
-    }
-}
-
-/// Returns the name and the address of a pod. Other containers are named by their port.
-pub(crate) fn pod_label(pod: &PodPort) -> String {
-    format!("{} at {}", pod.pod.as_ref().unwrap_or(&pod.host_interface), pod.address)
-}
-
-fn underlay_addresses(table: &ForwardingTable) -> Vec<IpAddr> {
-    table.routes.iter().filter_map(|route| route.underlay).collect()
-}
-
-/// Returns how the kernel reaches the peers of the forwarding table.
-fn peers(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec> {
-    // A VTEP is the address at which a peer receives VXLAN. It is accepted if traffic from it need not be
-    // encrypted.
-    let accepted = table.vteps.iter().filter(|vtep| vtep.is_accepted);
-    let mut vteps: BTreeMap<PeerName, &Vtep> = accepted.map(|vtep| (vtep.peer, vtep)).collect();
-    // In a large mesh, most peers get a session only on demand. The kernel is asked once for the MTU towards
-    // all of them.
-    let on_demand_mtu = LazyCell::new(|| {
-        let on_demand = table.routes.iter().filter(|route| route.is_on_demand);
-        derived_mtu(names, &on_demand.filter_map(|route| route.underlay).collect::<Vec<_>>())
-    });
-    // The MTU of a tunnel follows from the node's devices until its path is measured.
-    let unmeasured_mtu = |route: &PeerRoute| {
-        let underlay = route.underlay?;
-        let mtu = if route.is_on_demand { *on_demand_mtu } else { derived_mtu(names, &[underlay]) };
-        Some(mtu - ENCRYPTION_OVERHEAD)
-    };
-
-    let mut peers = Vec::with_capacity(table.routes.len());
-    for route in &table.routes {
-        let vtep = vteps.remove(&route.peer);
-        let uses_tun = route.path.is_encrypted();
-        let (underlay, mtu) = if uses_tun {
-            (vtep.map(|vtep| vtep.underlay), route.mtu.or_else(|| unmeasured_mtu(route)))
-        } else {
-            (route.underlay, route.mtu)
-        };
-        let ranges = Arc::clone(&route.ranges);
-        peers.push(PeerSpec { peer: route.peer, underlay, overlay: route.overlay, ranges, uses_tun, mtu });
-    }
-
-    // The remaining peers have no route. An example is a relay that owns no addresses. Probes must still
-    // reach them by VXLAN.
-    for &Vtep { peer, underlay, overlay, .. } in vteps.into_values() {
-        let ranges = Arc::default();
-        peers.push(PeerSpec { peer, underlay: Some(underlay), overlay, ranges, uses_tun: false, mtu: None });
-    }
-    peers
-}
-
-/// Returns the largest packet that fits through the tunnels to all of these addresses.
-fn derived_mtu(names: &Names, towards: &[IpAddr]) -> u32 {
-    match mtu::underlay(names, towards) {
-        Ok(underlay) => underlay.overlay_mtu,
-        Err(error) => {
-            tracing::warn!(%error, "cannot determine the MTU between the nodes; using that of Ethernet");
-            mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD
-        }
-    }
+async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
+    // An error means that the agent has ended, too.
+    let _ = shutdown.wait_for(|stops| *stops).await;
 }

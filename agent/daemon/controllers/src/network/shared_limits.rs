@@ -21,6 +21,7 @@ const RESOLVED_PERCENT: u64 = 80;
 /// A warning names at most this many pods.
 const MAX_NAMED_PODS: usize = 5;
 
+/// The problems that this task raises and clears.
 const KINDS: [ProblemKind; 5] = [
     ProblemKind::TrackedConnections,
     ProblemKind::MasqueradePorts,
@@ -29,6 +30,7 @@ const KINDS: [ProblemKind; 5] = [
     ProblemKind::Ipv6Fragments,
 ];
 
+/// The task that checks the limits.
 pub struct LimitWatch {
     /// The directory of the kernel's settings.
     pub sysctl_root: PathBuf,
@@ -37,6 +39,7 @@ pub struct LimitWatch {
 }
 
 impl LimitWatch {
+    /// Keeps the warnings up to date. Never returns.
     pub async fn run(self) {
         let mut is_warning = false;
         let mut timeouts = ReassemblyTimeouts::default();
@@ -47,7 +50,8 @@ impl LimitWatch {
             let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
             let mut warnings = self.warnings(percent).await;
             if let Some(shortage) = timeouts.check(Instant::now()) {
-                warnings.extend([warning(&shortage, &self.users(shortage.clone()).await)]);
+                let (kind, text) = self.describe(shortage).await;
+                warnings.insert(kind, text);
             }
             is_warning = !warnings.is_empty();
             for problem_kind in KINDS {
@@ -63,7 +67,7 @@ impl LimitWatch {
         let mut warnings = BTreeMap::new();
         for result in found.unwrap_or_else(|error| vec![Err(error.into())]) {
             let (problem_kind, warning) = match result {
-                Ok(shortage) => warning(&shortage, &self.users(shortage.clone()).await),
+                Ok(shortage) => self.describe(shortage).await,
                 Err(error) => (
                     ProblemKind::TrackedConnections,
                     format!("cannot check a limit that pods share: {error}"),
@@ -75,14 +79,21 @@ impl LimitWatch {
         warnings
     }
 
+    /// Returns the kind and the text of the warning about a shortage.
+    async fn describe(&self, shortage: Shortage) -> (ProblemKind, String) {
+        let users = self.find_users(shortage.clone()).await;
+        warning(&shortage, &users)
+    }
+
     /// Returns the part of a warning that says which pods use the limit.
-    async fn users(&self, shortage: Shortage) -> String {
+    async fn find_users(&self, shortage: Shortage) -> String {
         let introduction = match shortage {
             Shortage::Fragments | Shortage::Ipv6Fragments => "these pods send fragments:",
             Shortage::Connections { .. } | Shortage::MasqueradePorts(_) | Shortage::Neighbours(_) => {
                 "the pod with the most entries is"
             }
         };
+        // The shortage matters more than its cause, so it is reported even if the pods cannot be listed.
         let pods = self.node.pods().await.unwrap_or_default();
         let ipv6 = self.node.bridge().and_then(|bridge| bridge.ipv6);
         let users = tokio::task::spawn_blocking(move || shortage.users(&pods, ipv6)).await;
