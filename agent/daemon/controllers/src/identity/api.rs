@@ -37,9 +37,8 @@ pub struct ListedContainer {
     pub(super) names: Vec<String>,
     #[serde(deserialize_with = "lenient")]
     pub(super) labels: ContainerLabels,
-    /// One word, such as `running`.
     #[serde(deserialize_with = "lenient")]
-    pub(super) state: String,
+    pub(super) state: ContainerState,
     /// A text for users, such as `Up 2 minutes (unhealthy)`.
     #[serde(deserialize_with = "lenient")]
     pub(super) status: String,
@@ -57,6 +56,16 @@ pub struct ListedContainer {
     pub(super) pod: Option<String>,
     #[serde(deserialize_with = "lenient")]
     pub(super) pod_name: String,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ContainerState {
+    Running,
+    Exited,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 impl ListedContainer {
@@ -235,7 +244,16 @@ pub(super) struct ListedNetwork {
     #[serde(deserialize_with = "lenient")]
     pub(super) name: Option<String>,
     #[serde(deserialize_with = "lenient")]
-    pub(super) driver: String,
+    pub(super) driver: NetworkDriver,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum NetworkDriver {
+    Weave,
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 /// The response to `networks/NAME/json` of podman's own API.
@@ -245,11 +263,19 @@ pub(super) struct PodmanNetwork {
     #[serde(deserialize_with = "lenient")]
     pub(super) name: String,
     #[serde(deserialize_with = "lenient")]
-    pub(super) driver: String,
+    pub(super) driver: NetworkDriver,
     #[serde(deserialize_with = "lenient")]
     pub(super) dns_enabled: bool,
     #[serde(deserialize_with = "lenient")]
-    pub(super) ipam_options: BTreeMap<String, String>,
+    ipam_options: BTreeMap<String, String>,
+}
+
+impl PodmanNetwork {
+    /// Returns whether the network gives its containers the agent's DNS server. podman keeps all options as
+    /// texts.
+    pub(super) fn uses_weave_dns(&self) -> bool {
+        self.ipam_options.get("weave_dns").is_some_and(|value| value.parse() == Ok(true))
+    }
 }
 
 /// An entry of `/events`.
@@ -257,9 +283,33 @@ pub(super) struct PodmanNetwork {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Event {
     #[serde(deserialize_with = "lenient")]
-    pub(super) action: String,
+    pub(super) action: EventAction,
     #[serde(deserialize_with = "lenient")]
     pub(super) actor: EventActor,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "String")]
+pub(super) enum EventAction {
+    Start,
+    Rename,
+    Die,
+    HealthStatus,
+    #[default]
+    Other,
+}
+
+impl From<String> for EventAction {
+    fn from(action: String) -> Self {
+        match action.as_str() {
+            "start" => Self::Start,
+            "rename" => Self::Rename,
+            "die" => Self::Die,
+            // Docker appends the new state, as in `health_status: healthy`.
+            other if other.starts_with("health_status") => Self::HealthStatus,
+            _ => Self::Other,
+        }
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -12,11 +12,12 @@ use weave_http_client::get_json;
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::{Endpoint, ListedContainer, ListedNetwork, parse};
+use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse};
 use super::registry::Identities;
 use super::rules::{LocalContainer, is_recovered};
 
-/// The time between two checks. A container that starts or ends is in only one of them.
+/// The time between two checks. A container that starts or ends looks detached for a shorter time. So one
+/// check makes it a *suspect*, and only the next one causes the warning.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The most containers that the problem names.
 const MAX_NAMED: usize = 10;
@@ -30,39 +31,48 @@ pub async fn watch(
 ) -> Result<()> {
     identities.table().wait_for(|table| !table.is_starting).await?;
     let mut local = identities.local();
-    let mut earlier = BTreeSet::new();
+    let mut suspects = BTreeSet::new();
     loop {
         let mut attached = Vec::from_iter(local.borrow_and_update().values().cloned());
-        let mut found = BTreeSet::new();
-        // A runtime that does not respond may not be installed, so an error is no reason for a warning.
-        if let Some(socket) = &docker
-            && may_ask_docker()
-        {
-            found.extend(find_detached(socket, &attached).await.unwrap_or_default());
-        }
-        if let Some(socket) = &podman {
-            found.extend(find_detached(socket, &attached).await.unwrap_or_default());
-        }
-
-        let names = abridged(found.intersection(&earlier), MAX_NAMED);
-        notes.set(ProblemKind::DetachedContainers, warning(&names));
-        earlier = found;
+        let detached = find_in_runtimes(docker.as_deref(), podman.as_deref(), &attached).await;
+        notes.set(ProblemKind::DetachedContainers, warning(&(&detached & &suspects)));
+        suspects = detached;
 
         // Without a suspect, the next check waits until a container of Docker loses its interface.
-        while earlier.is_empty() && !attached.iter().any(|container| has_left_docker(container, &identities))
-        {
-            attached = Vec::from_iter(local.borrow_and_update().values().cloned());
-            local.changed().await?;
+        if suspects.is_empty() {
+            while !attached.iter().any(|container| has_left_docker(container, &identities)) {
+                attached = Vec::from_iter(local.borrow_and_update().values().cloned());
+                local.changed().await?;
+            }
         }
 
         // These need no first check, because the agent knows of their loss without asking Docker.
         for container in local.borrow().values() {
             if container.attached.has_lost_interface {
-                earlier.insert(container.name());
+                suspects.insert(container.name());
             }
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns the names of the detached containers of the runtimes with these sockets.
+async fn find_in_runtimes(
+    docker: Option<&Path>,
+    podman: Option<&Path>,
+    attached: &[LocalContainer],
+) -> BTreeSet<String> {
+    let docker = if docker.is_some() && may_ask_docker() { docker } else { None };
+    let mut names = BTreeSet::new();
+    for socket in [docker, podman] {
+        // A runtime that does not respond may not be installed, so an error is no reason for a warning.
+        if let Some(socket) = socket
+            && let Ok(found) = find_detached(socket, attached).await
+        {
+            names.extend(found);
+        }
+    }
+    names
 }
 
 /// Returns the names of the runtime's running containers that have no interface in `attached`.
@@ -71,9 +81,9 @@ async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec
     let containers: Vec<ListedContainer> = parse(get_json(socket, "/containers/json").await?);
 
     let mut names = Vec::new();
-    for network in networks.iter().filter(|network| network.driver == "weave") {
+    for network in networks.iter().filter(|network| network.driver == NetworkDriver::Weave) {
         let Some(network) = &network.name else { continue };
-        for container in containers.iter().filter(|container| container.state == "running") {
+        for container in containers.iter().filter(|container| container.state == ContainerState::Running) {
             if let Some(endpoint) = container.network_settings.endpoint_in(network)
                 && is_detached(endpoint, attached)
             {
@@ -91,11 +101,10 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
         if holder.port.address != address || holder.has_lost_interface {
             continue;
         }
-        // A newer container may have got the same address.
-        if holder.runtime() == Runtime::Podman
-            || is_recovered(holder)
-            || endpoint.id.as_ref() == Some(&holder.port.netns)
-        {
+        // A newer container may have got the same address. Only the ID of Docker's endpoint can show that,
+        // and the agent keeps it in the field `netns`.
+        let has_endpoint_id = holder.runtime() != Runtime::Podman && !is_recovered(holder);
+        if !has_endpoint_id || endpoint.id.as_ref() == Some(&holder.port.netns) {
             return false;
         }
     }
@@ -113,7 +122,8 @@ fn has_left_docker(container: &LocalContainer, identities: &Identities) -> bool 
         && !identities.local.borrow().contains_key(&container.attached.key)
 }
 
-fn warning(names: &str) -> Option<String> {
+fn warning(detached: &BTreeSet<String>) -> Option<String> {
+    let names = abridged(detached, MAX_NAMED);
     if names.is_empty() {
         return None;
     }

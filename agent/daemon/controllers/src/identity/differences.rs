@@ -7,7 +7,7 @@ use weave_proto::peer::labels::ContainerLabels;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::text::abridged_with;
 
-use super::api::{ContainerDetails, ListedContainer, PodmanNetwork};
+use super::api::{ContainerDetails, ListedContainer, NetworkDriver, PodmanNetwork};
 use super::rules::named_namespace;
 
 /// The most differences that a warning names.
@@ -37,7 +37,7 @@ impl ContainerNetworks {
         let dns_warning = mixed_dns_warning(details, networks);
         let of_weave = networks
             .iter()
-            .filter(|network| network.driver == "weave")
+            .filter(|network| network.driver == NetworkDriver::Weave)
             .map(|network| network.name.clone())
             .collect();
         Self { namespace: namespace(&details.config.labels), of_weave, dns_warning }
@@ -46,8 +46,7 @@ impl ContainerNetworks {
 
 /// Returns a warning if a container of podman has both the agent's DNS server and that of a bridge.
 fn mixed_dns_warning(details: &ContainerDetails, networks: &[PodmanNetwork]) -> Option<String> {
-    let mut dns_options = networks.iter().filter_map(|network| network.ipam_options.get("weave_dns"));
-    if !dns_options.any(|value| value == "true") {
+    if !networks.iter().any(PodmanNetwork::uses_weave_dns) {
         return None;
     }
 
@@ -85,16 +84,16 @@ pub(super) fn warning<'a>(
     further: Vec<String>,
 ) -> Option<String> {
     let mut warnings = Vec::new();
-    let mut used = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut networks_by_namespace = BTreeMap::<&str, BTreeSet<&str>>::new();
     for ContainerNetworks { namespace, of_weave, dns_warning } in containers {
         warnings.extend(dns_warning.clone());
         // Containers without a project need not be one application.
         if namespace != DEFAULT_NAMESPACE || of_weave.len() > 1 {
-            used.entry(namespace).or_default().extend(of_weave.iter().map(String::as_str));
+            networks_by_namespace.entry(namespace).or_default().extend(of_weave.iter().map(String::as_str));
         }
     }
 
-    for (namespace, networks) in used {
+    for (namespace, networks) in networks_by_namespace {
         if networks.len() > 1 && !policy_namespaces.contains(namespace) {
             warnings.push(format!(
                 "the containers of the networks {} all reach each other, because only a network policy separates them; \

@@ -8,6 +8,7 @@
 //! events while it has endpoints.
 
 mod containers;
+mod endpoint_names;
 mod engine;
 mod observed;
 
@@ -26,10 +27,11 @@ use weave_proto::local::cni::ContainerDescription;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::containers::{client_networks, names};
+use self::endpoint_names::{EndpointNames, Naming};
 use self::engine::{Events, inspect, list_containers, open_events};
 use self::observed::ObservedContainers;
 pub use super::api::ListedContainer;
-use super::api::{Event, NetworkSharer};
+use super::api::{Event, EventAction, NetworkSharer};
 use super::compose;
 use super::published_ports;
 use super::registry::Identities;
@@ -43,53 +45,12 @@ const INTERVAL_GROWTH_DIVISOR: u32 = 8;
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The warnings that the end of a container can clear.
+const CONTAINER_WARNINGS: [ProblemKind; 3] =
+    [ProblemKind::DockerSharedNetwork, ProblemKind::DockerDifferences, ProblemKind::MixedProjects];
+
 /// The path of the list of running containers.
 const RUNNING: &str = "/containers/json";
-
-/// The endpoints of weave that an update has not named yet, by ID. Each has the name from an earlier update,
-/// if any.
-struct EndpointNames(BTreeMap<String, Option<String>>);
-
-impl EndpointNames {
-    async fn read<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>) -> Result<Self> {
-        cni.endpoint_names().await.map(Self).map_err(Error::msg)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    fn ids(&self) -> Vec<String> {
-        self.0.keys().cloned().collect()
-    }
-
-    fn naming(&self) -> Naming {
-        if self.0.values().all(Option::is_some) { Naming::Complete } else { Naming::Incomplete }
-    }
-
-    /// Returns whether an endpoint is weave's, and Docker has not reported its name.
-    fn is_unnamed(&self, endpoint_id: &str) -> bool {
-        self.0.get(endpoint_id).is_some_and(Option::is_none)
-    }
-
-    /// Returns whether a listed container has an endpoint of weave whose name is missing or outdated.
-    fn needs_update(&self, listed: &ListedContainer) -> bool {
-        let mut names = listed.network_settings.endpoint_ids().filter_map(|id| self.0.get(id));
-        names.any(|name| name.as_ref().is_none_or(|name| !listed.is_named_only(name)))
-    }
-
-    /// Removes an endpoint that is about to be named. Returns false if it is not weave's, or is removed already.
-    fn take(&mut self, endpoint_id: &str) -> bool {
-        self.0.remove(endpoint_id).is_some()
-    }
-}
-
-/// Whether Docker has reported the names of all of weave's endpoints.
-#[derive(PartialEq, Eq)]
-enum Naming {
-    Complete,
-    Incomplete,
-}
 
 /// The task that asks Docker.
 pub struct DockerWatch<A, P> {
@@ -172,7 +133,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             };
             // A line that is no event has no action.
             let event: Event = serde_json::from_str(&line).unwrap_or_default();
-            if self.needs_update_after(&event.action) {
+            if self.needs_update_after(event.action) {
                 return;
             }
             // After an error, the stream must not delay Docker's shutdown either.
@@ -185,14 +146,16 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Returns whether an event with this action can change a name, the health of a container, or a warning.
-    fn needs_update_after(&self, action: &str) -> bool {
-        let may_end_warning = action == "die"
-            && (self.notes.has(ProblemKind::DockerSharedNetwork)
-                || self.notes.has(ProblemKind::DockerDifferences)
-                || self.notes.has(ProblemKind::MixedProjects));
-        let may_change_health = action.starts_with("health_status")
-            || self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
-        may_change_health || may_end_warning || matches!(action, "start" | "rename")
+    fn needs_update_after(&self, action: EventAction) -> bool {
+        // Any event may be the end of an unhealthy container.
+        let has_unhealthy = self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
+        match action {
+            EventAction::Start | EventAction::Rename | EventAction::HealthStatus => true,
+            EventAction::Die => {
+                has_unhealthy || CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind))
+            }
+            EventAction::Other => has_unhealthy,
+        }
     }
 
     /// Names the endpoints whose name is missing or outdated, and refreshes what else follows from Docker's

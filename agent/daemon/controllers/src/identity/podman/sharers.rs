@@ -11,7 +11,7 @@ use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_reporting::notes::ProblemKind;
 
 use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch};
-use crate::identity::api::{ListedContainer, NetworkSharer};
+use crate::identity::api::{ContainerState, ListedContainer, NetworkSharer};
 use crate::identity::rules::{LocalContainer, named_namespace};
 
 /// The result of [`NetworkSharer::new`] by the container's ID. It does not change, and needs a request.
@@ -70,7 +70,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Moves pods into the namespaces of their members, and warns of the other differences.
     async fn check_sharers(&self, owners: Vec<LocalContainer>, cache: &mut SharerCache) -> Result<LastCheck> {
         let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
-        list.retain(|listed| listed.state != "exited");
+        list.retain(|listed| listed.state != ContainerState::Exited);
         let sharers = self.sharers(&list, cache).await?;
 
         let mut has_pods = false;
