@@ -43,6 +43,14 @@ pub(super) struct FiledPolicies {
     namespace_files: BTreeMap<String, String>,
 }
 
+/// Which objects stay in force although the folder lacks them.
+#[derive(Clone, Copy)]
+pub(super) enum Keep {
+    All,
+    /// Those whose file is a [`Gap`].
+    InGaps,
+}
+
 /// The content of a folder without errors.
 #[derive(PartialEq, Eq)]
 pub(super) struct Content {
@@ -72,29 +80,22 @@ impl Content {
         Ok(Self { folder: folder.to_owned(), is_missing, found, gaps, notes })
     }
 
-    /// Returns the objects that were found, and those of `last` whose file is a gap. With `keeps_all`, no
-    /// object is removed.
-    pub(super) fn merge(&self, last: &FiledPolicies, keeps_all: bool) -> FiledPolicies {
-        let is_kept = |file| keeps_all || self.gaps.keys().any(|gap| self.covers(gap, file));
+    /// Returns the objects that were found, and those of `last` that `keep` selects.
+    pub(super) fn merge(&self, last: &FiledPolicies, keep: Keep) -> FiledPolicies {
+        let is_kept = |file: Option<&String>| match keep {
+            Keep::All => true,
+            Keep::InGaps => self.gaps.keys().any(|gap| self.covers(gap, file)),
+        };
         let mut merged = self.found.clone();
-        for (name, policy) in &last.objects.policies {
-            let file = last.policy_files.get(name);
-            if !merged.objects.policies.contains_key(name) && is_kept(file) {
-                merged.objects.policies.insert(name.clone(), policy.clone());
-                if let Some(file) = file {
-                    merged.policy_files.insert(name.clone(), file.clone());
-                }
-            }
-        }
-        for (name, labels) in &last.objects.namespaces {
-            let file = last.namespace_files.get(name);
-            if !merged.objects.namespaces.contains_key(name) && is_kept(file) {
-                merged.objects.namespaces.insert(name.clone(), labels.clone());
-                if let Some(file) = file {
-                    merged.namespace_files.insert(name.clone(), file.clone());
-                }
-            }
-        }
+        let FiledPolicies { objects, policy_files, namespace_files } = &mut merged;
+        carry_over(&last.objects.policies, &last.policy_files, &mut objects.policies, policy_files, is_kept);
+        carry_over(
+            &last.objects.namespaces,
+            &last.namespace_files,
+            &mut objects.namespaces,
+            namespace_files,
+            is_kept,
+        );
         merged
     }
 
@@ -103,15 +104,20 @@ impl Content {
         file.is_none_or(|file| self.folder.join(file).starts_with(gap))
     }
 
-    /// Returns an error for each path that cannot be read. With `may_be_missing`, a missing folder is no
-    /// error.
-    pub(super) fn unreadable(&self, may_be_missing: bool) -> Vec<String> {
-        let errors = self.gaps.iter().filter_map(|(path, gap)| match gap {
-            Gap::Unreadable(_) if self.is_missing && may_be_missing => None,
-            Gap::Unreadable(error) => Some(explain_unreadable(path, error)),
-            Gap::BeingWritten | Gap::NoManifest => None,
-        });
-        errors.collect()
+    /// Returns whether the folder itself does not exist.
+    pub(super) const fn is_missing(&self) -> bool {
+        self.is_missing
+    }
+
+    /// Returns an error for each path that cannot be read.
+    pub(super) fn unreadable(&self) -> Vec<String> {
+        let mut errors = Vec::new();
+        for (path, gap) in &self.gaps {
+            if let Gap::Unreadable(error) = gap {
+                errors.push(explain_unreadable(path, error));
+            }
+        }
+        errors
     }
 
     /// Returns how the policies in force differ from what the operator may expect.
@@ -150,6 +156,26 @@ impl Content {
         notes.extend(self.notes.iter().cloned());
         let notes = first_of(&notes)?;
         Some(format!("not all of --policy-dir is enforced as written: {notes}"))
+    }
+}
+
+/// Copies the last objects of one kind that are absent from `objects`, if `is_kept` accepts their file.
+fn carry_over<N: Ord + Clone, T: Clone>(
+    last_objects: &BTreeMap<N, T>,
+    last_files: &BTreeMap<N, String>,
+    objects: &mut BTreeMap<N, T>,
+    files: &mut BTreeMap<N, String>,
+    is_kept: impl Fn(Option<&String>) -> bool,
+) {
+    for (name, object) in last_objects {
+        let file = last_files.get(name);
+        if objects.contains_key(name) || !is_kept(file) {
+            continue;
+        }
+        objects.insert(name.clone(), object.clone());
+        if let Some(file) = file {
+            files.insert(name.clone(), file.clone());
+        }
     }
 }
 

@@ -19,11 +19,11 @@ use weave_state_files::data_dir::{DataFile, FOLDER_POLICIES, json};
 
 use self::filling::Filling;
 use self::reader::{FolderReader, Reading};
-use super::content::{FiledPolicies, FolderPolicies};
+use super::content::{FiledPolicies, FolderPolicies, Keep};
 use super::summary::first_of;
 
-/// The time between two stamps. A change is read when two stamps in a row are equal, so that files that are
-/// copied together apply together.
+/// The time between two *stamps*, which are hashes of the files' names and times. A change is read when two
+/// stamps in a row are equal, so that files that are copied together apply together.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most stamps in a row on the blocking thread. Each change of threads causes more wake-ups than a stamp.
 const MAX_POLLS: u32 = 5;
@@ -64,7 +64,8 @@ impl Folder {
         if saved.is_none() {
             let is_first_start = read_error.is_none();
             let errors = match reader.content() {
-                Ok(content) => content.unreadable(is_first_start),
+                Ok(content) if is_first_start && content.is_missing() => Vec::new(),
+                Ok(content) => content.unreadable(),
                 Err(errors) => errors.to_vec(),
             };
             ensure!(
@@ -76,7 +77,7 @@ impl Folder {
 
         let saved = saved.unwrap_or_default();
         let in_force = match reader.content() {
-            Ok(content) => content.merge(&saved, true),
+            Ok(content) => content.merge(&saved, Keep::All),
             Err(_) => saved,
         };
         Ok(Self {
@@ -153,8 +154,9 @@ impl Folder {
         self.filling.update(&self.path);
         // With an error, the last good policies stay.
         let Ok(content) = self.reader.content() else { return };
-        let keeps_all = self.removal_due.is_some() || self.filling.awaits_files();
-        let merged = content.merge(&self.in_force, keeps_all);
+        let may_get_files = self.removal_due.is_some() || self.filling.awaits_files();
+        let keep = if may_get_files { Keep::All } else { Keep::InGaps };
+        let merged = content.merge(&self.in_force, keep);
         if merged != self.in_force {
             self.in_force = merged;
             self.is_saved = false;

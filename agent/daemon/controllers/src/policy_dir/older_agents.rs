@@ -41,16 +41,14 @@ pub(super) async fn watch(
     names: &watch::Sender<Vec<String>>,
     changed: &Notify,
 ) {
-    let mut known_older = BTreeSet::new();
+    let mut versions = KnownVersions::default();
     loop {
-        let mut current = BTreeSet::from([me]);
+        versions.current = BTreeSet::from([me]);
         for _ in 0..CHECKS_PER_ROUND {
             weave_os::tick::sleep(CHECK_INTERVAL).await;
-            let mut older = Vec::new();
             // An engine that has stopped has no policies.
-            if engine.read(selects_nodes).await.unwrap_or_default() {
-                older = find_older(event_loop, &mut current, &mut known_older).await;
-            }
+            let is_affected = engine.read(selects_nodes).await.unwrap_or(false);
+            let older = if is_affected { versions.ask_peers(event_loop).await } else { Vec::new() };
             if *names.borrow() != older {
                 names.send_replace(older);
                 changed.notify_one();
@@ -63,37 +61,47 @@ fn selects_nodes(compiler: &Compiler) -> bool {
     compiler.cluster().policies.values().any(|policy| policy.older_agent_effect().is_some())
 }
 
-/// Returns the host names of the older agents that enforce policies. Skips the peers in `current`, and adds
-/// to them. A peer in `known_older` stays there while it does not answer.
-async fn find_older(
-    event_loop: &EventLoopHandle,
-    current: &mut BTreeSet<PeerName>,
-    known_older: &mut BTreeSet<PeerName>,
-) -> Vec<String> {
-    // This fails only while the agent stops.
-    let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
-    peers.retain(|(peer, _)| !current.contains(peer));
-    let mut answers = stream::iter(peers)
-        .map(|(peer, name)| async move { (peer, name, ask_version(event_loop, peer).await) })
-        .buffered(MAX_PARALLEL_QUERIES);
-
-    let before = std::mem::take(known_older);
-    let mut older = Vec::new();
-    while let Some((peer, name, answer)) = answers.next().await {
-        match answer {
-            AgentVersion::Current => {
-                current.insert(peer);
-            }
-            AgentVersion::Unknown if !before.contains(&peer) => {}
-            AgentVersion::Older | AgentVersion::Unknown => {
-                known_older.insert(peer);
-                older.push(name);
-            }
-        }
-    }
-    older
+/// The peers whose version is known from earlier checks.
+#[derive(Default)]
+struct KnownVersions {
+    /// These are not asked again in this round.
+    current: BTreeSet<PeerName>,
+    /// These are asked at each check. They count as older while they do not answer.
+    older: BTreeSet<PeerName>,
 }
 
+impl KnownVersions {
+    /// Asks the peers that enforce policies, and notes their answers. Returns the host names of the older
+    /// ones.
+    async fn ask_peers(&mut self, event_loop: &EventLoopHandle) -> Vec<String> {
+        // This fails only while the agent stops.
+        let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
+        peers.retain(|(peer, _)| !self.current.contains(peer));
+        let mut answers = stream::iter(peers)
+            .map(|(peer, name)| async move { (peer, name, ask_version(event_loop, peer).await) })
+            .buffered(MAX_PARALLEL_QUERIES);
+
+        let were_older = std::mem::take(&mut self.older);
+        let mut names = Vec::new();
+        while let Some((peer, name, version)) = answers.next().await {
+            let is_older = match version {
+                AgentVersion::Current => {
+                    self.current.insert(peer);
+                    false
+                }
+                AgentVersion::Older => true,
+                AgentVersion::Unknown => were_older.contains(&peer),
+            };
+            if is_older {
+                self.older.insert(peer);
+                names.push(name);
+            }
+        }
+        names
+    }
+}
+
+/// Returns the peers that enforce policies, each with its host name.
 fn enforcing_peers(router: &Router) -> Vec<(PeerName, String)> {
     let enforcing = router.labelling_peers();
     let peers = router.nicknames().filter(|(peer, _)| enforcing.contains_key(peer));

@@ -55,8 +55,7 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
         let is_new = visited.insert((file.dev(), file.ino()));
         if file.is_dir() && is_new {
             writers.watch(&path);
-            let entries = fs::read_dir(&path).into_iter().flatten().map_while(Result::ok);
-            waiting.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
+            waiting.extend(sorted_entries(&path));
         } else if file.is_file() && (is_top || has_manifest_extension(&path)) {
             if writers.is_writing(&path, &file) {
                 being_written.insert(path);
@@ -72,4 +71,11 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
         }
     }
     Ok(Stamp { hash: hasher.finish(), being_written })
+}
+
+/// Returns the paths in a folder, sorted so that the same content has the same hash. The list ends at the
+/// first error, which the reader of manifests reports.
+fn sorted_entries(folder: &Path) -> BTreeSet<PathBuf> {
+    let Ok(entries) = fs::read_dir(folder) else { return BTreeSet::new() };
+    entries.map_while(Result::ok).map(|entry| entry.path()).collect()
 }

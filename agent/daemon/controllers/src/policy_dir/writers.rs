@@ -19,12 +19,20 @@ use rustix::io::Errno;
 /// Room for the events of one read. An event takes 16 bytes and a file name of at most 256.
 const EVENT_BUFFER_LEN: usize = 4096;
 
+/// A file as inotify names it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct WatchedFile {
+    /// The watch descriptor of its folder.
+    watch: i32,
+    name: OsString,
+}
+
 /// Watches folders with inotify.
 #[derive(Default)]
 pub(super) struct Writers {
     inotify: Option<OwnedFd>,
-    /// The watch of the folder, and the name in it, of each file whose last event is a change.
-    unclosed: BTreeSet<(i32, OsString)>,
+    /// The files whose last event is a change.
+    unclosed: BTreeSet<WatchedFile>,
     /// Why a folder could not be watched since the last [`Self::update`].
     pub(super) error: Option<io::Error>,
 }
@@ -43,9 +51,11 @@ impl Writers {
         let Some(inotify) = &self.inotify else { return };
         let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_LEN];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
+        // The descriptor does not block, so an error means that no event is left.
         while let Ok(event) = events.next() {
             if let Some(name) = event.file_name() {
-                let file = (event.wd(), OsStr::from_bytes(name.to_bytes()).to_owned());
+                let file =
+                    WatchedFile { watch: event.wd(), name: OsStr::from_bytes(name.to_bytes()).to_owned() };
                 if event.events().contains(ReadFlags::MODIFY) {
                     self.unclosed.insert(file);
                 } else {
@@ -81,6 +91,6 @@ impl Writers {
         // Setting the time of a file causes the same event as a write, but no close follows. A write makes
         // both times equal.
         let was_written = (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
-        was_written && self.unclosed.contains(&(watch, name.to_owned()))
+        was_written && self.unclosed.contains(&WatchedFile { watch, name: name.to_owned() })
     }
 }
