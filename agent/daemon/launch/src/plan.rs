@@ -153,7 +153,7 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     let StartPlan { start, mut published, trust, .. } = StartPlan::rehearse(own)?;
     check_tunnels(&start.resolved.settings)?;
 
-    let mut warnings = published.warnings(&start.resolved);
+    let mut warnings = published.update(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
     if let Err(error) = check_resolv_conf(&start.resolved.settings) {

@@ -48,7 +48,7 @@ impl MeshFlows {
         Self { event_loop, status, access, policies }
     }
 
-    /// Returns the containers of this node.
+    /// Returns the containers of this node. No other node is asked, so none counts as unanswered.
     pub async fn own_containers(&self) -> Fleet {
         let fleet = Fleet::new(&*complete_status(&self.status).await);
         self.with_isolation(Fleet { unanswered: Vec::new(), ..fleet }).await
@@ -78,12 +78,19 @@ impl MeshFlows {
         query: &'a Query,
         timeout: Duration,
     ) -> impl Stream<Item = (PeerName, QueryResult)> + 'a {
-        stream::iter(peers).map(move |peer| async move { (peer, self.access.ask(&self.event_loop, peer, query, timeout).await) }).buffer_unordered(MAX_PARALLEL).take_until(sleep(MESH_TIMEOUT))
+        let ask = move |peer| async move {
+            let answer = self.access.ask(&self.event_loop, peer, query, timeout).await;
+            (peer, answer)
+        };
+        let answers = stream::iter(peers).map(ask).buffer_unordered(MAX_PARALLEL);
+        answers.take_until(sleep(MESH_TIMEOUT))
     }
 
     /// Adds which containers the network policies isolate.
     async fn with_isolation(&self, mut fleet: Fleet) -> Fleet {
-        fleet.finish(&self.policies.read(|compiler| compiler.cluster().clone()).await.unwrap_or_default());
+        let cluster = self.policies.read(|compiler| compiler.cluster().clone()).await;
+        // Without a policy engine, no container is isolated.
+        fleet.finish(&cluster.unwrap_or_default());
         fleet
     }
 
@@ -91,6 +98,7 @@ impl MeshFlows {
     pub async fn health(&self) -> BTreeMap<PeerName, NodeHealth> {
         let mut peers = reachable_peers(&*complete_status(&self.status).await);
         peers.remove(&self.status.borrow().name);
+        // Each answer replaces its node's entry, so this one stays for the nodes that `ask_all` gives up.
         let late = NodeHealth {
             no_answer: Some("the time for all nodes is over".to_owned()),
             ..NodeHealth::default()

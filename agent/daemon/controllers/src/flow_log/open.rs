@@ -56,12 +56,14 @@ impl OpenLister {
                 keys.insert(key, original.source_port);
             }
             // The kernel also tracks a single datagram for a while, such as a test packet. A stream was in
-            // the last listing, too.
+            // the last listing, too. If that listing has filled its table, the key may be missing anyway.
             let is_lasting = is_assured
                 || self.last_keys.get(&key) == Some(&original.source_port)
                 || self.last_keys.len() >= MAX_KEYS;
-            if is_lasting && (key.protocol != Protocol::Udp || idle <= max_idle) {
-                open.add(key, origin, now_ms.saturating_sub(idle.as_secs() * MS_PER_SECOND), is_assured);
+            let has_ended = key.protocol == Protocol::Udp && idle > max_idle;
+            if is_lasting && !has_ended {
+                let last_packet_ms = now_ms.saturating_sub(idle.as_secs() * MS_PER_SECOND);
+                open.add(key, origin, last_packet_ms, is_assured);
             }
         })?;
         self.last_keys = keys;
@@ -76,18 +78,13 @@ impl OpenLister {
     ) -> Option<OpenConnection> {
         let reversed = OpenConnection { original: tracked.replies, replies: tracked.original, ..tracked };
         if tracked.is_picked_up {
-            if self.was_listed(&tracked) {
-                return Some(tracked);
-            }
-            if self.was_listed(&reversed) {
-                return Some(reversed);
-            }
-            if has_usual_ports(&tracked) {
-                return Some(tracked);
-            }
-            return if has_usual_ports(&reversed) { Some(reversed) } else { None };
+            // The kernel has not seen the first packet. The last listing is better evidence than the ports.
+            let directions = [tracked, reversed];
+            let listed = directions.into_iter().find(|direction| self.was_listed(direction));
+            return listed.or_else(|| directions.into_iter().find(has_usual_ports));
         }
 
+        // UDP has no handshake, so a late reply looks like the start of a connection.
         let is_reply = key(&tracked).protocol == Protocol::Udp
             && has_usual_ports(&reversed)
             && (self.was_listed(&reversed) || requests.contains(&request_key(&reversed)));
@@ -123,9 +120,9 @@ impl OwnAddresses<'_> {
             && is_masqueraded
             && original.destination == destination
             && !self.of_devices.contains(&source);
-        let is_counted_here = is_gateway
-            || self.is_local(destination)
-            || (self.is_local(source) && (is_masqueraded || !self.is_in_range(destination)));
+        // The destination's node counts a connection, unless that node does not exist or cannot see the source.
+        let is_seen_only_here = self.is_local(source) && (is_masqueraded || !self.is_in_range(destination));
+        let is_counted_here = is_gateway || self.is_local(destination) || is_seen_only_here;
         if !is_counted_here {
             return None;
         }
@@ -148,7 +145,7 @@ const fn key(OpenConnection { original, replies, .. }: &OpenConnection) -> Sight
     }
 }
 
-/// Returns the keys of the sets [`FLOW_REQUESTS`].
+/// Returns the keys of the sets [`FLOW_REQUESTS`], in which the firewall notes recent UDP requests.
 fn read_requests(netfilter: &Netlink) -> io::Result<BTreeSet<Vec<u8>>> {
     let mut keys = BTreeSet::new();
     for family in [IpFamily::V4, IpFamily::V6] {

@@ -32,6 +32,47 @@ struct Difference {
     peers: Vec<(Nickname, String)>,
 }
 
+impl Difference {
+    /// Returns a text for each peer whose value the operator should correct.
+    fn other_values(&self, resolved: &Resolved) -> BTreeSet<String> {
+        // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its
+        // own warning.
+        if resolved.chosen(self.setting).source.is_locked_mesh() {
+            return BTreeSet::new();
+        }
+        self.peers.iter().map(|(peer, value)| format!("{peer} has {value}")).collect()
+    }
+
+    /// Returns the warning that names the `lasting` ones of the other values.
+    fn warning(&self, resolved: &Resolved, lasting: &BTreeSet<String>) -> Option<String> {
+        let own = self.own.as_ref()?;
+        if lasting.is_empty() {
+            return None;
+        }
+        let others = abridged(lasting, MAX_NAMED);
+        let remedy = remedy(resolved, self.setting, self.comparison.placeholder);
+        Some(format!("{}: this peer has {own}, {others}; {remedy}", self.comparison.effect))
+    }
+}
+
+/// The other values that the last check has found, by the name of their setting.
+#[derive(Default)]
+struct LastCheck(BTreeMap<&'static str, BTreeSet<String>>);
+
+impl LastCheck {
+    /// Stores what a new check has found for a setting. Returns what both checks have found.
+    fn update(&mut self, setting: &Setting, found: BTreeSet<String>) -> BTreeSet<String> {
+        let last = self.0.entry(setting.name).or_default();
+        let lasting = found.intersection(last).cloned().collect();
+        *last = found;
+        lasting
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.values().all(BTreeSet::is_empty)
+    }
+}
+
 fn compare(router: &Router) -> Vec<Difference> {
     let mut differences = Vec::new();
     for setting in TABLE {
@@ -50,37 +91,21 @@ pub async fn watch(
     mut status: StatusReceiver,
     notes: Notes,
 ) -> Result<()> {
-    let mut last_found = BTreeMap::new();
+    let mut last_check = LastCheck::default();
     loop {
         let owners = status.borrow().ipam.as_ref().map_or(0, |ipam| ipam.shares.len());
         weave_os::tick::sleep(CHECK_INTERVAL + INTERVAL_PER_OWNER * owners as u32).await;
 
-        for Difference { setting, comparison, own, mut peers } in event_loop.read(compare).await? {
+        for difference in event_loop.read(compare).await? {
             let resolved = settings.borrow();
-            // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has
-            // its own warning.
-            if resolved.chosen(setting).source.is_locked_mesh() {
-                peers.clear();
-            }
-            let found = BTreeSet::from_iter(peers.iter().map(|(peer, value)| format!("{peer} has {value}")));
-            let earlier = last_found.insert(setting.name, found.clone()).unwrap_or_default();
-            let lasting = &found & &earlier;
-
-            let mut warning = None;
-            if let Some(own) = own
-                && !lasting.is_empty()
-            {
-                let others = abridged(lasting, MAX_NAMED);
-                let remedy = remedy(&resolved, setting, comparison.placeholder);
-                warning = Some(format!("{}: this peer has {own}, {others}; {remedy}", comparison.effect));
-            }
-            notes.set(comparison.problem, warning);
+            let lasting = last_check.update(difference.setting, difference.other_values(&resolved));
+            notes.set(difference.comparison.problem, difference.warning(&resolved, &lasting));
         }
 
         // Only policies change while the agents run. All other differences begin with a start, which changes
         // the status.
         let has_policies = settings.borrow().chosen(&POLICY_DIR).value != POLICY_DIR.default;
-        if !has_policies && last_found.values().all(BTreeSet::is_empty) {
+        if !has_policies && last_check.is_empty() {
             status.changed().await?;
         }
     }

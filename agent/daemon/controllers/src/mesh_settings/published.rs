@@ -1,5 +1,8 @@
 //! Publishes the settings of the running agent, and their warnings. Saves the values that the next start
 //! expects.
+//!
+//! The *expected values* are options of earlier starts that protect the node, such as `--encrypt`. A start that
+//! lacks one of them gets a warning, because the operator may have forgotten it.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +17,9 @@ use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, TCP_PORT, Values};
 use weave_settings::warnings::GUESSED;
 use weave_state_files::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
 use weave_store::Loaded;
+
+/// Stands for the path of `--policy-dir` in a warning, if the path was not saved.
+const UNKNOWN_FOLDER: &str = "FOLDER";
 
 /// The values stay until the agent restarts. Their sources change with the member list.
 pub struct PublishedSettings {
@@ -33,10 +39,12 @@ impl PublishedSettings {
     pub fn open(resolved: &Resolved, loaded: &Loaded) -> Self {
         let settings = &resolved.settings;
         let file = EXPECTED_OPTIONS.at(&settings.paths.data_dir);
-        let read = file.read(json::<Values>);
-        let advice = "check that this start lacks none, and restart the agent";
-        let read_error = read.as_ref().err().map(|error| format!("{error}; {advice}"));
-        let saved = read.ok().flatten();
+        let (saved, read_error) = match file.read(json::<Values>) {
+            Ok(saved) => (saved, None),
+            Err(error) => {
+                (None, Some(format!("{error}; check that this start lacks none, and restart the agent")))
+            }
+        };
 
         let mut expected = saved.clone().unwrap_or_default();
         if settings.kubernetes.kubernetes {
@@ -47,7 +55,7 @@ impl PublishedSettings {
             }
             if FOLDER_POLICIES.at(&settings.paths.data_dir).exists() {
                 // An agent of 0.2.0 has saved its policies, but not the name of their folder.
-                expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| "FOLDER".to_owned());
+                expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| UNKNOWN_FOLDER.to_owned());
             }
         }
 
@@ -64,8 +72,8 @@ impl PublishedSettings {
         self.expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
     }
 
-    /// Returns the warnings about these settings, and updates the expected values in memory. Changes no file.
-    pub fn warnings(&mut self, resolved: &Resolved) -> Vec<String> {
+    /// Updates the expected values in memory, and returns the warnings about these settings. Changes no file.
+    pub fn update(&mut self, resolved: &Resolved) -> Vec<String> {
         let mut warnings = resolved.settings.notes.clone();
         warnings.extend(self.read_error.clone());
 
@@ -106,7 +114,7 @@ impl PublishedSettings {
 
     /// Publishes the settings and their warnings, and saves the expected values if they have changed.
     pub fn publish(&mut self, resolved: &Resolved, notes: &Notes) {
-        let mut warnings = self.warnings(resolved);
+        let mut warnings = self.update(resolved);
         if !self.is_saved() {
             match self.file.write_json(&self.expected) {
                 Ok(_) => self.saved = Some(self.expected.clone()),
@@ -137,11 +145,7 @@ fn was_encrypted(loaded: &Loaded) -> bool {
         |features: Features| features.has(Features::FASTDP) && !features.has(Features::BEHIND_NAT);
     let peers: BTreeSet<_> =
         loaded.peers.iter().filter(|peer| has_vxlan(peer.features)).map(|peer| peer.name).collect();
-    let mut paths = loaded
-        .paths
-        .iter()
-        .filter(|saved| peers.contains(&saved.peer))
-        .filter_map(|saved| saved.path)
-        .peekable();
-    paths.peek().is_some() && paths.all(PeerPath::is_encrypted)
+    let to_peers = loaded.paths.iter().filter(|saved| peers.contains(&saved.peer));
+    let paths: Vec<_> = to_peers.filter_map(|saved| saved.path).collect();
+    !paths.is_empty() && paths.into_iter().all(PeerPath::is_encrypted)
 }

@@ -20,6 +20,9 @@ use weave_settings::table::{ENCRYPT, SECOND_NAMES};
 const FILTER_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks of the old network's routes and encryption. Each lists all routes of the node.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The values of `rp_filter` (RFC 3704). A strict filter needs the route back to use the same device.
+const STRICT_FILTER: &str = "1";
+const LOOSE_FILTER: &str = "2";
 /// The default address of Weave Net's HTTP API.
 const WEAVE_NET_API: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 6784);
 /// How many bytes of Weave Net's status are read. The encryption is in its first lines.
@@ -127,10 +130,15 @@ fn loosen_all(old: OldNetwork, proc_sys: &Path) -> Option<String> {
     None
 }
 
-/// Changes a device's reverse path filter from strict (1) to loose (2). The kernel uses the higher of the
-/// device's value and that of `all`.
+/// Changes a device's reverse path filter from strict to loose. A filter that is off stays so.
 fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
     let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
-    let value = fs::read_to_string(file(device))?.max(fs::read_to_string(file("all"))?);
-    if value.trim() == "1" { fs::write(file(device), "2") } else { Ok(()) }
+    let of_device = fs::read_to_string(file(device))?;
+    let of_all = fs::read_to_string(file("all"))?;
+    // The kernel uses the higher value. Each is one digit, so the texts compare like the numbers.
+    let effective = of_device.max(of_all);
+    if effective.trim() == STRICT_FILTER {
+        fs::write(file(device), LOOSE_FILTER)?;
+    }
+    Ok(())
 }
