@@ -18,6 +18,9 @@ const STOPPED: &str = "the agent has stopped: until the next one runs, no pod ca
 
 /// Reports that the agent has stopped, or has failed with this error. Without access to the API server, the
 /// Node stays as it is.
+///
+/// No failure of the report is logged, because the last lines of the log must stay those with the agent's own
+/// error.
 pub fn report_end(settings: &Settings, error: Option<&str>) {
     let mut config = settings.kubernetes.clone();
     config.proxy = settings.tcp.proxy();
@@ -27,9 +30,9 @@ pub fn report_end(settings: &Settings, error: Option<&str>) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     runtime.block_on(async {
         let Ok(client) = api::connect(&server, &config) else { return };
-        // The last lines of the log must stay those with the agent's own error.
         let _ = timeout(END_REPORT_TIMEOUT, report(&client, node, error)).await;
     });
+    // A lookup of the server's name may still block a thread, and must not delay the end of the process.
     runtime.shutdown_background();
 }
 
@@ -44,6 +47,7 @@ async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), 
     let condition = Condition { is_true: false, reason, message: message.to_owned() };
     let was_true = before.weave_ready.as_ref().map(|ready| ready.is_true);
     nodes::patch(client, node, &condition.patch(WEAVE_READY, was_true)).await?;
+    // An agent that fails at each start writes only one Event.
     if before.reports(kind) {
         return Ok(());
     }

@@ -5,18 +5,17 @@
 //! more than the ConfigMap writes it, unless another agent has been faster. An agent removes no peer before
 //! it has merged the roster.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod format;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::runtime::watcher::Config;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weave_os::task;
 use weave_proto::local::status::Status;
-use weave_proto::peer::{Message, WireVersion};
 use weave_proto::{AddressRange, PeerName, codec};
 use weave_reporting::notes::ProblemKind;
 use weave_router::{Roster, RosterStep};
@@ -32,11 +31,6 @@ use super::universe::some_of;
 use super::watcher::{ObjectCache, run_watcher};
 
 const NAME: &str = "weave-net-outside";
-/// The keys in the ConfigMap. The ring is binary: a frame of the kind `ipam` in [`RING_VERSION`].
-const ADDRESSES: &str = "addresses";
-const NICKNAMES: &str = "nicknames";
-const RING: &str = "ring";
-const RING_VERSION: WireVersion = WireVersion(1);
 
 /// The agents write at random times within this interval per Node, because one write is enough.
 const WRITE_JITTER_PER_NODE: Duration = Duration::from_millis(50);
@@ -139,9 +133,10 @@ impl RosterSync<'_> {
             }
         };
 
-        let mut problems = Vec::from_iter(endangered(&self.context.status.borrow(), &registered));
+        let mut problems =
+            Vec::from_iter(unmarked_machines_warning(&self.context.status.borrow(), &registered));
         let node_count = registered.len();
-        let stored = found.as_deref().ok().and_then(read);
+        let stored = found.as_deref().ok().and_then(format::read);
         // The event loop ends only with the agent.
         let Ok(step) = self.context.event_loop.sync_roster(stored, registered).await else { return problems };
         self.set_has_roster(step != RosterStep::Behind);
@@ -182,7 +177,7 @@ impl RosterSync<'_> {
             return Ok(());
         }
 
-        let content = content(roster)?;
+        let content = format::content(roster)?;
         match api::fill(&self.cluster.objects(), &*found, content).await {
             Ok(()) => {
                 tracing::info!(name = NAME, machines = roster.addresses.len(), "saved the outside machines")
@@ -210,35 +205,6 @@ fn unsaved_warning(reason: &SaveError) -> String {
     format!(
         "machines outside the cluster get no new addresses, and new Nodes may take their present ones: {reason}"
     )
-}
-
-/// Returns `None` if the object is empty or malformed. The agents then write it again.
-fn read(object: &ConfigMap) -> Option<Roster> {
-    let data = object.data.as_ref()?;
-    let frame = object.binary_data.as_ref()?.get(RING)?;
-    let Ok(Some(Message::Ipam(ring))) = codec::decode_frame(RING_VERSION, &frame.0) else { return None };
-    let addresses = serde_json::from_str(data.get(ADDRESSES)?).ok()?;
-    let nicknames = serde_json::from_str(data.get(NICKNAMES)?).ok()?;
-    Some(Roster { addresses, nicknames, ring: *ring })
-}
-
-/// Returns the patch that writes the roster.
-fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
-    let frame = codec::encode(&Message::Ipam(Box::new(roster.ring.clone())), RING_VERSION)?;
-    let data = BTreeMap::from([
-        (ADDRESSES.to_owned(), json!(roster.addresses).to_string()),
-        (NICKNAMES.to_owned(), json!(roster.nicknames).to_string()),
-    ]);
-    let binary_data = BTreeMap::from([(RING.to_owned(), ByteString(frame))]);
-    Ok(json!(Content { data, binary_data }))
-}
-
-/// The fields of the ConfigMap that hold the roster.
-#[derive(serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Content {
-    data: BTreeMap<String, String>,
-    binary_data: BTreeMap<String, ByteString>,
 }
 
 /// The parts of the status that the roster and its warnings depend on.
@@ -271,7 +237,7 @@ fn ring_summary(status: &Status) -> Option<RingSummary> {
 }
 
 /// Returns a warning if a machine would lose its addresses while it is offline.
-fn endangered(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String> {
+fn unmarked_machines_warning(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String> {
     let mut unmarked = BTreeSet::new();
     for share in &status.ipam.as_ref()?.shares {
         let is_known = share.outside || share.peer == status.name || registered.contains(&share.peer);
@@ -295,28 +261,13 @@ fn endangered(status: &Status, registered: &BTreeSet<PeerName>) -> Option<String
 
 #[cfg(test)]
 mod tests {
-    use weave_proto::peer::ipam::{IpamPhase, IpamState};
+    use serde_json::json;
     use weave_proto::{Nickname, PeerUid};
 
     use super::*;
 
     fn peer(number: u8) -> PeerName {
         PeerName::from_bits([2, 0, 0, 0, 0, number])
-    }
-
-    #[test]
-    fn roster_is_read_as_written_unless_it_is_damaged() {
-        let range: weave_proto::Cidr = "10.32.0.0/12".parse().unwrap();
-        let roster = Roster {
-            addresses: [(peer(2), vec![range.into()])].into(),
-            nicknames: [(peer(2), Nickname::lossy("vm"))].into(),
-            ring: IpamState { universe: range, phase: IpamPhase::Electing(BTreeMap::new()) },
-        };
-        let mut object: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
-        assert_eq!(read(&object), Some(roster));
-        object.binary_data.as_mut().unwrap().get_mut(RING).unwrap().0.pop();
-        assert_eq!(read(&object), None);
-        assert_eq!(read(&ConfigMap::default()), None);
     }
 
     #[test]
@@ -329,19 +280,10 @@ mod tests {
                 "lost": [], "quarantined": 0, "pending": [], "refused": [], "removed": [], "epoch": 0, "voters": [],
             });
             status.ipam = Some(serde_json::from_value(ipam).unwrap());
-            endangered(&status, &[peer(1)].into())
+            unmarked_machines_warning(&status, &[peer(1)].into())
         };
         assert_eq!(warning(true, true), None);
         assert_eq!(warning(false, false), None, "a deleted Node");
         assert!(warning(true, false).unwrap().contains("no Node names the peer of vm"));
-    }
-
-    #[test]
-    fn released_rosters_are_read_whole() {
-        for text in weave_lab::releases::stored_texts("roster.json") {
-            let stored: ConfigMap = serde_json::from_str(&text).unwrap();
-            let again: ConfigMap = serde_json::from_value(content(&read(&stored).unwrap()).unwrap()).unwrap();
-            assert_eq!((again.data, again.binary_data), (stored.data, stored.binary_data));
-        }
     }
 }

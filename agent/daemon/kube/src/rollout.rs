@@ -1,5 +1,7 @@
 //! Stops a rollout with `maxSurge` where one with `maxUnavailable` would stop.
 //!
+//! A *successor* is a new agent that starts next to the running one, its *predecessor*.
+//!
 //! The DaemonSet controller counts a node towards `maxSurge` only while it has its old pod (`rollingUpdate` in Kubernetes'
 //! pkg/controller/daemon). So it continues after new agents have failed. A successor therefore counts those nodes itself, before it
 //! stops the running agent.
@@ -56,9 +58,12 @@ impl Cluster {
 fn blocking_nodes(mut pods: Vec<Pod>, own_node: &str, limit: usize) -> Vec<String> {
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
     pods.sort_by_cached_key(|pod| (pod.creation_timestamp(), pod.name_any()));
-    let Some(own_index) = pods.iter().rposition(|pod| node_of(pod) == own_node) else { return Vec::new() };
+    // The own pod is the newest on its node. The other one there is its predecessor.
+    let Some(own_index) = pods.iter().rposition(|pod| node_of(pod) == Some(own_node)) else {
+        return Vec::new();
+    };
     let revision = pods[own_index].labels().get(REVISION_LABEL);
-    let mut pod_counts = BTreeMap::<&str, usize>::new();
+    let mut pod_counts = BTreeMap::<Option<&str>, usize>::new();
     for pod in &pods {
         *pod_counts.entry(node_of(pod)).or_default() += 1;
     }
@@ -68,20 +73,24 @@ fn blocking_nodes(mut pods: Vec<Pod>, own_node: &str, limit: usize) -> Vec<Strin
     let mut older_successors = 0;
     for (index, pod) in pods.iter().enumerate() {
         let node = node_of(pod);
-        if node == own_node || pod.labels().get(REVISION_LABEL) != revision {
+        if node == Some(own_node) || pod.labels().get(REVISION_LABEL) != revision {
             continue;
         }
-        if pod_counts[node] > 1 {
-            older_successors += usize::from(index < own_index);
-        } else if has_failed(pod) {
-            failed.push(node.to_owned());
+        let has_predecessor = pod_counts[&node] > 1;
+        if has_predecessor && index < own_index {
+            older_successors += 1;
+        } else if !has_predecessor && has_failed(pod) {
+            // A pod that has started has a node.
+            failed.extend(node.map(str::to_owned));
         }
     }
-    if failed.len() + older_successors < limit { Vec::new() } else { failed }
+    let has_room = failed.len() + older_successors < limit;
+    if has_room { Vec::new() } else { failed }
 }
 
-fn node_of(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default()
+/// Returns `None` until the pod is scheduled.
+fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
 }
 
 /// Returns whether the agent has started, and is not ready. A node that is off reports neither, so it stops no rollout.

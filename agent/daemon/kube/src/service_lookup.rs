@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use kube::Api;
+use weave_event_loop::internal;
 use weave_policy::v1::{Service, ServicePort};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::peer::trace::PacketContent;
@@ -20,14 +21,12 @@ pub async fn find_service(
     let not_found = |reason: &str| {
         Failure::new(FailureCode::NotFound, format!("cannot use the Service {namespace}/{name}: {reason}"))
     };
-    let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
 
     let server = if settings.kubernetes { settings.api_server() } else { None };
     let server = server.ok_or_else(|| not_found("this agent runs outside of Kubernetes"))?;
-    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
+    let client = api::connect(&server, settings).map_err(internal)?;
     let services: Api<Service> = Api::namespaced(client, namespace);
-    let service =
-        api::request("read the Service", services.get_opt(name)).await.map_err(|error| failed(&error))?;
+    let service = api::request("read the Service", services.get_opt(name)).await.map_err(internal)?;
     let spec = service.and_then(|service| service.spec);
     let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
 

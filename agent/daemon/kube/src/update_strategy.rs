@@ -11,7 +11,7 @@ use crate::api::ApiErrorKind;
 use crate::context::AgentContext;
 
 /// Time between two requests while the warning lasts.
-const INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// It advises no `kubectl patch`. The next `kubectl apply` would restore `maxUnavailable` next to `maxSurge`,
 /// which is refused.
@@ -30,16 +30,18 @@ impl Cluster {
                 Ok(set) if set.stops_old_agent_first() => {
                     context.notes.set(ProblemKind::UpdateStrategy, Some(WARNING.to_owned()));
                 }
-                // The API server has not refused the request, so a later one may succeed.
-                Err(error)
-                    if matches!(
-                        error.kind,
-                        ApiErrorKind::Unreachable | ApiErrorKind::Credentials | ApiErrorKind::Malformed
-                    ) => {}
-                Ok(_) | Err(_) => break,
+                Ok(_) => break,
+                Err(error) if is_response(error.kind) => break,
+                // The warning stays as it is until the API server responds.
+                Err(_) => {}
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         context.notes.set(ProblemKind::UpdateStrategy, None);
     }
+}
+
+/// Returns whether the API server has responded with this error, so that a retry would get the same.
+const fn is_response(error: ApiErrorKind) -> bool {
+    !matches!(error, ApiErrorKind::Unreachable | ApiErrorKind::Credentials | ApiErrorKind::Malformed)
 }

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube::{Api, Client, ResourceExt};
+use weave_event_loop::internal;
 use weave_flow_log::Workload;
 use weave_policy::ClusterState;
 use weave_policy::v1::{Container, IntOrString, Namespace, Node, Pod, Probe, ProbeAction};
 use weave_policy_advice::ProbePorts;
-use weave_proto::local::control::{Failure, FailureCode};
+use weave_proto::local::control::Failure;
 use weave_settings::KubernetesSettings;
 
 use super::api::{self, ApiError};
@@ -34,15 +35,14 @@ pub async fn list_workloads(
     settings: &KubernetesSettings,
     namespaces: &[String],
 ) -> Result<(ClusterState, ProbePorts), Failure> {
-    let failed = |error: &dyn std::error::Error| Failure::new(FailureCode::Internal, error.to_string());
     if !settings.kubernetes {
         return Ok(Default::default());
     }
     let Some(server) = settings.api_server() else {
         return Ok(Default::default());
     };
-    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
-    list_objects(client, namespaces).await.map_err(|error| failed(&error))
+    let client = api::connect(&server, settings).map_err(internal)?;
+    list_objects(client, namespaces).await.map_err(internal)
 }
 
 async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), ApiError> {

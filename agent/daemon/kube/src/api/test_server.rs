@@ -13,6 +13,8 @@ use weave_os::task::{self, Task};
 use weave_peer::ProxySettings;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time between two checks for a watch.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone)]
 pub(crate) enum Reply {
@@ -26,65 +28,112 @@ pub(crate) enum Reply {
     HangUp,
 }
 
-/// The first line and the connection of each response that does not end.
-type OpenResponses = Arc<Mutex<Vec<(String, TcpStream)>>>;
+impl Reply {
+    /// Returns the bytes to write. `None` if the connection is closed without any.
+    fn to_http(&self) -> Option<String> {
+        let (code, headers, body) = match self {
+            Self::Http(code, body) => (*code, format!("content-length: {}\r\n", body.len()), body.as_str()),
+            Self::Open => (200, String::new(), ""),
+            Self::Overloaded(seconds) => {
+                (429, format!("retry-after: {seconds}\r\ncontent-length: 4\r\n"), "busy")
+            }
+            Self::HangUp => return None,
+        };
+        Some(format!(
+            "HTTP/1.1 {code} x\r\ncontent-type: application/json\r\nconnection: close\r\n{headers}\r\n{body}"
+        ))
+    }
+}
+
+/// A response that does not end.
+struct OpenResponse {
+    /// The first line of its request.
+    request_line: String,
+    stream: TcpStream,
+}
+
+impl OpenResponse {
+    /// A client sends nothing after its request, so a read succeeds only at the end of the stream.
+    fn is_closed(&self) -> bool {
+        self.stream.try_read(&mut [0]).is_ok()
+    }
+}
+
+/// What the server's task shares with the test.
+#[derive(Default)]
+struct ServerState {
+    requests: Vec<(Instant, String)>,
+    open: Vec<OpenResponse>,
+}
 
 pub(crate) struct TestServer {
     pub(super) address: SocketAddr,
-    requests: Arc<Mutex<Vec<(Instant, String)>>>,
-    open: OpenResponses,
+    state: Arc<Mutex<ServerState>>,
     _task: Task,
 }
 
 impl TestServer {
     /// Starts a server. `reply` receives the first line of each request.
-    pub(crate) async fn start(mut reply: impl FnMut(&str) -> Reply + Send + 'static) -> Self {
+    pub(crate) async fn start(reply: impl FnMut(&str) -> Reply + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, requests) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
-        let (log, open) = (Arc::clone(&requests), OpenResponses::default());
-        let responses = Arc::clone(&open);
-        let task = task::spawn("test server", async move {
-            loop {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let Some(line) = read_request(&mut stream).await else { continue };
-                lock(&log).push((Instant::now(), line.clone()));
-                if send_reply(&mut stream, reply(&line)).await {
-                    lock(&responses).push((line, stream));
-                }
-            }
-        });
-        Self { address, requests, open, _task: task }
+        let address = listener.local_addr().unwrap();
+        let state = Arc::default();
+        let task = task::spawn("test server", serve(listener, reply, Arc::clone(&state)));
+        Self { address, state, _task: task }
     }
 
     pub(crate) fn client(&self) -> Client {
-        super::client(
-            Config::new(format!("http://{}", self.address).parse().unwrap()),
-            ProxySettings::default(),
-        )
-        .unwrap()
+        let url = format!("http://{}", self.address).parse().unwrap();
+        super::client(Config::new(url), ProxySettings::default()).unwrap()
     }
 
     /// Returns the first lines of all requests, and when they arrived.
     pub(crate) fn requests(&self) -> Vec<(Instant, String)> {
-        lock(&self.requests).clone()
+        lock(&self.state).requests.clone()
     }
 
     /// Sends an event to the watches of the objects at `path`. Waits until there is one.
     pub(crate) async fn send_event(&self, path: &str, event: &str) {
         let send = async {
             while !self.try_send(path, event) {
-                sleep(Duration::from_millis(10)).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         timeout(TEST_TIMEOUT, send).await.unwrap();
     }
 
+    /// Returns whether any watch has got the event.
     fn try_send(&self, path: &str, event: &str) -> bool {
-        let mut open = lock(&self.open);
-        // Drop closed connections. A client sends nothing after its request, so a read succeeds only at the end of the stream.
-        open.retain(|(_, stream)| stream.try_read(&mut [0]).is_err());
-        let watches = open.iter().filter(|(line, _)| line.contains(&format!("{path}?")));
-        watches.filter(|(_, stream)| stream.try_write(format!("{event}\n").as_bytes()).is_ok()).count() > 0
+        let mut state = lock(&self.state);
+        state.open.retain(|response| !response.is_closed());
+        let mut is_sent = false;
+        for OpenResponse { request_line, stream } in &state.open {
+            if request_line.contains(&format!("{path}?")) {
+                is_sent |= stream.try_write(format!("{event}\n").as_bytes()).is_ok();
+            }
+        }
+        is_sent
+    }
+}
+
+/// Answers one connection after the other.
+async fn serve(
+    listener: TcpListener,
+    mut reply_to: impl FnMut(&str) -> Reply,
+    state: Arc<Mutex<ServerState>>,
+) {
+    loop {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let Some(request_line) = read_request(&mut stream).await else { continue };
+        lock(&state).requests.push((Instant::now(), request_line.clone()));
+
+        let reply = reply_to(&request_line);
+        let Some(response) = reply.to_http() else { continue };
+        // A client that has gone needs no response.
+        let is_written = stream.write_all(response.as_bytes()).await.is_ok();
+        if is_written && matches!(reply, Reply::Open) {
+            lock(&state).open.push(OpenResponse { request_line, stream });
+        }
     }
 }
 
@@ -97,19 +146,4 @@ async fn read_request(stream: &mut TcpStream) -> Option<String> {
         }
     }
     Some(String::from_utf8_lossy(&request).lines().next().unwrap_or_default().to_owned())
-}
-
-/// Returns true if the response does not end.
-async fn send_reply(stream: &mut TcpStream, reply: Reply) -> bool {
-    let (code, length, body) = match reply {
-        Reply::Http(code, body) => (code, format!("content-length: {}\r\n", body.len()), body),
-        Reply::Open => (200, String::new(), String::new()),
-        Reply::Overloaded(seconds) => {
-            (429, format!("retry-after: {seconds}\r\ncontent-length: 4\r\n"), "busy".to_owned())
-        }
-        Reply::HangUp => return false,
-    };
-    let head =
-        format!("HTTP/1.1 {code} x\r\ncontent-type: application/json\r\nconnection: close\r\n{length}\r\n");
-    stream.write_all(format!("{head}{body}").as_bytes()).await.is_ok() && length.is_empty()
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use kube::{Api, Client};
+use weave_event_loop::internal;
 use weave_policy::v1;
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -33,9 +34,9 @@ pub async fn migration_status(
         let message = "no migration is in progress: it needs Kubernetes, and agents with --migrate-from (in the chart migrateFrom)";
         return Err(Failure::new(FailureCode::Refused, message));
     };
-    let client = api::connect(&server, settings).map_err(|error| failed(&error))?;
-    let mut nodes = list_nodes(client.clone()).await.map_err(|error| failed(&error))?;
-    count_pods(client, &mut nodes, from.range, range).await.map_err(|error| failed(&error))?;
+    let client = api::connect(&server, settings).map_err(internal)?;
+    let mut nodes = list_nodes(client.clone()).await.map_err(internal)?;
+    count_pods(client, &mut nodes, from.range, range).await.map_err(internal)?;
 
     let problems = notes.subscribe();
     let obstacle = problems.borrow().get(&ProblemKind::OldNetworkRoutes).cloned();
@@ -90,8 +91,4 @@ fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
     }
     let address = status.pod_ips?.iter().filter_map(|pod_ip| pod_ip.ip.parse().ok()).min()?;
     Some((spec.node_name?, address))
-}
-
-fn failed(error: &dyn std::error::Error) -> Failure {
-    Failure::new(FailureCode::Internal, error.to_string())
 }

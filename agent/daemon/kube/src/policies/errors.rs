@@ -33,23 +33,22 @@ impl FeedErrors {
         let mut errors = self.0.subscribe();
         let mut failing_since = None;
         loop {
-            let (forbidden, other): (Vec<_>, Vec<_>) = errors
-                .borrow_and_update()
-                .values()
-                .cloned()
-                .partition(|error| error.kind == ApiErrorKind::Forbidden);
-            notes.set(ProblemKind::PolicyAccess, forbidden.first().map(stale_warning));
+            let current = errors.borrow_and_update().clone();
+            let forbidden = current.values().find(|error| error.kind == ApiErrorKind::Forbidden);
+            notes.set(ProblemKind::PolicyAccess, forbidden.map(stale_warning));
 
+            let outage = current.values().find(|error| error.kind != ApiErrorKind::Forbidden);
             let now = Instant::now();
-            failing_since = if other.is_empty() { None } else { failing_since.or(Some(now)) };
-            // The end of the grace period, while that lies ahead.
-            let due = failing_since.map(|since| since + grace).filter(|due| now < *due);
-            let overdue = if due.is_none() { other.first() } else { None };
-            notes.set(ProblemKind::StalePolicies, overdue.map(stale_warning));
+            failing_since = if outage.is_some() { failing_since.or(Some(now)) } else { None };
+            let grace_end = failing_since.unwrap_or(now) + grace;
+            let is_in_grace = outage.is_some() && now < grace_end;
+            let warning = if is_in_grace { None } else { outage.map(stale_warning) };
+            notes.set(ProblemKind::StalePolicies, warning);
 
             tokio::select! {
+                // This cannot fail, because `self` has the sender.
                 _ = errors.changed() => {}
-                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
+                () = sleep_until(grace_end), if is_in_grace => {}
             }
         }
     }

@@ -1,0 +1,79 @@
+//! Reads and writes the roster of outside machines as the content of a ConfigMap. Released agents read it, so
+//! the format is fixed.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde_json::{Value, json};
+use weave_proto::codec;
+use weave_proto::peer::{Message, WireVersion};
+use weave_router::Roster;
+
+/// The keys in the ConfigMap. The ring is binary: a frame of the kind `ipam` in [`RING_VERSION`].
+const ADDRESSES: &str = "addresses";
+const NICKNAMES: &str = "nicknames";
+const RING: &str = "ring";
+const RING_VERSION: WireVersion = WireVersion(1);
+
+/// Returns `None` if the object is empty or malformed. The agents then write it again.
+pub(super) fn read(object: &ConfigMap) -> Option<Roster> {
+    let data = object.data.as_ref()?;
+    let frame = object.binary_data.as_ref()?.get(RING)?;
+    let Ok(Some(Message::Ipam(ring))) = codec::decode_frame(RING_VERSION, &frame.0) else { return None };
+    let addresses = serde_json::from_str(data.get(ADDRESSES)?).ok()?;
+    let nicknames = serde_json::from_str(data.get(NICKNAMES)?).ok()?;
+    Some(Roster { addresses, nicknames, ring: *ring })
+}
+
+/// Returns the patch that writes the roster.
+pub(super) fn content(roster: &Roster) -> Result<Value, codec::EncodeError> {
+    let frame = codec::encode(&Message::Ipam(Box::new(roster.ring.clone())), RING_VERSION)?;
+    let data = BTreeMap::from([
+        (ADDRESSES.to_owned(), json!(roster.addresses).to_string()),
+        (NICKNAMES.to_owned(), json!(roster.nicknames).to_string()),
+    ]);
+    let binary_data = BTreeMap::from([(RING.to_owned(), ByteString(frame))]);
+    Ok(json!(Content { data, binary_data }))
+}
+
+/// The fields of the ConfigMap that hold the roster.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Content {
+    data: BTreeMap<String, String>,
+    binary_data: BTreeMap<String, ByteString>,
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::peer::ipam::{IpamPhase, IpamState};
+    use weave_proto::{Nickname, PeerName};
+
+    use super::*;
+
+    #[test]
+    fn roster_is_read_as_written_unless_it_is_damaged() {
+        let machine = PeerName::from_bits([2, 0, 0, 0, 0, 2]);
+        let range: weave_proto::Cidr = "10.32.0.0/12".parse().unwrap();
+        let roster = Roster {
+            addresses: [(machine, vec![range.into()])].into(),
+            nicknames: [(machine, Nickname::lossy("vm"))].into(),
+            ring: IpamState { universe: range, phase: IpamPhase::Electing(BTreeMap::new()) },
+        };
+        let mut object: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
+        assert_eq!(read(&object), Some(roster));
+        object.binary_data.as_mut().unwrap().get_mut(RING).unwrap().0.pop();
+        assert_eq!(read(&object), None);
+        assert_eq!(read(&ConfigMap::default()), None);
+    }
+
+    #[test]
+    fn released_rosters_are_read_whole() {
+        for text in weave_lab::releases::stored_texts("roster.json") {
+            let stored: ConfigMap = serde_json::from_str(&text).unwrap();
+            let again: ConfigMap = serde_json::from_value(content(&read(&stored).unwrap()).unwrap()).unwrap();
+            assert_eq!((again.data, again.binary_data), (stored.data, stored.binary_data));
+        }
+    }
+}
