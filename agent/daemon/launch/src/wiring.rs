@@ -11,14 +11,15 @@ mod membership;
 mod mesh;
 mod node;
 mod policy_dir;
+mod policy_engine;
 mod services;
 mod sockets;
+mod tasks;
 mod watches;
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
-use futures_util::FutureExt as _;
+use anyhow::{Context, Result};
 use tokio::sync::{mpsc, watch};
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
@@ -53,13 +54,12 @@ use weave_status::last_seen::LastSeen;
 use weave_store::{Loaded, Store};
 
 use self::event_loop::Core;
-use self::kubernetes::PodChannels;
 use self::mesh::{Credentials, MeshChannels, Tunnels};
 use self::node::NodeParts;
 pub(super) use self::policy_dir::RuleSources;
-use super::agent::{Agent, TaskExit};
+use self::policy_engine::PodChannels;
+use super::agent::Agent;
 use super::derived;
-use super::exit::Exit;
 use super::join_cluster::ClusterMembership;
 use super::tcp_port::TcpPortError;
 
@@ -154,8 +154,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the
         // cluster's tasks decide when the former peer can be removed.
-        let is_migrating = settings.migration.migrate_from.is_some();
-        wiring.spawn_cluster(&settings.kubernetes, is_migrating, cluster, former_peer);
+        wiring.spawn_cluster(settings, cluster, former_peer);
         wiring.watch_kube_proxy(settings.network.range);
     } else if let Some(former_peer) = former_peer {
         let takeover =
@@ -316,51 +315,6 @@ impl Wiring {
         {
             let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
             self.notes.set(ProblemKind::NoTunnels, Some(note));
-        }
-    }
-
-    /// Starts a task whose end stops the agent.
-    fn spawn(&mut self, task: &'static str, work: impl Future<Output = Result<()>> + Send + 'static) {
-        self.spawn_with_exit(task, work.map(|result| result.map(|()| Exit::Stop)));
-    }
-
-    /// Starts a task whose result says how the agent ends.
-    fn spawn_with_exit(
-        &mut self,
-        task: &'static str,
-        work: impl Future<Output = Result<Exit>> + Send + 'static,
-    ) {
-        // With a box, tokio's code for a task is compiled once, and not for each future.
-        self.agent.tasks.spawn(work.map(move |result| TaskExit { task, result }).boxed());
-    }
-
-    /// Starts a task that should run until the agent ends. `reason` is the error if it ends earlier.
-    fn spawn_endless(
-        &mut self,
-        task: &'static str,
-        reason: &'static str,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) {
-        self.spawn(task, work.map(move |()| bail!(reason)));
-    }
-
-    /// Starts a task that may end while the agent runs on.
-    fn spawn_once(&mut self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn(task, work.then(|()| std::future::pending()));
-    }
-
-    /// Starts the task that enforces the policies of a cluster or of a folder. Without either, removes those
-    /// of an earlier run.
-    fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
-        let multicast_range = settings.multicast_rate().map(|_| settings.network.range);
-        let domains = settings.domains.options(derived::pod_network(settings));
-        if settings.kubernetes.kubernetes {
-            self.spawn_policies(settings.kubernetes.expect_npc, multicast_range, domains, pods)
-        } else if settings.has_container_policies() {
-            // The directory of labels has all containers, so the engine needs no announcements of pods.
-            self.spawn_policies(true, multicast_range, domains, PodChannels::closed())
-        } else {
-            policy_dir::remove_earlier_policies(&self.paths.data_dir)
         }
     }
 

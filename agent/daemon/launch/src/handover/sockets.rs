@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
-use weave_proto::local::control::SOCKET;
+use weave_proto::local::{cni, control};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_settings::sources::HTTP_PORTS;
 use weave_settings::{ListenAddress, Settings};
@@ -26,23 +26,26 @@ fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
     addresses
 }
 
-/// Tells a successor which ports this agent has. Without the file, the successor tries none.
+/// Writes this agent's HTTP ports to a file, so that a successor knows which ones will become free.
 pub(crate) fn note_http_ports(settings: &Settings) {
     if settings.paths.handover {
         let ports = Vec::from_iter(http_addresses(settings).iter().map(|address| address.port().to_string()));
+        // Without the file, the successor only skips a check.
         let _ = std::fs::write(settings.paths.run_dir.join(HTTP_PORTS), ports.join("\n"));
     }
 }
 
 /// Fails if another program than the predecessor has a port for HTTP.
 pub(super) fn check_http_ports(settings: &Settings) -> Result<()> {
-    let noted = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)).unwrap_or_default();
+    // Without the predecessor's list, any port in use may be its own.
+    let Ok(noted) = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)) else { return Ok(()) };
     if noted.is_empty() {
         return Ok(());
     }
 
     for address in http_addresses(settings) {
-        if noted.lines().all(|port| port.parse() != Ok(address.port())) {
+        let is_inherited = noted.lines().any(|port| port.parse() == Ok(address.port()));
+        if !is_inherited {
             TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
         }
     }
@@ -69,8 +72,8 @@ fn is_any_socket_taken(settings: &Settings) -> bool {
     let run_dir = &settings.paths.run_dir;
     has_listener(&settings.watch.http_addr)
         || has_listener(&settings.watch.metrics_addr)
-        || has_listener(&ListenAddress::Unix(run_dir.join(SOCKET)))
-        || has_listener(&ListenAddress::Unix(run_dir.join("cni.sock")))
+        || has_listener(&ListenAddress::Unix(run_dir.join(control::SOCKET)))
+        || has_listener(&ListenAddress::Unix(run_dir.join(cni::SOCKET)))
 }
 
 fn has_listener(address: &ListenAddress) -> bool {

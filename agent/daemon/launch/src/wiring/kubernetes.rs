@@ -1,24 +1,20 @@
-//! Starts the tasks for Kubernetes: network policies, the client of the API server, and the check for other
-//! CNI networks.
+//! Starts the tasks for Kubernetes: the client of the API server, and checks of the cluster's configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
 use weave_kube::{AgentContext, RemovedForGood};
-use weave_node::policy::table::PolicyTable;
-use weave_node::policy::{self, PolicyEngine};
 use weave_os::task::TaskGroup;
 use weave_peer::MeshTrust;
-use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::ProblemKind;
+use weave_settings::Settings;
 use weave_settings::table::IPV6_PREFIX;
-use weave_settings::{KubernetesSettings, Settings};
 use weave_state_files::data_dir::SECRET_HISTORY;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
@@ -26,64 +22,11 @@ use super::Wiring;
 use crate::exit::Exit;
 use crate::join_cluster::ClusterMembership;
 
-/// The name of the task that saves the last known policies when the agent ends.
-const POLICIES: &str = "the enforcement of network policies";
-/// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API
-/// server wait.
-const POLICY_CHANGES: usize = 1024;
 /// How often the agent checks whether the runtime prefers another CNI network. If it does, new pods join that
 /// network.
 const NETWORKS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The channels by which network policies learn of new pods before the API server reports them.
-pub(super) struct PodChannels {
-    /// The new pods of other nodes.
-    pub(super) announced: mpsc::Receiver<PodAddress>,
-    /// The new pods of this node, for the other nodes.
-    pub(super) new_pods: mpsc::Sender<Vec<PodAddress>>,
-}
-
-impl PodChannels {
-    /// Returns channels without other ends, for an engine that neither sends nor receives announcements.
-    pub(super) fn closed() -> Self {
-        let (_, announced) = mpsc::channel(1);
-        let (new_pods, _) = mpsc::channel(1);
-        Self { announced, new_pods }
-    }
-}
-
 impl Wiring {
-    /// Starts the task that enforces network policies, or else removes the rules of an earlier run.
-    pub(super) fn spawn_policies(
-        &mut self,
-        enforces: bool,
-        multicast_range: Option<Cidr>,
-        domains: policy::DomainOptions,
-        pods: PodChannels,
-    ) -> Result<()> {
-        let failed = "cannot access the kernel's rules for network policies";
-        if !enforces {
-            tracing::info!("network policies are not enforced (EXPECT_NPC)");
-            return PolicyTable::open().and_then(|mut table| table.remove()).context(failed);
-        }
-
-        let (sender, changes) = mpsc::channel(POLICY_CHANGES);
-        let PodChannels { announced, new_pods } = pods;
-        let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
-        let (mut engine, handle) =
-            PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(failed)?;
-        engine.configure_domains(domains);
-        if let Some(range) = multicast_range {
-            engine.cover_multicast(range).context(failed)?;
-        }
-
-        self.policies = handle;
-        self.policy_changes = Some(sender);
-        self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
-        self.agent.closing.insert(POLICIES);
-        Ok(())
-    }
-
     /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`
     /// started earlier.
     ///
@@ -91,8 +34,7 @@ impl Wiring {
     /// that peer.
     pub(super) fn spawn_cluster(
         &mut self,
-        settings: &KubernetesSettings,
-        is_migrating: bool,
+        settings: &Settings,
         joined: ClusterMembership,
         former_peer: Option<PeerName>,
     ) {
@@ -108,9 +50,12 @@ impl Wiring {
             event_loop: self.event_loop.clone(),
             status: self.status.clone(),
             configured_peers: given,
-            conflist: KubeletConflist { paths: self.paths.clone(), bin_dir: settings.cni_bin_dir.clone() },
-            cni_conf_dir: settings.cni_conf_dir.clone(),
-            is_migrating,
+            conflist: KubeletConflist {
+                paths: self.paths.clone(),
+                bin_dir: settings.kubernetes.cni_bin_dir.clone(),
+            },
+            cni_conf_dir: settings.kubernetes.cni_conf_dir.clone(),
+            is_migrating: settings.migration.migrate_from.is_some(),
             carries_packets: crate::derived::carries_packets(&self.settings.borrow().settings),
             has_ipv6_setting: self.settings.borrow().chosen(&IPV6_PREFIX).source.is_explicit(),
             founding,
@@ -166,10 +111,12 @@ async fn forward_status(
 ) -> Result<()> {
     loop {
         tokio::select! {
-            changed = status.changed() => match changed {
-                Ok(()) => drop(served_status.send_replace(status.borrow_and_update().clone())),
-                Err(_) => bail!("the event loop has ended"),
-            },
+            changed = status.changed() => {
+                if changed.is_err() {
+                    bail!("the event loop has ended");
+                }
+                served_status.send_replace(status.borrow_and_update().clone());
+            }
             _ = servers.next() => bail!("one of them has ended"),
         }
     }

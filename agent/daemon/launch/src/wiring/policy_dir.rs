@@ -1,9 +1,7 @@
 //! Starts the tasks for network policies without Kubernetes, and for the settings of a locked mesh.
 
-use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
 use tokio::sync::watch;
 use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
@@ -12,10 +10,9 @@ use weave_controllers::mesh_settings::follower::ListFollower;
 use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::policy_dir::{Folder, MeshPolicies, PolicyDir};
-use weave_node::policy::table::PolicyTable;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
-use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
+use weave_state_files::data_dir::{FOLDER_POLICIES, POLICY_REFERENCES};
 
 use super::Wiring;
 
@@ -29,19 +26,6 @@ pub(crate) struct RuleSources {
     pub(crate) published: PublishedSettings,
     /// Why the node has no encrypted tunnels.
     pub(crate) tunnel_error: Option<String>,
-}
-
-/// Removes the rules and the files of an earlier run that had the policy engine.
-pub(super) fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
-    if FOLDER_POLICIES.at(data_dir).exists() || ENFORCED_POLICIES.at(data_dir).exists() {
-        tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
-        let failed = "cannot remove the network policies of the last run";
-        PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
-        for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
-            file.at(data_dir).remove()?;
-        }
-    }
-    Ok(())
 }
 
 impl Wiring {
@@ -76,9 +60,7 @@ impl Wiring {
                 snapshots: self.snapshots.clone(),
                 label_changes: self.label_changes.clone(),
                 members: self.members.clone(),
-                references_file: weave_state_files::data_dir::POLICY_REFERENCES
-                    .at(&settings.paths.data_dir)
-                    .reporting_to(&self.notes),
+                references_file: POLICY_REFERENCES.at(&settings.paths.data_dir).reporting_to(&self.notes),
                 resolv_conf: settings.dns.resolv_conf.clone(),
                 notes: self.notes.clone(),
             };

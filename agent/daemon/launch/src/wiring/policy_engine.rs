@@ -1,0 +1,88 @@
+//! Starts the engine that enforces network policies, or removes the rules that an earlier run has left.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use tokio::sync::mpsc;
+use weave_node::policy::table::PolicyTable;
+use weave_node::policy::{self, PolicyEngine};
+use weave_proto::peer::PodAddress;
+use weave_settings::Settings;
+use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
+
+use super::Wiring;
+use crate::derived;
+
+/// The name of the task that saves the last known policies when the agent ends.
+const POLICIES: &str = "the enforcement of network policies";
+/// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API
+/// server wait.
+const POLICY_CHANGES: usize = 1024;
+const NO_ACCESS: &str = "cannot access the kernel's rules for network policies";
+
+/// The channels by which network policies learn of new pods before the API server reports them.
+pub(super) struct PodChannels {
+    /// The new pods of other nodes.
+    pub(super) announced: mpsc::Receiver<PodAddress>,
+    /// The new pods of this node, for the other nodes.
+    pub(super) new_pods: mpsc::Sender<Vec<PodAddress>>,
+}
+
+impl PodChannels {
+    /// Returns channels without other ends, for an engine that neither sends nor receives announcements.
+    fn closed() -> Self {
+        let (_, announced) = mpsc::channel(1);
+        let (new_pods, _) = mpsc::channel(1);
+        Self { announced, new_pods }
+    }
+}
+
+impl Wiring {
+    /// Starts the engine for the policies of a cluster or of a folder. Without either, removes those of an
+    /// earlier run.
+    pub(super) fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+        let kubernetes = &settings.kubernetes;
+        if kubernetes.kubernetes && kubernetes.expect_npc {
+            self.spawn_engine(settings, pods)
+        } else if kubernetes.kubernetes {
+            tracing::info!("network policies are not enforced (EXPECT_NPC)");
+            PolicyTable::open().and_then(|mut table| table.remove()).context(NO_ACCESS)
+        } else if settings.has_container_policies() {
+            // The directory of labels has all containers, so the engine needs no announcements of pods.
+            self.spawn_engine(settings, PodChannels::closed())
+        } else {
+            remove_earlier_policies(&self.paths.data_dir)
+        }
+    }
+
+    fn spawn_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+        let (sender, changes) = mpsc::channel(POLICY_CHANGES);
+        let PodChannels { announced, new_pods } = pods;
+        let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
+        let (mut engine, handle) =
+            PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
+        engine.configure_domains(settings.domains.options(derived::pod_network(settings)));
+        if settings.multicast_rate().is_some() {
+            engine.cover_multicast(settings.network.range).context(NO_ACCESS)?;
+        }
+
+        self.policies = handle;
+        self.policy_changes = Some(sender);
+        self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
+        self.agent.closing.insert(POLICIES);
+        Ok(())
+    }
+}
+
+/// Removes the rules and the files of an earlier run that had the policy engine.
+fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
+    if FOLDER_POLICIES.at(data_dir).exists() || ENFORCED_POLICIES.at(data_dir).exists() {
+        tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
+        let failed = "cannot remove the network policies of the last run";
+        PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
+        for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
+            file.at(data_dir).remove()?;
+        }
+    }
+    Ok(())
+}
