@@ -84,7 +84,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let call = uri.path().trim_start_matches('/');
         let (status, answer) = match Call::parse(call) {
             None => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
-            Some(known) => match plugin.perform(known, &Request::parse(&body)).await {
+            Some(known) => match plugin.perform(known, &body).await {
                 Ok(answer) => (StatusCode::OK, answer),
                 Err(error) => {
                     tracing::warn!(call, %error, "refusing a call of Docker");
@@ -97,11 +97,12 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], body)
     }
 
-    async fn perform(&self, call: Call, request: &Request) -> Result<Response> {
+    async fn perform(&self, call: Call, body: &[u8]) -> Result<Response> {
+        let request = Request::parse(body)?;
         match call {
             Call::Activate => Ok(Response::Activated { implements: ["NetworkDriver", "IpamDriver"] }),
-            Call::Ipam(call) => self.ipam_call(call, request).await,
-            Call::Network(call) => self.network_call(call, request).await,
+            Call::Ipam(call) => self.ipam_call(call, &request).await,
+            Call::Network(call) => self.network_call(call, &request).await,
         }
     }
 

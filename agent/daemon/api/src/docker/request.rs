@@ -44,9 +44,14 @@ struct Interface {
 }
 
 impl Request {
-    /// Parses a body. Some calls have none, which gives a request without fields.
-    pub(super) fn parse(body: &[u8]) -> Self {
-        serde_json::from_slice(body).unwrap_or_default()
+    /// Parses a body. For a call without arguments, Docker sends nothing or `null`. Both give a request
+    /// without fields.
+    pub(super) fn parse(body: &[u8]) -> Result<Self> {
+        if body.trim_ascii().is_empty() {
+            return Ok(Self::default());
+        }
+        let request: Option<Self> = serde_json::from_slice(body).context("the request is invalid")?;
+        Ok(request.unwrap_or_default())
     }
 
     /// Returns the subnet of `docker network create --subnet`.
@@ -146,5 +151,30 @@ fn is_set(option: &Value) -> bool {
         Value::String(text) => !text.is_empty(),
         Value::Array(items) => !items.is_empty(),
         Value::Number(_) | Value::Object(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_body_and_null_are_requests_without_fields() {
+        for body in ["", "\n", "null", "null\n", "{}"] {
+            assert_eq!(Request::parse(body.as_bytes()).unwrap().pool_id(), None, "{body:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_and_null_fields_are_ignored() {
+        let body = br#"{"PoolID":"weave","Options":null,"DiscoveryType":1}"#;
+        assert_eq!(Request::parse(body).unwrap().pool_id(), Some("weave"));
+    }
+
+    #[test]
+    fn malformed_body_is_an_error() {
+        for body in [r#"{"PoolID":"#, "not JSON", "{} {}", "7", r#"{"PoolID":7}"#] {
+            assert!(Request::parse(body.as_bytes()).is_err(), "{body:?}");
+        }
     }
 }
