@@ -50,8 +50,8 @@ pub enum DataConnectionEvent {
     Up {
         /// The peer at the other end.
         peer: PeerName,
-        /// Whether this peer dialled.
-        dialled: bool,
+        /// Which peer has dialled.
+        direction: Direction,
         /// What carries it.
         protocol: Protocol,
         /// The connection.
@@ -131,9 +131,8 @@ impl DataAttempt {
 
     fn report_up(&self, key: PeerKey, direction: Direction, connection: Connection) {
         let peer = identity::name_of(&key);
-        let dialled = direction == Direction::Outbound;
         let protocol = self.protocol;
-        self.report(DataConnectionEvent::Up { peer, dialled, protocol, connection });
+        self.report(DataConnectionEvent::Up { peer, direction, protocol, connection });
     }
 
     pub(super) fn report_failure(&self, key: PeerKey, reason: Reason) {

@@ -16,6 +16,7 @@ use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet,
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_settings::TunnelSettings;
 use weave_state_files::identity::Identity;
+use weave_topology::Direction;
 
 use super::{PEER_EVENTS, Wiring};
 
@@ -153,7 +154,7 @@ async fn admit_data_connections(
 ) {
     while let Some(event) = received.recv().await {
         let list = members.borrow().list.clone();
-        if let DataConnectionEvent::Up { peer, dialled: false, connection, .. } = &event
+        if let DataConnectionEvent::Up { peer, direction: Direction::Inbound, connection, .. } = &event
             && list.is_some_and(|list| list.locked.value && list.member(*peer).is_none())
         {
             tracing::debug!(%peer, "closing a data connection of a peer that is no member");

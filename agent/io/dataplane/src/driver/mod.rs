@@ -287,7 +287,7 @@ impl Driver {
         let now = Instant::now();
         match command {
             DriverCommand::LinkUp { link, direction, addr, is_tcp, peer, key } => {
-                let role = role(direction == Direction::Outbound);
+                let role = role(direction);
                 let udp_port = if is_tcp { None } else { Some(addr.port()) };
                 self.quic_connector.link_up(link, peer, ControlLink { addr, key, role, since: now });
                 self.on_link_up(link, KeyLink { peer, role, address: addr.ip(), udp_port }, now);
@@ -339,7 +339,7 @@ impl Driver {
         self.report_stats(now);
         self.expire_sessions(now);
 
-        for index in self.sessions.due_confirmations(now) {
+        for index in self.sessions.take_due_confirmations(now) {
             self.send_key_confirmation(index);
         }
         self.send_offers(now);
@@ -416,8 +416,11 @@ async fn open_underlay_watch(notes: &Notes) -> Option<UnderlayWatch> {
 }
 
 /// Returns the role of this peer in a connection that it has dialled or accepted.
-const fn role(dialled: bool) -> Role {
-    if dialled { Role::Initiator } else { Role::Responder }
+const fn role(direction: Direction) -> Role {
+    match direction {
+        Direction::Outbound => Role::Initiator,
+        Direction::Inbound => Role::Responder,
+    }
 }
 
 /// Waits until a time, or forever if there is none.

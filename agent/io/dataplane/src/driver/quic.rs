@@ -8,9 +8,10 @@ use std::time::Instant;
 
 use tokio::sync::mpsc;
 use weave_os::task::Task;
-use weave_peer::{DataConnectionEvent, DataDialer};
+use weave_peer::{DataConnectionEvent, DataDialer, Protocol};
 use weave_proto::PeerName;
 use weave_sessions::quic_connector::{QuicAction, Urgency};
+use weave_topology::Direction;
 
 use super::{Driver, role};
 use crate::sleeve::QuicConnection;
@@ -34,20 +35,17 @@ impl Driver {
     pub(super) fn on_connection_event(&mut self, event: Option<DataConnectionEvent>) {
         let now = Instant::now();
         match event {
-            Some(DataConnectionEvent::Up { peer, dialled, protocol, connection }) => {
-                if let Ok(tunnel) = &self.tunnel
-                    && let Some((quic, task)) = tunnel.engine.attach_quic(peer, connection, protocol)
-                {
-                    tracing::info!(%peer, dialled, "QUIC connection for packets is up");
-                    self.quic_connector.opened(
-                        peer,
-                        role(dialled),
-                        TunnelConnection { quic, _task: task },
-                        now,
-                    );
-                } else {
-                    let reason = "encrypted tunnels are disabled on this node".to_owned();
-                    self.quic_connector.failed(peer, reason, now);
+            Some(DataConnectionEvent::Up { peer, direction, protocol, connection }) => {
+                match self.attach_connection(peer, connection, protocol) {
+                    Some(attached) => {
+                        let dialled = direction == Direction::Outbound;
+                        tracing::info!(%peer, dialled, "QUIC connection for packets is up");
+                        self.quic_connector.opened(peer, role(direction), attached, now);
+                    }
+                    None => {
+                        let reason = "encrypted tunnels are disabled on this node".to_owned();
+                        self.quic_connector.failed(peer, reason, now);
+                    }
                 }
             }
             Some(DataConnectionEvent::Failed { peer, reason }) => {
@@ -58,6 +56,18 @@ impl Driver {
         }
         self.run_quic_actions(now);
         self.mark_dirty();
+    }
+
+    /// Lets the engine use a new connection. Without an engine, closes the connection and returns `None`.
+    fn attach_connection(
+        &self,
+        peer: PeerName,
+        connection: quinn::Connection,
+        protocol: Protocol,
+    ) -> Option<TunnelConnection> {
+        let Ok(tunnel) = &self.tunnel else { return None };
+        let (quic, task) = tunnel.engine.attach_quic(peer, connection, protocol)?;
+        Some(TunnelConnection { quic, _task: task })
     }
 
     pub(super) fn on_quic_lost(&mut self, lost: &QuicConnection, reason: &str) {

@@ -1,7 +1,7 @@
 //! Tests of connections for pods' packets.
 
 use bytes::Bytes;
-use weave_topology::Reason;
+use weave_topology::{Direction, Reason};
 
 use super::*;
 
@@ -28,7 +28,9 @@ impl DataPeer {
 
     async fn up(&mut self) -> (PeerName, bool, quinn::Connection) {
         match self.event().await {
-            DataConnectionEvent::Up { peer, dialled, connection, .. } => (peer, dialled, connection),
+            DataConnectionEvent::Up { peer, direction, connection, .. } => {
+                (peer, direction == Direction::Outbound, connection)
+            }
             DataConnectionEvent::Failed { reason, .. } => panic!("{reason}"),
         }
     }
