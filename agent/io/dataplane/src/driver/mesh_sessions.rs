@@ -134,11 +134,14 @@ impl Driver {
     /// Returns the largest packet that fits into a relayed record to a peer, by the MTU towards the best
     /// relay. Without a session to any relay, it assumes the MTU of the direct path, `max_direct`.
     pub(super) fn max_relayed_packet(&mut self, peer: PeerName, max_direct: Option<u32>) -> u32 {
-        let relays = self.mesh_handshakes.relays(peer).iter();
-        let sessions = relays.filter_map(|&relay| self.sessions.session_for(relay));
-        let addresses = sessions.map(|(_, session)| session.remote.to_socket_addr().ip());
-        let max_to_relay = addresses.map(|address| self.underlay.max_packet(address)).max();
-        max_to_relay.or(max_direct).unwrap_or(FALLBACK_MAX_PACKET).saturating_sub(RELAY_LEN as u32)
+        let mut max_to_relay = None;
+        for &relay in self.mesh_handshakes.relays(peer) {
+            let Some((_, session)) = self.sessions.session_for(relay) else { continue };
+            let max_packet = self.underlay.max_packet(session.remote.to_socket_addr().ip());
+            max_to_relay = max_to_relay.max(Some(max_packet));
+        }
+        let max_packet = max_to_relay.or(max_direct).unwrap_or(FALLBACK_MAX_PACKET);
+        max_packet.saturating_sub(RELAY_LEN as u32)
     }
 }
 

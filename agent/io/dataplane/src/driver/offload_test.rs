@@ -68,6 +68,29 @@ struct RunningTest {
     last_control: Instant,
 }
 
+/// What the rounds of a test's present phase have shown. A test without a fault ends at its last reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    /// More rounds are needed.
+    Undecided,
+    /// The controls arrive, and another probe never does.
+    Fault,
+    /// The controls are lost too, which says nothing about the NIC.
+    Outage,
+}
+
+impl RunningTest {
+    fn finding(&self, now: Instant) -> Finding {
+        if self.answered_controls >= MIN_CONTROLS {
+            Finding::Fault
+        } else if now >= self.last_control + CONTROL_TIMEOUT {
+            Finding::Outage
+        } else {
+            Finding::Undecided
+        }
+    }
+}
+
 /// Runs one test at a time.
 #[derive(Debug)]
 pub(super) struct OffloadTests {
@@ -136,8 +159,10 @@ impl OffloadTests {
     fn is_due(&self, path: TestedPath, now: Instant) -> bool {
         let Some(&last_test) = self.last_tests.get(&path) else { return true };
         let has_traffic = self.last_traffic.get(&path.peer).is_some_and(|&at| at > last_test);
-        (has_traffic && now >= last_test + TEST_INTERVAL)
-            || (self.failed.contains(&path) && now >= last_test + IDLE_RETRY_INTERVAL)
+        if has_traffic && now >= last_test + TEST_INTERVAL {
+            return true;
+        }
+        self.failed.contains(&path) && now >= last_test + IDLE_RETRY_INTERVAL
     }
 
     /// Handles a reply to the probe with this number. Ignores replies that belong to no test.
@@ -159,28 +184,39 @@ impl OffloadTests {
         }
     }
 
+    /// Sends the next round of the running test, or ends the test.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         let Some(mut test) = self.running.take() else { return };
-        let path = test.path;
         self.next_round = now + ROUND_INTERVAL;
 
-        let has_fault = test.answered_controls >= MIN_CONTROLS;
-        if has_fault && test.phase == Phase::AsConfigured && !self.failed.contains(&path) {
-            self.actions.push_back((path, OffloadAction::TurnOff));
-            test.phase = Phase::TurnedOff;
-            test.answered_controls = 0;
-        } else if has_fault || now >= test.last_control + CONTROL_TIMEOUT {
-            if test.phase == Phase::TurnedOff {
-                self.actions.push_back((path, OffloadAction::Revert));
+        let may_turn_off = test.phase == Phase::AsConfigured && !self.failed.contains(&test.path);
+        match test.finding(now) {
+            Finding::Undecided => self.send_round(test),
+            Finding::Fault if may_turn_off => {
+                self.actions.push_back((test.path, OffloadAction::TurnOff));
+                test.phase = Phase::TurnedOff;
+                test.answered_controls = 0;
+                self.send_round(test);
             }
-            if has_fault {
-                self.failed.insert(path);
+            Finding::Fault => {
+                self.failed.insert(test.path);
+                self.give_up(&test, now);
             }
-            self.last_tests.insert(path, now);
-            return;
+            Finding::Outage => self.give_up(&test, now),
         }
-        self.actions.push_back((path, OffloadAction::SendRound { nonce: test.nonce }));
+    }
+
+    fn send_round(&mut self, test: RunningTest) {
+        self.actions.push_back((test.path, OffloadAction::SendRound { nonce: test.nonce }));
         self.running = Some(test);
+    }
+
+    /// Ends a test with unanswered probes. If it has turned the offload off, that has not helped.
+    fn give_up(&mut self, test: &RunningTest, now: Instant) {
+        if test.phase == Phase::TurnedOff {
+            self.actions.push_back((test.path, OffloadAction::Revert));
+        }
+        self.last_tests.insert(test.path, now);
     }
 }
 

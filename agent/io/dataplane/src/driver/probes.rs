@@ -109,11 +109,13 @@ impl Driver {
 
     /// Sends the small probes to a peer again that are so recent that their round trip time stays true.
     fn repeat_recent_probes(&self, peer: PeerName) {
-        let recent =
-            self.pending_probes.values().rev().take_while(|pending| pending.sent.elapsed() < REPEAT_WINDOW);
-        for &PendingProbe { probe, .. } in recent {
-            if probe.peer == peer && probe.packet_len as usize == UNPADDED && probe.path.method.is_encrypted()
-            {
+        // Nonces increase, so the last probe is the newest.
+        for &PendingProbe { probe, sent } in self.pending_probes.values().rev() {
+            if sent.elapsed() >= REPEAT_WINDOW {
+                break;
+            }
+            let is_small = probe.packet_len as usize == UNPADDED;
+            if probe.peer == peer && is_small && probe.path.method.is_encrypted() {
                 self.probe_session(probe, request_packet(probe), UNPADDED);
             }
         }
@@ -238,8 +240,7 @@ impl Driver {
         }
 
         // A small probe by UDP also selects the port, so it may be sent on both.
-        let mut ports: &[Port] = &[];
-        self.update_port_choice(index, |choice| ports = choice.start_request());
+        let Some(ports) = self.update_port_choice(index, PortChoice::start_request) else { return false };
         let mut is_sent = false;
         for &port in ports {
             is_sent |= self.send_in_session(index, &Egress::UdpPort(port), packet, len);
@@ -247,10 +248,10 @@ impl Driver {
         is_sent
     }
 
-    fn update_port_choice(&self, session: u32, update: impl FnOnce(&mut PortChoice)) {
-        if let Ok(tunnel) = &self.tunnel {
-            tunnel.engine.update_port_choice(session, update);
-        }
+    /// Returns the result of `update`. `None` if there is no tunnel or no such session.
+    fn update_port_choice<T>(&self, session: u32, update: impl FnOnce(&mut PortChoice) -> T) -> Option<T> {
+        let Ok(tunnel) = &self.tunnel else { return None };
+        tunnel.engine.update_port_choice(session, update)
     }
 
     /// Returns the transport of records on a path to a peer. `None` if it lacks its QUIC connection.

@@ -91,7 +91,7 @@ impl Traffic {
         let span = self.last_sample.map_or(SAMPLE_INTERVAL, |last| now.saturating_duration_since(last));
         self.last_sample = Some(now);
         let before = std::mem::take(&mut self.last_counts);
-        let max_probe_frames = MAX_PROBE_FRAMES * u64::try_from(span.as_millis()).unwrap_or(u64::MAX) / 1000;
+        let max_probe_frames = max_probe_frames(span);
 
         let mut active = ActivePeers::default();
         for SessionSample { index, peer, counts } in sessions {
@@ -111,6 +111,13 @@ impl Traffic {
     }
 }
 
+/// Returns how many relayed frames to one peer probing alone can cause within `span`.
+fn max_probe_frames(span: Duration) -> u64 {
+    const MILLIS_PER_SECOND: u64 = 1000;
+    let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    MAX_PROBE_FRAMES * millis / MILLIS_PER_SECOND
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,32 +126,14 @@ mod tests {
     fn relayed_frames_count_as_traffic_only_above_the_probe_rate() {
         let (mut traffic, start) = (Traffic::default(), Instant::now());
         let [one, other] = [7, 8].map(|last| PeerName::from_bits([2, 0, 0, 0, 0, last]));
-        let mut look = |second, sealed_records, relayed| {
-            let counts = [
-                (
-                    1,
-                    one,
-                    SessionCounts {
-                        sealed_records,
-                        opened_packets: 0,
-                        relayed: 0,
-                        ..SessionCounts::default()
-                    },
-                ),
-                (
-                    2,
-                    other,
-                    SessionCounts {
-                        sealed_records: 0,
-                        opened_packets: sealed_records,
-                        relayed,
-                        ..SessionCounts::default()
-                    },
-                ),
+        let mut look = |second, packets, relayed| {
+            let to_one = SessionCounts { sealed_records: packets, ..SessionCounts::default() };
+            let from_other = SessionCounts { opened_packets: packets, relayed, ..SessionCounts::default() };
+            let samples = [
+                SessionSample { index: 1, peer: one, counts: to_one },
+                SessionSample { index: 2, peer: other, counts: from_other },
             ];
-            let samples =
-                counts.into_iter().map(|(index, peer, counts)| SessionSample { index, peer, counts });
-            traffic.sample(samples, start + Duration::from_secs(second))
+            traffic.sample(samples.into_iter(), start + Duration::from_secs(second))
         };
         assert_eq!(look(0, 5, 500), ActivePeers::default(), "nothing to compare with");
         assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());

@@ -116,13 +116,14 @@ impl VxlanProber {
     /// Returns an error if the device does not exist or CAP_NET_RAW is missing.
     fn open_socket(&mut self) -> io::Result<()> {
         let index = sys::device_index(self.device)?;
-        if self.bound.as_ref().is_none_or(|bound| bound.index != index) {
-            self.bound = None;
-            self.bound = Some(BoundSocket {
-                index,
-                socket: sys::packet_socket_for_mac(index, probe_mac(self.own).0)?,
-            });
+        if self.bound.as_ref().is_some_and(|bound| bound.index == index) {
+            return Ok(());
         }
+
+        // The socket of a replaced device is useless, also if no new one can be opened.
+        self.bound = None;
+        let socket = sys::packet_socket_for_mac(index, probe_mac(self.own).0)?;
+        self.bound = Some(BoundSocket { index, socket });
         Ok(())
     }
 
@@ -205,13 +206,15 @@ impl VxlanProber {
                 Ok(self.parse_frame(&frame[..len.min(READ_LEN)]))
             });
             match received.await {
-                Ok(probes) => self.received = probes.unwrap_or_default(),
+                Ok(Some(probes)) => self.received = probes,
+                Ok(None) => {}
                 // The device is down or was removed. The next probe opens the socket again.
                 Err(_) => self.bound = None,
             }
         }
     }
 
+    /// Returns the probes in a frame. `None` if it is malformed, or is no probe of another peer to this one.
     fn parse_frame(&self, received: &[u8]) -> Option<VecDeque<ReceivedProbe>> {
         let (offloads, frame) = received.split_first_chunk::<VNET_LEN>()?;
         let (header, content) = Ethernet2Header::from_slice(frame).ok()?;

@@ -1,11 +1,12 @@
 //! Checks the source addresses of decrypted packets, and writes the packets to the device `weave-tun`.
 //!
-//! If the kernel refuses a type of GSO packet, the packet is written in segments, and that type is no longer
-//! *coalesced*.
+//! If the kernel refuses a type of GSO packet, the packet is written in segments. That type is then no longer
+//! *coalesced*: consecutive packets of a flow are not joined to one GSO packet any more.
 
 use std::net::IpAddr;
 
 use weave_kernel::tun::Queue;
+use weave_proto::Cidr;
 use weave_sleeve::decapsulate::{Coalescing, PacketSink};
 use weave_sleeve::segment::{Segmenter, TunPacket};
 use weave_sleeve::vnet::{Gso, VnetHeader};
@@ -22,19 +23,48 @@ pub(super) struct DeliveredCounts {
     pub(super) bursts: usize,
 }
 
+/// Decides which source addresses the packets of one peer may have.
+pub(super) struct SourceFilter<'a> {
+    table: &'a Table,
+    /// The peer's index in `table.peers`. `None` if it owns no address.
+    slot: Option<u32>,
+    /// Source addresses that every peer may use, while the cluster migrates from another network.
+    old_range: Option<&'a Cidr>,
+    accepted: u64,
+}
+
+impl<'a> SourceFilter<'a> {
+    #[inline]
+    pub(super) const fn new(table: &'a Table, slot: Option<u32>, old_range: Option<&'a Cidr>) -> Self {
+        Self { table, slot, old_range, accepted: 0 }
+    }
+
+    /// Returns a filter for a writer that only flushes packets whose source is checked already.
+    #[inline]
+    pub(super) const fn refusing_all(table: &'a Table) -> Self {
+        Self::new(table, None, None)
+    }
+
+    /// Returns the number of packets that have passed the filter.
+    #[inline]
+    pub(super) const fn accepted(&self) -> u64 {
+        self.accepted
+    }
+
+    #[inline]
+    fn allows(&self, source: IpAddr) -> bool {
+        let is_of_peer = self.slot.is_some_and(|slot| self.table.ranges.lookup(source) == Some(slot));
+        is_of_peer || self.old_range.is_some_and(|range| range.contains(source))
+    }
+}
+
 /// Writes the packets of one peer to the device.
 pub(super) struct DeviceWriter<'a> {
     pub(super) tun: &'a Queue,
     /// The engine's counters, not the peer's: a write may flush a coalesced packet that came from another
     /// peer.
     pub(super) count: &'a Counters,
-    pub(super) table: &'a Table,
-    /// The sending peer's index in `table.peers`. `None` if it owns no address.
-    pub(super) slot: Option<u32>,
-    /// Source addresses that every peer may use, while the cluster migrates from another network.
-    pub(super) old_range: Option<&'a weave_proto::Cidr>,
-    /// Number of packets with a source address of the peer.
-    pub(super) accepted: u64,
+    pub(super) sources: SourceFilter<'a>,
     /// Disabled for the types of GSO packets that the device refuses.
     pub(super) coalescing: &'a mut Coalescing,
     pub(super) delivered: &'a mut DeliveredCounts,
@@ -43,10 +73,9 @@ pub(super) struct DeviceWriter<'a> {
 impl PacketSink for DeviceWriter<'_> {
     #[inline]
     fn accepts_source(&mut self, source: IpAddr) -> bool {
-        let is_of_peer = self.slot.is_some_and(|slot| self.table.ranges.lookup(source) == Some(slot))
-            || self.old_range.is_some_and(|range| range.contains(source));
-        self.accepted += u64::from(is_of_peer);
-        is_of_peer
+        let is_allowed = self.sources.allows(source);
+        self.sources.accepted += u64::from(is_allowed);
+        is_allowed
     }
 
     #[inline]
@@ -68,6 +97,7 @@ impl DeviceWriter<'_> {
         let vnet = packet.vnet;
         let inner = packet.inner;
         match vnet.gso {
+            // The kernel has refused a plain packet, so segments would not help.
             Gso::None => return self.count.device_write_failures.increment(),
             Gso::TcpV4 | Gso::TcpV6 => self.coalescing.tcp = false,
             Gso::Udp => self.coalescing.udp = false,
@@ -101,16 +131,9 @@ pub(super) fn refuse_gso(tun: &Queue, count: &Counters, frame: &mut [u8]) -> Coa
     let mut coalescing = Coalescing { tcp: true, udp: true };
     let table = Table::default();
     let mut delivered = DeliveredCounts::default();
-    DeviceWriter {
-        tun,
-        count,
-        table: &table,
-        slot: None,
-        old_range: None,
-        accepted: 0,
-        coalescing: &mut coalescing,
-        delivered: &mut delivered,
-    }
-    .deliver_segments(frame);
+    let sources = SourceFilter::refusing_all(&table);
+    let mut device =
+        DeviceWriter { tun, count, sources, coalescing: &mut coalescing, delivered: &mut delivered };
+    device.deliver_segments(frame);
     coalescing
 }

@@ -104,9 +104,11 @@ impl EngineState {
         let Some(address) = remote.udp() else {
             return InitialPorts { link_address: remote, selected: Port::Sleeve };
         };
-        let earlier =
-            self.sessions.values().filter(|it| it.peer == peer && it.has_link_port_at(address.ip()));
-        match earlier.max_by_key(|it| it.status.received.load(Ordering::Relaxed)) {
+        let earlier = self
+            .sessions
+            .values()
+            .filter(|session| session.peer == peer && session.has_link_port_at(address.ip()));
+        match earlier.max_by_key(|session| session.status.received.load(Ordering::Relaxed)) {
             Some(busiest) => InitialPorts {
                 link_address: busiest.remote[Port::Link],
                 selected: busiest.port_choice.selected(),
@@ -124,15 +126,20 @@ impl EngineState {
         }
     }
 
-    pub(super) fn update_port_choice(&mut self, index: u32, update: impl FnOnce(&mut PortChoice)) {
-        let Some(session) = self.sessions.get_mut(&index) else { return };
+    pub(super) fn update_port_choice<T>(
+        &mut self,
+        index: u32,
+        update: impl FnOnce(&mut PortChoice) -> T,
+    ) -> Option<T> {
+        let session = self.sessions.get_mut(&index)?;
         let before = session.port_choice.selected();
-        update(&mut session.port_choice);
+        let result = update(&mut session.port_choice);
         let Destination { port, address } = session.destination();
         if port != before {
             tracing::debug!(peer = %session.peer, %address, "sleeve has changed its port");
             self.changed = true;
         }
+        Some(result)
     }
 
     pub(super) fn close_session(&mut self, index: u32) {
@@ -166,8 +173,9 @@ impl EngineState {
 
     /// Stores the peer's new address. Returns true if it has changed.
     ///
-    /// The peer's other sessions at the old address move, too. After two peers have dialled each other at once, each may send
-    /// in another session, and the one that this node sends in would never learn the address.
+    /// The peer's other sessions at the old address move, too. After two peers have dialled each other at
+    /// once, each may send in another session, and the one that this node sends in would never learn the
+    /// address.
     pub(super) fn handle_source(&mut self, index: u32, port: Port, from: SocketAddr) -> bool {
         let Some(session) = self.sessions.get(&index) else { return false };
         let peer = session.peer;
@@ -255,13 +263,18 @@ impl EngineState {
         let mut slots = BTreeMap::new();
         for (slot, (&name, peer)) in (0_u32..).zip(&self.peers) {
             let route = self.send_route(peer);
+            let on_demand = if peer.is_on_demand { Some(name) } else { None };
             let count = self.counters.of(name);
-            table.peers.push(PeerSlot { route, on_demand: peer.is_on_demand.then_some(name), count });
-            table.relay_routes.extend(self.relay_route(peer).map(|route| (name, route)));
+            table.peers.push(PeerSlot { route, on_demand, count });
+
+            if let Some(route) = self.relay_route(peer) {
+                table.relay_routes.push((name, route));
+            }
             prefixes.extend(peer.ranges.iter().map(|&range| (range, slot)));
             slots.insert(name, slot);
         }
         table.ranges = PrefixTable::new(prefixes);
+
         for (&index, session) in &self.sessions {
             table.sessions.push(ReceiveSession {
                 index,
@@ -275,6 +288,7 @@ impl EngineState {
         table
     }
 
+    /// Returns `None` if packets cannot be sent to the peer: its session, its keys or its transport is missing.
     fn send_route(&self, peer: &PeerConfig) -> Option<Arc<SendRoute>> {
         let SendVia { session, egress } = peer.send_with.as_ref()?;
         let session = self.session_with(*session, peer.peer)?;

@@ -182,9 +182,14 @@ impl Engine {
         self.shared.change(|state| state.set_remote_link_port(session, port));
     }
 
-    /// Calls `update` if the session is open, and sends its packets on the port that is selected afterwards.
-    pub fn update_port_choice(&self, session: u32, update: impl FnOnce(&mut PortChoice)) {
-        self.shared.change(|state| state.update_port_choice(session, update));
+    /// Calls `update`, and sends the session's packets on the port that is selected afterwards. Returns the
+    /// result of `update`, or `None` if the session is not open.
+    pub fn update_port_choice<T>(
+        &self,
+        session: u32,
+        update: impl FnOnce(&mut PortChoice) -> T,
+    ) -> Option<T> {
+        self.shared.change(|state| state.update_port_choice(session, update))
     }
 
     /// Accepts source addresses in `range` from all peers, for a migration from another network. Only the

@@ -21,7 +21,7 @@ use weave_sleeve::relay::{HopLimitExceeded, RELAY_LEN, RelayHeader};
 use weave_sleeve::replay::Replayed;
 
 use super::counters::Counters;
-use super::device_writer::{DeliveredCounts, DeviceWriter};
+use super::device_writer::{DeliveredCounts, DeviceWriter, SourceFilter};
 use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
@@ -129,14 +129,10 @@ impl RecordReceiver {
 
     /// Writes the packet that is still being coalesced. Must be called when there is nothing more to receive.
     pub(super) fn flush(&mut self) {
-        // The slot is not used here, because the packet's source address is already checked.
         let mut device = DeviceWriter {
             tun: &self.tun,
             count: &self.shared.count,
-            table: &self.table,
-            slot: None,
-            old_range: None,
-            accepted: 0,
+            sources: SourceFilter::refusing_all(&self.table),
             coalescing: &mut self.coalescing,
             delivered: &mut self.delivered,
         };
@@ -151,19 +147,21 @@ impl RecordReceiver {
 
     /// Handles relay frames. Consecutive frames with the same next hop are handled together.
     fn receive_relay_frames(&mut self, table: &Table, frames: &mut [u8], info: &RunInfo) {
+        let segment = info.segment;
         let mut rest = frames;
         while !rest.is_empty() {
-            let segment = info.segment;
-            let first = RelayHeader::parse(rest.get(..segment).unwrap_or(rest)).ok();
-            // The first frame is handled alone if it is malformed.
-            let len = leading_len(rest, segment, |frame| has_same_next_hop(first, frame))
-                .max(segment.min(rest.len()));
+            let first_len = segment.min(rest.len());
+            let Ok(header) = RelayHeader::parse(&rest[..first_len]) else {
+                self.shared.count.relay_refused.increment();
+                rest = &mut rest[first_len..];
+                continue;
+            };
+            let len = leading_len(rest, segment, |frame| has_same_next_hop(&header, frame)).max(first_len);
             let (run, behind) = rest.split_at_mut(len);
             rest = behind;
 
-            let frames = len.div_ceil(segment) as u64;
-            let Some(frame) = first.and_then(|header| accept_frame(table, header, &info.source)) else {
-                self.shared.count.relay_refused.add(frames);
+            let Some(frame) = accept_frame(table, header, &info.source) else {
+                self.shared.count.relay_refused.add(len.div_ceil(segment) as u64);
                 continue;
             };
             if frame.header.to == self.shared.name {
@@ -257,11 +255,8 @@ impl RecordReceiver {
         let BatchOrigin { session, queue, info, .. } = *origin;
         let count = &*session.status.count;
         let Self { tun, shared, coalescing, delivered, .. } = self;
-        let slot = session.slot;
-        let engine = &shared.count;
-        let old_range = shared.old_range.get();
-        let mut device =
-            DeviceWriter { tun, count: engine, table, slot, old_range, accepted: 0, coalescing, delivered };
+        let sources = SourceFilter::new(table, session.slot, shared.old_range.get());
+        let mut device = DeviceWriter { tun, count: &shared.count, sources, coalescing, delivered };
 
         let mut window = lock(&queue.window);
         let next_counter_before = window.next_counter();
@@ -299,7 +294,7 @@ impl RecordReceiver {
             opened.confirmed = Some(header.confirmed);
         }
         self.decapsulator.end_batch(&mut device);
-        opened.packets = device.accepted;
+        opened.packets = device.sources.accepted();
         opened.has_newest = window.next_counter() > next_counter_before;
         opened
     }
@@ -346,13 +341,10 @@ fn accept_frame<'t>(
     if is_from_peer { Some(AcceptedFrame { header, previous_hop: session }) } else { None }
 }
 
-/// Returns whether `frame` goes where the one with the header `first` does. False if either is malformed.
+/// Returns whether `frame` goes where the one with the header `first` does. False if it is malformed.
 #[inline]
-fn has_same_next_hop(first: Option<RelayHeader>, frame: &[u8]) -> bool {
-    match (first, RelayHeader::parse(frame)) {
-        (Some(first), Ok(header)) => first.has_same_next_hop(&header),
-        _ => false,
-    }
+fn has_same_next_hop(first: &RelayHeader, frame: &[u8]) -> bool {
+    RelayHeader::parse(frame).is_ok_and(|header| first.has_same_next_hop(&header))
 }
 
 /// Prepares each frame of a run for the next hop, which knows its session by `receiver`.

@@ -99,13 +99,14 @@ impl Shared {
         lock(&self.waiting)
     }
 
-    /// Calls `change`, and publishes a new table if the state has changed.
-    pub(super) fn change(&self, change: impl FnOnce(&mut EngineState)) {
+    /// Calls `change` and returns its result. Publishes a new table if the state has changed.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut EngineState) -> T) -> T {
         let mut state = self.state();
-        change(&mut state);
+        let result = change(&mut state);
         if let Some(table) = state.take_table() {
             self.table.store(Arc::new(table));
         }
+        result
     }
 
     pub(super) fn emit(&self, event: Event) {
@@ -124,9 +125,8 @@ impl Shared {
 
     #[cold]
     pub(super) fn on_roamed(&self, session: &ReceiveSession, port: Port, to: SocketAddr) {
-        let mut moved = false;
-        self.change(|state| moved = state.handle_source(session.index, port, to));
-        if moved {
+        let has_moved = self.change(|state| state.handle_source(session.index, port, to));
+        if has_moved {
             self.emit(Event::Roamed { peer: session.peer, to });
         }
     }

@@ -64,11 +64,7 @@ impl Ready {
 
 /// Serves the queue until the engine stops or the device is removed.
 pub(super) fn run(worker: &Worker) {
-    // Without this, the kernel may double a sleep of GATHER_DELAY. If it fails, sleeps are only less precise.
-    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
-    // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy
-    // machine.
-    let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
+    tune_scheduling();
 
     let mut outbound = Outbound::new(worker.clone());
     let mut inbound = Inbound::new(worker.clone());
@@ -78,28 +74,51 @@ pub(super) fn run(worker: &Worker) {
         #[cfg(test)]
         worker.shared.allocated.store(super::tests::allocations::of_this_thread(), Ordering::Relaxed);
 
-        // Receive first: pods have often answered these packets by the time the device is read.
-        let is_socket_empty = if ready.socket { inbound.turn() } else { true };
-        let more_to_receive = !is_socket_empty;
-        let is_device_empty = outbound.turn(ready.read_limit(inbound.take_delivered(), more_to_receive));
-
-        // If only the expected answers were read, the thread sleeps. `poll` returns at once if the device has
-        // more.
-        let more_to_read = !is_device_empty && (ready.tun || more_to_receive);
-        if more_to_receive || more_to_read {
-            // If the device has more packets, check the socket again before sleeping, too.
-            ready = Ready { tun: more_to_read, socket: true };
+        if let Some(remaining) = serve_both_directions(ready, &mut inbound, &mut outbound) {
+            ready = remaining;
             continue;
         }
 
         let sleep_start = Instant::now();
-        let Some(woken) = sleep(worker, &mut inbound) else { return worker.shared.emit(Event::DeviceLost) };
+        let Some(woken) = sleep(worker, &mut inbound) else {
+            worker.shared.emit(Event::DeviceLost);
+            return;
+        };
         ready = woken;
         detector.on_wake(sleep_start.elapsed(), ready);
         if detector.is_flood() {
             std::thread::sleep(GATHER_DELAY);
         }
     }
+}
+
+/// Asks the kernel to wake this thread punctually. The thread also works if the kernel refuses.
+fn tune_scheduling() {
+    // Without this, the kernel may double a sleep of GATHER_DELAY.
+    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
+    // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy
+    // machine.
+    let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
+}
+
+/// Gives each direction one turn. Returns the files to serve next, or `None` if the thread may sleep.
+#[inline]
+fn serve_both_directions(ready: Ready, inbound: &mut Inbound, outbound: &mut Outbound) -> Option<Ready> {
+    // Receive first: pods have often answered these packets by the time the device is read.
+    let is_socket_empty = if ready.socket { inbound.turn() } else { true };
+    let is_busy = !is_socket_empty;
+    let read_limit = ready.read_limit(inbound.take_delivered(), is_busy);
+    let is_device_empty = outbound.turn(read_limit);
+
+    if is_busy {
+        return Some(Ready { tun: !is_device_empty, socket: true });
+    }
+    if ready.tun && !is_device_empty {
+        // The socket may get packets while the device keeps the thread awake.
+        return Some(Ready::UNKNOWN);
+    }
+    // If only the expected answers were read, the device may have more. `poll` then returns at once.
+    None
 }
 
 /// Sleeps until there are packets or the engine stops. Returns `None` if the device was removed. The thread
