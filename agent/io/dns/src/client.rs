@@ -81,11 +81,18 @@ async fn exchange_udp(server: SocketAddr, request: &[u8]) -> io::Result<Vec<u8>>
     // Some resolvers send more than the request allows. The client gets all of it, as it would without this
     // server.
     let mut answer = Vec::with_capacity(u16::MAX.into());
-    while answer.len() <= ID_LEN || answer.get(..ID_LEN) != request.get(..ID_LEN) {
+    loop {
         answer.clear();
         socket.recv_buf(&mut answer).await?;
+        if is_answer_to(&answer, request) {
+            return Ok(answer);
+        }
     }
-    Ok(answer)
+}
+
+/// Returns whether a datagram has the ID of the request, and anything after it.
+fn is_answer_to(datagram: &[u8], request: &[u8]) -> bool {
+    datagram.len() > ID_LEN && datagram.get(..ID_LEN) == request.get(..ID_LEN)
 }
 
 /// Encodes a recursive query with a random ID.
@@ -112,8 +119,9 @@ pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io:
 /// # Errors
 /// Returns an error if the name is invalid, or the server does not answer or reports a failure.
 pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
-    let name = Name::from_labels(name.strip_suffix('.').unwrap_or(name).split('.').map(str::as_bytes));
-    let name = name.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    let labels = name.strip_suffix('.').unwrap_or(name).split('.');
+    let name = Name::from_labels(labels.map(str::as_bytes))
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
 
     let mut addresses = Vec::new();
     for kind in [RecordType::A, RecordType::AAAA] {

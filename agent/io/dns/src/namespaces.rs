@@ -10,6 +10,9 @@ use std::net::IpAddr;
 use weave_proto::identity::{COMPOSE_SERVICE, Identified, IdentityTable};
 use weave_proto::peer::directory::{Directory, Entries, NameEntry};
 
+/// What joins the parts of a container's name: a hyphen since version 2 of Compose, and an underscore before.
+const COMPOSE_SEPARATORS: [char; 2] = ['-', '_'];
+
 /// Returns the namespace of an entry of `entries`. `None` if it is unknown, or if the name belongs to no
 /// container.
 pub(crate) fn namespace_of(
@@ -30,8 +33,15 @@ pub(crate) fn namespace_of(
             return Some(identity.namespace.clone());
         }
     }
-    let mut of_container = entries.names.iter().filter(|other| other.address == entry.address);
-    of_container.find_map(|other| compose_project(other, entries)).map(|project| project.replace('_', "-"))
+    namespace_from_names(entry.address, entries)
+}
+
+/// Returns the namespace that follows from the name which Compose has given the container at `address`.
+fn namespace_from_names(address: IpAddr, entries: &Entries) -> Option<String> {
+    let mut names = entries.names.iter().filter(|entry| entry.address == address);
+    let project = names.find_map(|entry| compose_project(entry, entries))?;
+    // Unlike a project, a namespace has no underscores.
+    Some(project.replace('_', "-"))
 }
 
 /// Returns a name that containers of several namespaces have, if there is one.
@@ -52,11 +62,19 @@ pub fn shared_service(directory: &Directory, identities: &IdentityTable) -> Opti
 /// Returns the project in a name such as `shop-db-1` or `shop_db_1`, if the same address also has the name of
 /// the service.
 fn compose_project<'a>(entry: &'a NameEntry, entries: &Entries) -> Option<&'a str> {
-    let (rest, number) = entry.name.rsplit_once(['-', '_'])?;
-    number.parse::<u32>().ok()?;
-    let mut separators = rest.match_indices(['-', '_']).map(|(index, _)| index);
-    let index = separators.find(|index| has_name(entries, entry.address, &rest[index + 1..]))?;
-    Some(&rest[..index])
+    let (project_and_service, number) = entry.name.rsplit_once(COMPOSE_SEPARATORS)?;
+    if number.parse::<u32>().is_err() {
+        return None;
+    }
+
+    // Both the project and the service may contain separators, so try each.
+    for (index, separator) in project_and_service.match_indices(COMPOSE_SEPARATORS) {
+        let service = &project_and_service[index + separator.len()..];
+        if has_name(entries, entry.address, service) {
+            return Some(&project_and_service[..index]);
+        }
+    }
+    None
 }
 
 fn has_name(entries: &Entries, address: IpAddr, name: &str) -> bool {

@@ -1,5 +1,10 @@
 //! Keeps the known [services](crate::services) up to date, in memory and in a file.
+//!
+//! The registry also has what the container runtime reports about this node's services: which replicas are
+//! [unhealthy](crate::health), and in which networks the containers are. A *listing* is one peer's part of
+//! the directory.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,6 +16,7 @@ use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DNS_SERVICES, DataFile, json};
 
+use crate::health;
 use crate::scope::ClientNetworks;
 use crate::services::Services;
 
@@ -40,8 +46,10 @@ impl ServiceRegistry {
     /// Reads the services of the last run.
     pub fn open(data_dir: &Path, notes: &Notes) -> Self {
         let file = DNS_SERVICES.at(data_dir).reporting_to(notes);
+        // The status names a damaged file, and the services are learnt again.
+        let services = file.load(json).unwrap_or_default();
         Self {
-            services: watch::Sender::new(file.load(json).unwrap_or_default()),
+            services: watch::Sender::new(services),
             networks: watch::Sender::default(),
             unhealthy: watch::Sender::default(),
             file,
@@ -62,18 +70,21 @@ impl ServiceRegistry {
         self.networks.borrow()
     }
 
-    /// Adds the announcements of this node's services to the names of its listing, as far as that has room.
+    /// Adds the marks of unhealthy containers and then the announcements of services to the names of this
+    /// node's listing, as far as that has room.
     pub fn announce_in(&self, names: &mut Vec<NameEntry>) {
-        let room = MAX_NAMES.saturating_sub(names.len());
-        let marks = self.unhealthy.borrow().clone();
-        names.extend(marks.into_iter().chain(self.known().announcements(today())).take(room));
+        let mut added = self.unhealthy.borrow().clone();
+        added.extend(self.known().announcements(today()));
+        added.truncate(MAX_NAMES.saturating_sub(names.len()));
+        names.append(&mut added);
         names.sort_unstable();
     }
 
     /// Replaces the addresses of this node's containers that fail their health checks.
-    pub fn set_unhealthy(&self, addresses: impl Iterator<Item = std::net::IpAddr>) {
-        let marks = Vec::from_iter(addresses.map(crate::health::mark));
-        if self.unhealthy.send_replace(marks.clone()) != marks {
+    pub fn set_unhealthy(&self, addresses: impl Iterator<Item = IpAddr>) {
+        let marks = Vec::from_iter(addresses.map(health::mark));
+        let earlier = self.unhealthy.send_replace(marks.clone());
+        if earlier != marks {
             // The marks are a part of the listing, so wake the subscribers.
             self.services.send_modify(|_| {});
         }
@@ -101,20 +112,22 @@ impl ServiceRegistry {
     ) {
         loop {
             let started = Instant::now();
-            {
-                // The server takes the three locks in the same order.
-                let directory = directory.borrow_and_update();
-                let identities = identities.borrow_and_update();
-                let listings: Vec<_> = directory.values().map(|peer| peer.listing.as_ref()).collect();
-                self.services.send_if_modified(|services| services.learn(&listings, &identities, today()));
-            }
-            sleep(started.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE)).await;
+            // The server takes the three locks in the same order.
+            self.learn_once(&directory.borrow_and_update(), &identities.borrow_and_update());
+            let pause = started.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+            sleep(pause).await;
+
             tokio::select! {
                 Ok(()) = directory.changed() => {}
                 Ok(()) = identities.changed() => {}
                 () = sleep(REFRESH_INTERVAL) => {}
             }
         }
+    }
+
+    fn learn_once(&self, directory: &Directory, identities: &IdentityTable) {
+        let listings: Vec<_> = directory.values().map(|peer| peer.listing.as_ref()).collect();
+        self.services.send_if_modified(|services| services.learn(&listings, identities, today()));
     }
 
     /// Saves the services after each change. Never returns.
@@ -127,6 +140,7 @@ impl ServiceRegistry {
         while changes.changed().await.is_ok() {
             let services = changes.borrow_and_update().clone();
             if self.file.write_json_async(&services).await.is_err() {
+                // The status shows the error. Try again after the pause.
                 changes.mark_changed();
             }
             sleep(WRITE_INTERVAL).await;

@@ -55,6 +55,11 @@ pub(crate) fn announcement_name(name: &str, namespace: &str) -> String {
     format!("{name}.{namespace}{ANNOUNCEMENT_SUFFIX}")
 }
 
+/// Returns the entry for an [`announcement_name`]. It has neither an address nor a container.
+fn announcement(name: String) -> NameEntry {
+    NameEntry { name, address: Ipv4Addr::UNSPECIFIED.into(), container: String::new() }
+}
+
 /// Returns the name and the namespace that an entry announces.
 fn announced_service(entry: &NameEntry) -> Option<(&str, &str)> {
     if !entry.address.is_unspecified() {
@@ -76,12 +81,12 @@ impl Services {
     /// Notes a service that this node runs or plans to run. Returns whether that has changed anything.
     pub(crate) fn add_local(&mut self, name: &str, namespace: &str, today: u64) -> bool {
         let now = LastSeen { in_mesh: today, on_this_node: Some(today) };
-        let Some(seen) = self.last_seen(&name.to_ascii_lowercase(), namespace) else { return false };
+        let Some(seen) = self.get_or_insert(&name.to_ascii_lowercase(), namespace) else { return false };
         std::mem::replace(seen, now) != now
     }
 
     /// Returns the times of a service, which is added if it is new. `None` if it cannot be a service.
-    fn last_seen(&mut self, name: &str, namespace: &str) -> Option<&mut LastSeen> {
+    fn get_or_insert(&mut self, name: &str, namespace: &str) -> Option<&mut LastSeen> {
         if namespace == DEFAULT_NAMESPACE || !is_valid_name(name) {
             return None;
         }
@@ -94,12 +99,12 @@ impl Services {
         let listed = listed_services(listings, identities);
         let mut is_changed = false;
         for (name, namespace) in &listed {
-            if let Some(seen) = self.last_seen(name, namespace) {
+            if let Some(seen) = self.get_or_insert(name, namespace) {
                 is_changed |= std::mem::replace(&mut seen.in_mesh, today) != today;
             }
         }
         for container in identities.local.values().flatten() {
-            let (workload, _kind) = container.workload();
+            let workload = container.workload_name();
             if workload != container.name {
                 is_changed |= self.add_local(&workload, &container.namespace, today);
             }
@@ -118,21 +123,14 @@ impl Services {
         identities: &IdentityTable,
         today: u64,
     ) -> bool {
-        let mut absent: Vec<_> = self.iter().collect();
-        absent.retain(|service| !listed.contains(&(service.name, service.namespace.to_owned())));
-
-        // The surplus is at the end, so a namespace with many random names displaces only its own.
-        let mut sizes = BTreeMap::<_, usize>::new();
-        for service in &absent {
-            *sizes.entry(service.namespace).or_default() += 1;
-        }
-        absent.sort_by_key(|service| (sizes[service.namespace], Reverse(service.seen.in_mesh)));
-
+        let absent = self.absent_by_priority(listed);
         let local_containers = identities.local.values().flatten();
         let in_use: BTreeSet<_> = local_containers.map(|container| container.namespace.as_str()).collect();
         let mut old = Vec::new();
         for (index, Service { name, namespace, seen }) in absent.into_iter().enumerate() {
-            if index >= MAX_ABSENT || (is_expired(seen.in_mesh, today) && !in_use.contains(namespace)) {
+            let is_surplus = index >= MAX_ABSENT;
+            let is_unused = is_expired(seen.in_mesh, today) && !in_use.contains(namespace);
+            if is_surplus || is_unused {
                 old.push((name.to_owned(), namespace.to_owned()));
             }
         }
@@ -146,6 +144,20 @@ impl Services {
         !old.is_empty()
     }
 
+    /// Returns the services that are not `listed`, first those that are most worth keeping. Small namespaces
+    /// come first, so a namespace with many random names displaces only its own.
+    fn absent_by_priority(&self, listed: &BTreeSet<(&str, String)>) -> Vec<Service<'_>> {
+        let mut absent: Vec<_> = self.iter().collect();
+        absent.retain(|service| !listed.contains(&(service.name, service.namespace.to_owned())));
+
+        let mut sizes = BTreeMap::<_, usize>::new();
+        for service in &absent {
+            *sizes.entry(service.namespace).or_default() += 1;
+        }
+        absent.sort_by_key(|service| (sizes[service.namespace], Reverse(service.seen.in_mesh)));
+        absent
+    }
+
     /// Returns the entries that announce this node's services, the most recent first.
     pub(crate) fn announcements(&self, today: u64) -> Vec<NameEntry> {
         let mut names = BTreeSet::new();
@@ -153,15 +165,13 @@ impl Services {
             if let Some(day) = seen.on_this_node
                 && !is_expired(day, today)
             {
-                names.insert((Reverse(day), announcement_name(name, namespace)));
+                let announced = announcement_name(name, namespace);
+                if is_valid_name(&announced) {
+                    names.insert((Reverse(day), announced));
+                }
             }
         }
-
-        let valid = names.into_iter().map(|(_, name)| name).filter(|name| is_valid_name(name));
-        valid
-            .take(MAX_ANNOUNCED)
-            .map(|name| NameEntry { name, address: Ipv4Addr::UNSPECIFIED.into(), container: String::new() })
-            .collect()
+        names.into_iter().take(MAX_ANNOUNCED).map(|(_, name)| announcement(name)).collect()
     }
 
     fn iter(&self) -> impl Iterator<Item = Service<'_>> {
@@ -197,5 +207,5 @@ fn listed_services<'a>(listings: &[&'a Listing], identities: &IdentityTable) -> 
 fn is_name_of_replica(entry: &NameEntry, identities: &IdentityTable) -> bool {
     let Identified::Known(identity) = identities.of(entry.address) else { return false };
     identity.name == entry.name
-        && entry.name.starts_with(&format!("{}-{}-", identity.namespace, identity.workload().0))
+        && entry.name.starts_with(&format!("{}-{}-", identity.namespace, identity.workload_name()))
 }

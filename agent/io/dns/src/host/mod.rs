@@ -28,7 +28,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::error::HostDnsError;
 use self::listener::{Listener, Sockets};
-pub use self::resolv_conf::set_resolv_conf_entry;
+pub use self::resolv_conf::{EntryChange, set_resolv_conf_entry};
 pub use self::resolved::ROUTING_MARKER;
 use self::resolved::RoutingDomain;
 use crate::domain::Domain;
@@ -66,37 +66,43 @@ impl HostDns {
         }
         if self.is_enabled {
             // This fails in the unit's sandbox, where `ExecStopPost` removes the entry.
-            let _ = set_resolv_conf_entry(false);
+            let _ = set_resolv_conf_entry(EntryChange::Remove);
         }
     }
 
     /// Serves the node's programs. If that is off or impossible, undoes the changes of an earlier start
     /// instead.
     async fn maintain(&self) {
-        let mut routing = RoutingDomain::new(&self.run_dir);
-        loop {
-            let mut listen_error = None;
-            if self.is_enabled {
-                match self.open_listener().await {
-                    Ok((listener, sockets)) => {
-                        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
-                        return;
-                    }
-                    Err(error) => listen_error = Some(error),
-                }
-            }
+        let routing = RoutingDomain::new(&self.run_dir);
+        if self.is_enabled {
+            self.serve(routing).await;
+        } else {
+            self.undo_earlier_start(routing).await;
+        }
+    }
 
-            let warning = match (listen_error, undo_settings(&mut routing).await) {
-                (Some(reason), _) => self.warning(&reason),
-                (None, Err(reason)) => format!("cannot undo --host-dns: {reason}"),
-                (None, Ok(())) => {
-                    self.notes.set(ProblemKind::HostDns, None);
-                    return;
-                }
+    /// Opens the listener as soon as possible, and serves it. Never returns.
+    async fn serve(&self, mut routing: RoutingDomain) {
+        let (listener, sockets) = loop {
+            let reason = match self.open_listener().await {
+                Ok(opened) => break opened,
+                Err(reason) => reason,
             };
-            self.notes.set(ProblemKind::HostDns, Some(warning));
+            // The warning names only the first cause, and the next round undoes the settings again.
+            let _ = undo_settings(&mut routing).await;
+            self.notes.set(ProblemKind::HostDns, Some(self.warning(&reason)));
+            sleep(RETRY_INTERVAL).await;
+        };
+        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
+    }
+
+    /// Returns when the host has no settings of `--host-dns` any more.
+    async fn undo_earlier_start(&self, mut routing: RoutingDomain) {
+        while let Err(reason) = undo_settings(&mut routing).await {
+            self.notes.set(ProblemKind::HostDns, Some(format!("cannot undo --host-dns: {reason}")));
             sleep(RETRY_INTERVAL).await;
         }
+        self.notes.set(ProblemKind::HostDns, None);
     }
 
     async fn open_listener(&self) -> Result<(Arc<Listener>, Sockets), HostDnsError> {
@@ -149,7 +155,8 @@ impl HostDns {
         // other.
         let local = servers.iter().copied().find(|&server| resolv_conf::is_on_this_node(server));
         listener.set_forwarding(local.is_none());
-        resolv_conf::set_entry(local.is_none()).await?;
+        let change = if local.is_none() { EntryChange::Add } else { EntryChange::Remove };
+        resolv_conf::set_entry(change).await?;
 
         match local {
             Some(local) if servers.first() != Some(&local) => {
@@ -201,7 +208,7 @@ impl HostDns {
 
 /// Removes both the entry in `/etc/resolv.conf` and the routing domain. Returns the first error.
 async fn undo_settings(routing: &mut RoutingDomain) -> Result<(), HostDnsError> {
-    let entry_removed = resolv_conf::set_entry(false).await;
+    let entry_removed = resolv_conf::set_entry(EntryChange::Remove).await;
     let routing_removed = routing.remove().await;
     entry_removed.and(routing_removed)
 }

@@ -17,6 +17,25 @@ use crate::{PORT, RESOLV_CONF};
 /// The first line of the entry.
 const COMMENT: &str = "# weave adds the next server while it runs with --host-dns.";
 
+/// What to do with the agent's entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryChange {
+    /// Makes the agent the file's first server.
+    Add,
+    /// Leaves only the file's other servers.
+    Remove,
+}
+
+impl EntryChange {
+    /// Returns the systemd unit that makes this change outside the agent's sandbox.
+    const fn unit(self) -> &'static str {
+        match self {
+            Self::Add => "weave-resolv-conf@add.service",
+            Self::Remove => "weave-resolv-conf@remove.service",
+        }
+    }
+}
+
 pub(super) fn read() -> io::Result<Vec<u8>> {
     fs::read(RESOLV_CONF)
 }
@@ -48,14 +67,13 @@ fn source_address(server: IpAddr) -> io::Result<IpAddr> {
 
 /// Adds or removes the entry. The sandbox of the agent's unit has a read-only `/etc`, so there a second unit
 /// does it.
-pub(super) async fn set_entry(has_entry: bool) -> Result<(), HostDnsError> {
-    let Err(error) = set_resolv_conf_entry(has_entry) else { return Ok(()) };
+pub(super) async fn set_entry(change: EntryChange) -> Result<(), HostDnsError> {
+    let Err(error) = set_resolv_conf_entry(change) else { return Ok(()) };
     // systemd sets this variable for the processes of a unit.
     if std::env::var_os("INVOCATION_ID").is_none() {
         return Err(HostDnsError::ChangeFile(error));
     }
-    let unit = if has_entry { "weave-resolv-conf@add.service" } else { "weave-resolv-conf@remove.service" };
-    program::run("systemctl", &["start", unit])
+    program::run("systemctl", &["start", change.unit()])
         .await
         .map_err(|by_unit| HostDnsError::ChangeFileByUnit { direct: error, by_unit })
 }
@@ -64,15 +82,16 @@ pub(super) async fn set_entry(has_entry: bool) -> Result<(), HostDnsError> {
 ///
 /// # Errors
 /// Returns an error if the file needs a change and cannot be written.
-pub fn set_resolv_conf_entry(has_entry: bool) -> io::Result<bool> {
-    edit(Path::new(RESOLV_CONF), has_entry)
+pub fn set_resolv_conf_entry(change: EntryChange) -> io::Result<bool> {
+    edit(Path::new(RESOLV_CONF), change)
 }
 
 /// Edits a file in place, because it may be a link or a mount point, and must keep its owner and its label
 /// for SELinux.
-fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
+fn edit(path: &Path, change: EntryChange) -> io::Result<bool> {
+    // An unreadable file has no entry to remove. If one must be added, opening the file reports the error.
     let seen = fs::read(path).unwrap_or_default();
-    if edited(&seen, has_entry) == seen {
+    if edited(&seen, change) == seen {
         return Ok(false);
     }
 
@@ -80,7 +99,7 @@ fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
     let mut file = File::options().read(true).write(true).open(path)?;
     let mut old = Vec::new();
     file.read_to_end(&mut old)?;
-    let mut new = edited(&old, has_entry);
+    let mut new = edited(&old, change);
     let length = new.len();
 
     // One write covers all old bytes. So the file has its servers at all times, also after a crash.
@@ -91,9 +110,12 @@ fn edit(path: &Path, has_entry: bool) -> io::Result<bool> {
 }
 
 /// Returns the text with the entry at its top, or without it.
-fn edited(text: &[u8], has_entry: bool) -> Vec<u8> {
+fn edited(text: &[u8], change: EntryChange) -> Vec<u8> {
     let entry = format!("{COMMENT}\nnameserver {HOST_ADDRESS}\n");
-    let mut new = if has_entry { entry.as_bytes().to_vec() } else { Vec::new() };
+    let mut new = match change {
+        EntryChange::Add => entry.as_bytes().to_vec(),
+        EntryChange::Remove => Vec::new(),
+    };
     for line in text.split_inclusive(|&byte| byte == b'\n') {
         let is_own = entry.lines().any(|own| own.as_bytes() == line.trim_ascii());
         if !is_own {
@@ -105,6 +127,7 @@ fn edited(text: &[u8], has_entry: bool) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use super::EntryChange::{Add, Remove};
     use super::*;
 
     #[test]
@@ -112,19 +135,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("file"), dir.path().join("link"));
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        assert!(!edit(&link, false).unwrap() && edit(&link, true).is_err());
+        assert!(!edit(&link, Remove).unwrap() && edit(&link, Add).is_err());
         for text in [&b""[..], b"# caf\xe9\r\nsearch lan\nnameserver 192.0.2.1"] {
             fs::write(&file, text).unwrap();
-            assert!(edit(&link, true).unwrap() && !edit(&link, true).unwrap());
+            assert!(edit(&link, Add).unwrap() && !edit(&link, Add).unwrap());
             assert_eq!(other_servers(&fs::read(&file).unwrap()), other_servers(text));
-            assert!(edit(&link, false).unwrap() && link.is_symlink());
+            assert!(edit(&link, Remove).unwrap() && link.is_symlink());
             assert_eq!(fs::read(&file).unwrap(), text);
         }
     }
 
     #[test]
     fn displaced_entry_returns_to_the_top() {
-        let new = edited(b"nameserver 192.0.2.1\nnameserver 127.0.67.83\n", true);
+        let new = edited(b"nameserver 192.0.2.1\nnameserver 127.0.67.83\n", Add);
         assert_eq!(new, format!("{COMMENT}\nnameserver 127.0.67.83\nnameserver 192.0.2.1\n").as_bytes());
     }
 }
