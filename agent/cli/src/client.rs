@@ -1,5 +1,8 @@
 //! Sends requests to the agent of this node over its unix socket.
 
+#[cfg(test)]
+pub(crate) mod tests;
+
 use std::error::Error;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -8,13 +11,14 @@ use std::time::Duration;
 
 use weave_cni::restart;
 use weave_proto::local::control::{
-    Answer, Done, Failure, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection, Request, SOCKET,
-    ServiceAddress,
+    Answer, Done, Failure, FailureCode, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection,
+    Request, SOCKET, ServiceAddress,
 };
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::migration::MigrationStatus;
 use weave_proto::local::status::{MembershipStatus, Status};
+use weave_proto::peer::members::PolicyBundle;
 use weave_settings::advice::start_command;
 use weave_status::answers::policies::PolicyObjects;
 
@@ -52,6 +56,13 @@ fn why_not_running(socket: &Path) -> String {
     })
 }
 
+/// Returns whether an agent that refuses a request for policies with this code has no policy engine.
+///
+/// An agent whose engine is off is `NotReady`. An older agent cannot parse the request, and calls it `Invalid`.
+const fn means_no_policy_engine(code: FailureCode) -> bool {
+    matches!(code, FailureCode::NotReady | FailureCode::Invalid | FailureCode::Unsupported)
+}
+
 /// A client of the control socket. Each request has its own connection.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentClient {
@@ -75,6 +86,15 @@ impl AgentClient {
         let answer = self.request(&Request::Policies { pods: Some(pods) })?;
         let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
         serde_json::from_value(cluster).map_err(|error| self.malformed(error))
+    }
+
+    /// Like [`Self::policies`]. `None` if the agent enforces no policies, or is too old to know the request.
+    pub(crate) fn enforced_policies(&self, pods: PodSelection) -> Result<Option<PolicyObjects>, ClientError> {
+        match self.policies(pods) {
+            Ok(objects) => Ok(Some(objects)),
+            Err(ClientError::Refused(failure)) if means_no_policy_engine(failure.code) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, ClientError> {
@@ -118,6 +138,14 @@ impl AgentClient {
             return Err(self.malformed("it sent no member list"));
         };
         Ok(*membership)
+    }
+
+    /// Requests the present or the previous files of `weave policy apply`. `None` if the agent has none.
+    pub(crate) fn policy_bundle(&self, request: MembersRequest) -> Result<Option<PolicyBundle>, ClientError> {
+        let MembersAnswer::Policies(bundle) = self.members(request)? else {
+            return Err(self.malformed("it sent no policies"));
+        };
+        Ok(bundle)
     }
 
     /// Executes a request in the agent. Returns what it did.

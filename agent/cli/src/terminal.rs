@@ -9,6 +9,9 @@ use weave_status::render::{Table, clean_lines};
 use super::error::{CommandError, CommandResult};
 use super::screen::{Screen, lay_out};
 
+/// Moves the cursor to the start of its line, and deletes that line.
+const ERASE_LINE: &str = "\r\x1b[K";
+
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub(super) struct JsonArgs {
@@ -25,6 +28,7 @@ pub(super) struct ConfirmArgs {
     pub yes: bool,
 }
 
+/// The output streams of a command.
 pub(super) struct Terminal<'a> {
     /// Standard output, for results.
     pub out: &'a mut dyn Write,
@@ -97,11 +101,17 @@ impl Terminal<'_> {
         }
     }
 
-    /// Replaces the last line of the terminal. An empty text deletes it.
+    /// Replaces the last line of the terminal.
     pub(super) fn progress(&mut self, text: &str) {
         if self.shows_progress {
-            let _ = write!(self.err, "\r\x1b[K{text}").and_then(|()| self.err.flush());
+            // A closed standard error must not interrupt the command.
+            let _ = write!(self.err, "{ERASE_LINE}{text}").and_then(|()| self.err.flush());
         }
+    }
+
+    /// Deletes the line of [`Self::progress`].
+    pub(super) fn clear_progress(&mut self) {
+        self.progress("");
     }
 }
 

@@ -14,6 +14,7 @@ use super::ends::{EndKind, TraceEnd};
 use super::firewalls::{FirewallSteps, Firewalls, has_failed};
 use super::policies::{Policies, PolicyDecision};
 use super::steps::{LossProof, StepResult, TraceStep};
+use crate::client::ClientError;
 
 /// The report about a ping, or why its agent could not send it.
 type PingResult = Result<TraceReport, Failure>;
@@ -37,8 +38,8 @@ pub(super) struct Evidence {
     pub(super) between: Option<PingResult>,
     /// A ping from the last node to its pod. `None` if the packet ends elsewhere.
     pub(super) to_pod: Option<PingResult>,
-    /// The network policies' decision. `None` if there are no policies.
-    pub(super) policies: Option<Policies>,
+    /// The network policies' decision, or why the agent has not sent them. `None` if there are no policies.
+    pub(super) policies: Option<Result<Policies, ClientError>>,
     pub(super) firewalls: Firewalls,
 }
 
@@ -111,7 +112,14 @@ fn describe_end(end: &TraceEnd) -> String {
     }
 }
 
-fn policy_step(Policies { decision, egress, ingress, hint }: &Policies) -> TraceStep {
+fn policy_step(policies: &Result<Policies, ClientError>) -> TraceStep {
+    let Policies { decision, egress, ingress, hint } = match policies {
+        Ok(policies) => policies,
+        Err(error) => {
+            let step = fact("policy", format!("not tested, {error}"));
+            return TraceStep { result: StepResult::Unclear, ..step };
+        }
+    };
     let mut text = format!("egress: {egress}; ingress: {ingress}");
     if let Some(hint) = hint {
         text += &format!(". {hint}");

@@ -1,6 +1,6 @@
 //! `weave trace`: follows a packet from a pod or node to its destination, and says where it is lost.
 //!
-//! [`ends`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]).
+//! [`lookup`] finds the nodes of source and destination. Their agents then send test packets ([`Query::Send`]).
 //! One travels the whole path. Pings test its parts: from each node to its pod, and from node to node. If the
 //! first packet is not answered, [`firewalls`] finds the rule that drops it. [`policies`] evaluates the
 //! network policies. [`evidence`] turns the results into the steps that are printed.
@@ -8,6 +8,7 @@
 mod ends;
 mod evidence;
 mod firewalls;
+mod lookup;
 mod policies;
 mod steps;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use weave_settings::values::PortArg;
 
 use self::ends::{EndKind, TraceEnd};
 use self::evidence::Evidence;
+use self::lookup::TracedPath;
 use super::client::{AgentClient, ClientError};
 use super::destination::Destination;
 use super::error::{CommandError, CommandResult, Exit};
@@ -94,10 +96,10 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     }
 
     let status = agent.status()?;
-    let ([from, to], content) = ends::find_both(agent, &status, args, terminal)?;
+    let TracedPath { from, to, content } = lookup::find_both(agent, &status, args, terminal)?;
     terminal.progress("sending test packets");
     let evidence = collect(agent, &status, from, to, content);
-    terminal.progress("");
+    terminal.clear_progress();
     let evidence = evidence?;
 
     let steps = evidence::steps(&evidence);
@@ -146,7 +148,7 @@ fn collect(
     let from_pod = ping_pod(agent, &from);
     let to_pod = ping_pod(agent, &to);
 
-    let policies = policies::evaluate(agent, status, &from, &to, content);
+    let policies = policies::evaluate(agent, status, &from, &to, content).transpose();
     Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
 }
 

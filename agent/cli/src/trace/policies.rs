@@ -10,7 +10,7 @@ use weave_status::answers::policies::PolicyObjects;
 
 use super::ends::TraceEnd;
 use super::port_of;
-use crate::client::AgentClient;
+use crate::client::{AgentClient, ClientError};
 use crate::policy::{Bypass, Judgement, judge};
 
 /// What the policies decide on the packet, with the reason for each direction.
@@ -32,20 +32,24 @@ pub(super) enum PolicyDecision {
 }
 
 /// Returns the decisions of the network policies. `None` if there are no policies.
+///
+/// # Errors
+/// Returns an error if the agent may have policies, but has not sent them.
 pub(super) fn evaluate(
     agent: &AgentClient,
     status: &Status,
     from: &TraceEnd,
     to: &TraceEnd,
     content: PacketContent,
-) -> Option<Policies> {
+) -> Result<Option<Policies>, ClientError> {
     let addresses =
         [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
     let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
-    // The request fails without Kubernetes, where there are no policies.
-    let PolicyObjects { cluster, resolved, .. } = &agent.policies(pods).ok()?;
+    let Some(PolicyObjects { cluster, resolved, .. }) = &agent.enforced_policies(pods)? else {
+        return Ok(None);
+    };
     if cluster.policies.is_empty() {
-        return None;
+        return Ok(None);
     }
 
     let connection = Connection {
@@ -73,7 +77,7 @@ pub(super) fn evaluate(
     } else {
         PolicyDecision::Denied
     };
-    Some(Policies { decision, egress: verdict.egress.to_string(), ingress, hint })
+    Ok(Some(Policies { decision, egress: verdict.egress.to_string(), ingress, hint }))
 }
 
 /// Returns what the policies know about an address. The API server may report only one of a pod's addresses.

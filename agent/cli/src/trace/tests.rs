@@ -4,6 +4,7 @@ use weave_status::samples::{peer, sample};
 use super::ends::MeshNode;
 use super::policies::{Policies, PolicyDecision};
 use super::*;
+use crate::client::tests::{failure, with_answer};
 
 fn report(answer: TraceAnswer) -> TraceReport {
     TraceReport {
@@ -67,12 +68,12 @@ fn first_failed_step_is_the_place_of_the_loss() {
     assert!(printed(&lost).contains("at the step \"receiver\""), "{}", printed(&lost));
     lost.between = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
-    lost.policies = Some(Policies {
+    lost.policies = Some(Ok(Policies {
         hint: None,
         decision: PolicyDecision::Denied,
         egress: "allowed, no policy decides".to_owned(),
         ingress: "denied, no rule allows it in NetworkPolicy shop/db".to_owned(),
-    });
+    }));
     let text = printed(&lost);
     assert!(text.contains("at the step \"policy\"") && text.contains("NetworkPolicy shop/db"), "{text}");
 
@@ -153,4 +154,29 @@ fn released_fields_of_a_trace_exist() {
     let steps = &evidence::steps(&evidence(TraceAnswer::Accepted));
     let document = serde_json::to_value(steps::TraceDocument { answered: true, steps }).unwrap();
     weave_lab::releases::assert_kept("json trace", weave_lab::releases::fields(&document));
+}
+
+/// Returns the step for the policies, if the agent refuses to send them with `code`.
+fn policy_step_after(code: FailureCode) -> Option<steps::TraceStep> {
+    let mut traced = evidence(TraceAnswer::Missing);
+    let evaluate =
+        |agent: &AgentClient| policies::evaluate(agent, &sample(), &traced.from, &traced.to, traced.content);
+    traced.policies = with_answer(failure(code), evaluate).transpose();
+    evidence::steps(&traced).into_iter().find(|step| step.step == "policy")
+}
+
+#[test]
+fn failed_request_for_policies_is_an_unclear_step() {
+    for code in [FailureCode::Internal, FailureCode::TimedOut, FailureCode::Denied] {
+        let step = policy_step_after(code).unwrap();
+        assert_eq!(step.result, steps::StepResult::Unclear);
+        assert!(step.text.starts_with("not tested, ") && step.text.contains("the reason"), "{}", step.text);
+    }
+}
+
+#[test]
+fn old_agent_or_one_without_policies_causes_no_step() {
+    for code in [FailureCode::Invalid, FailureCode::Unsupported, FailureCode::NotReady] {
+        assert_eq!(policy_step_after(code), None);
+    }
 }
