@@ -11,16 +11,19 @@
 //! * The agent warns of every other line that has no effect. A warning never repeats a line, because it may
 //!   contain a secret.
 
+mod syntax;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 
 use clap::{Arg, Command};
-use weave_os::text::{self, MAX_SETTINGS_MIB, trim};
+use weave_os::text::{self, MAX_SETTINGS_MIB};
 use weave_settings::advice::MOVE_TO_UNIT;
-use weave_settings::table::{Setting, TABLE};
+use weave_settings::table::TABLE;
 use weave_settings::unused_variables;
 use weave_settings::values::parse_switch;
 
+use self::syntax::{Assignment, Statement, intended_value, is_read_by_systemd, statements};
 use super::values::has_type;
 pub(super) use weave_settings::advice::SETTINGS_FILE as FILE;
 
@@ -61,11 +64,11 @@ impl ServiceSettings {
     /// Makes the variables the defaults of their options.
     pub(super) fn as_defaults(&self, command: Command) -> Command {
         let text = self.text();
-        command.mut_subcommands(|one| {
-            if COMMANDS.contains(&one.get_name()) {
-                one.mut_args(|arg| with_default(arg, &text))
+        command.mut_subcommands(|subcommand| {
+            if COMMANDS.contains(&subcommand.get_name()) {
+                subcommand.mut_args(|arg| with_default(arg, &text))
             } else {
-                one
+                subcommand
             }
         })
     }
@@ -75,8 +78,11 @@ impl ServiceSettings {
     /// its token or without encryption.
     pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
         let text = self.text();
-        let is_intended = |name: &str| intended_value(&text, name).is_some();
-        let name = missing.into_iter().find(|name| is_intended(name) && !self.is_read_by_systemd(name))?;
+        // systemd removes no byte order mark, and knows no other encoding.
+        let raw = String::from_utf8_lossy(&self.0);
+        let is_ignored =
+            |name: &String| intended_value(&text, name).is_some() && !is_read_by_systemd(&raw, name);
+        let name = missing.into_iter().find(is_ignored)?;
         Some(format!(
             "systemd does not pass on {name} from {FILE}: write {name}=VALUE in capitals and without `export`, and save the file as UTF-8 \
              without a byte order mark"
@@ -95,17 +101,6 @@ impl ServiceSettings {
         ))
     }
 
-    /// Returns whether the file sets a variable by the strict reading: without `export` and a byte order
-    /// mark, and in the exact letter case. The variables for proxies have two spellings, of which one is
-    /// enough.
-    fn is_read_by_systemd(&self, name: &str) -> bool {
-        let raw = String::from_utf8_lossy(&self.0);
-        let upper = name.to_ascii_uppercase();
-        let lower = name.to_ascii_lowercase();
-        let is_name = |found: &str| found == upper || (found == lower && upper.ends_with("_PROXY"));
-        raw.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
-    }
-
     /// Returns a warning for each line that has no effect on `launch`. `known` are the variables of all
     /// options.
     pub(super) fn notes(
@@ -115,11 +110,12 @@ impl ServiceSettings {
         is_in_kubernetes: bool,
     ) -> Vec<String> {
         let mut notes = Vec::new();
-        for (number, line) in statements(&self.text()) {
-            let reason = match assignment(line) {
+        for Statement { number, line } in statements(&self.text()) {
+            let reason = match Assignment::parse(line) {
                 None => Some(advice_on_form(line, launch)),
-                Some((_, "" | "\"\"" | "''")) => None,
-                Some((name, _)) => advice_on_name(name, known, is_in_kubernetes),
+                // An empty variable counts as not set.
+                Some(assignment) if assignment.is_empty() => None,
+                Some(Assignment { name, .. }) => advice_on_name(name, known, is_in_kubernetes),
             };
             if let Some(reason) = reason {
                 notes.push(format!("line {number} of {FILE} has no effect: {reason}"));
@@ -133,7 +129,9 @@ impl ServiceSettings {
     pub(super) fn unapplied_protections(&self, is_explicit: impl Fn(&str) -> bool) -> Vec<String> {
         let text = self.text();
         let mut warnings = Vec::new();
-        for Setting { name, variable, .. } in TABLE.iter().filter(|setting| setting.loss.is_some()) {
+        for setting in TABLE.iter().filter(|setting| setting.loss.is_some()) {
+            let name = setting.name;
+            let Some(variable) = setting.variable() else { continue };
             let Some(value) = intended_value(&text, variable) else { continue };
             if parse_switch(&value) != Ok(false) && !is_explicit(name) {
                 warnings.push(format!(
@@ -158,43 +156,6 @@ fn with_default(arg: Arg, text: &str) -> Arg {
         Some(value) => arg.default_value(&*value.leak()),
         None => arg,
     }
-}
-
-/// Returns the lines with their numbers, except empty ones, comments, and those that continue a value
-/// (systemd.exec(5)).
-fn statements(text: &str) -> Vec<(usize, &str)> {
-    let mut statements = Vec::new();
-    let mut lines = (1..).zip(text.lines().map(trim));
-    while let Some((number, line)) = lines.next() {
-        if line.is_empty() || line.starts_with(['#', ';']) {
-            continue;
-        }
-        statements.push((number, line));
-
-        // Skip to the last line of the value.
-        let value = line.split_once('=').map_or("", |(_, value)| trim(value));
-        if let Some(quote) = unclosed_quote(value) {
-            lines.find(|(_, line)| line.contains(quote));
-        } else if value.ends_with('\\') {
-            lines.find(|(_, line)| !line.ends_with('\\'));
-        }
-    }
-    statements
-}
-
-/// Returns the quote with which a value begins, if its line does not close it.
-fn unclosed_quote(value: &str) -> Option<char> {
-    match value.chars().next()? {
-        quote @ ('"' | '\'') if value.matches(quote).count() == 1 => Some(quote),
-        _ => None,
-    }
-}
-
-/// Returns the name and the value of a line that systemd passes on.
-fn assignment(line: &str) -> Option<(&str, &str)> {
-    let (name, value) = line.split_once('=')?;
-    let is_valid = name.trim().chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-    if is_valid { Some((name.trim(), value.trim())) } else { None }
 }
 
 /// Says how to write a line that is no assignment, such as `--encrypt` or `WEAVE_ENCRYPT: true`.
@@ -227,18 +188,6 @@ fn advice_on_name(name: &str, known: &BTreeSet<String>, is_in_kubernetes: bool) 
         return None;
     }
     Some("the agent has no such variable; `weave launch --help` lists them".to_owned())
-}
-
-/// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
-/// This is the lenient reading: it accepts `export` and any letter case.
-fn intended_value(text: &str, name: &str) -> Option<String> {
-    let is_name = |found: &str| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name);
-    let (_, written) =
-        text.lines().filter_map(|line| line.split_once('=')).rfind(|(found, _)| is_name(found))?;
-    let written = trim(written);
-    let is_quoted = written.starts_with(['"', '\'']);
-    let value = if is_quoted { shlex::split(written)?.join(" ") } else { written.to_owned() };
-    if value.is_empty() { None } else { Some(value) }
 }
 
 #[cfg(test)]

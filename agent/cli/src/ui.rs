@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::Args;
 use weave_proto::Names;
 use weave_settings::access_key::AccessKeyFile;
-use weave_settings::table::Setting;
-use weave_settings::{DEFAULT_HTTP_ADDR, ListenAddress, advice};
+use weave_settings::advice::{self, Deployment};
+use weave_settings::{DEFAULT_HTTP_ADDR, ListenAddress, OptionSpec};
 
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::Terminal;
@@ -30,8 +30,8 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     // The TCP port of the page has the same number as the UDP port of VXLAN, as in Weave Net.
-    let setting = Setting::plain("http-addr", "WEAVE_HTTP_ADDR");
-    let remedy = setting.advice(&format!("127.0.0.1:{}", names.vxlan_port), false);
+    let usual_address = format!("127.0.0.1:{}", names.vxlan_port);
+    let remedy = Deployment::of_this_node().how_to_set_option(OptionSpec::HTTP_ADDR, &usual_address);
     let address = match &args.http_addr {
         ListenAddress::Tcp(address) => served_at(*address, names),
         ListenAddress::Off => {

@@ -6,6 +6,7 @@
 
 mod helm;
 mod options;
+mod setting;
 mod unit;
 
 use std::fmt;
@@ -13,8 +14,10 @@ use std::fmt;
 use self::helm::helm_options;
 use self::options::OptionRule;
 use self::unit::is_unit_active;
+use crate::OptionSpec;
 use crate::sources::{Decision, Source};
-use crate::table::{SECOND_NAMES, Setting, Sharing};
+use crate::table::{SECOND_NAMES, Setting};
+use crate::values::SWITCH_ON;
 
 pub(crate) use self::unit::is_hidden_from_unit;
 pub use self::unit::{has_unit, has_unit_below, is_service};
@@ -24,6 +27,9 @@ pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
 
 /// The steps that replace an agent that the operator has started with one of the unit.
 pub const MOVE_TO_UNIT: &str = "write the agent's present options into that file as variables, and run `weave stop; systemctl enable --now weave`";
+
+/// What advice has in the place of a value that the operator chooses.
+const PLACEHOLDER: &str = "VALUE";
 
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +67,8 @@ impl Deployment {
         if has("INSTALLED_BY_HELM") {
             Self::Helm
         } else if has("KUBERNETES_SERVICE_HOST") && has("NODE_NAME") {
-            Self::Manifest(if has(SECOND_NAMES.variable) { DaemonSet::Second } else { DaemonSet::Usual })
+            let has_second_names = SECOND_NAMES.variable().is_some_and(has);
+            Self::Manifest(if has_second_names { DaemonSet::Second } else { DaemonSet::Usual })
         } else if !has_unit() {
             Self::Manual
         } else if is_unit_active() {
@@ -93,7 +100,12 @@ impl Deployment {
 
     /// Returns the steps that give the agent its own value of a setting.
     pub fn how_to_set(self, setting: &Setting, value: &str) -> String {
-        self.steps(setting.name, Some(setting.variable), value)
+        self.how_to_set_option(setting.spec(), value)
+    }
+
+    /// Like [`Self::how_to_set`], for any option.
+    pub fn how_to_set_option(self, option: OptionSpec, value: &str) -> String {
+        self.steps(option.name, option.variable, value)
     }
 
     /// Returns the steps that change an option, whichever source has decided it.
@@ -119,7 +131,7 @@ impl Deployment {
                 let place = if self == Self::Unit { "WEAVE_PEERS" } else { "the PEERs of `weave launch`" };
                 format!("run `weave connect` or `weave forget`, and change {place} for the next start")
             }
-            OptionRule::Shared(setting) if is_locked => setting.advice_for_member("VALUE"),
+            OptionRule::Shared(setting) if is_locked => setting.advice_for_member(PLACEHOLDER),
             OptionRule::Shared(_) | OptionRule::Own => self.how_to_change_on_node(name, decision),
         }
     }
@@ -130,9 +142,9 @@ impl Deployment {
         match (decision.is_flag, decision.chosen.source) {
             (true, Source::Option) => format!("start the agent without `--{name}`"),
             // A variable would not overrule the option.
-            (false, Source::Option) => self.steps(name, None, "VALUE"),
-            (true, Source::Default) => self.steps(name, variable, "true"),
-            _ => self.steps(name, variable, "VALUE"),
+            (false, Source::Option) => self.steps(name, None, PLACEHOLDER),
+            (true, Source::Default) => self.steps(name, variable, SWITCH_ON),
+            _ => self.steps(name, variable, PLACEHOLDER),
         }
     }
 
@@ -182,8 +194,9 @@ impl Deployment {
     }
 
     /// Returns what the operator writes to give the agent a value explicitly.
-    pub(crate) fn spell(self, setting: &Setting, value: &str) -> String {
-        let Setting { name, variable, .. } = setting;
+    pub(crate) fn spell(self, option: OptionSpec, value: &str) -> String {
+        let name = option.name;
+        let Some(variable) = option.variable else { return option_text(name, value) };
         match self {
             Self::Manual => option_text(name, value),
             Self::Helm => format!("`{}`", helm_options(name, variable, value)),
@@ -194,48 +207,7 @@ impl Deployment {
 
 /// Returns an option as the operator types it. A switch needs no value to be on.
 fn option_text(name: &str, value: &str) -> String {
-    if value == "true" { format!("`--{name}`") } else { format!("`--{name}={value}`") }
-}
-
-impl Setting {
-    /// Returns the steps that put a value in force. In a locked mesh, an option may have no effect.
-    pub fn advice(&self, value: &str, is_locked: bool) -> String {
-        if !is_locked || self.sharing == Sharing::Never {
-            Deployment::of_this_node().how_to_set(self, value)
-        } else if self.sharing == Sharing::Policies {
-            "run `weave policy apply FOLDER` on the admin node".to_owned()
-        } else {
-            format!("run `weave set {}={value}` on the admin node", self.name)
-        }
-    }
-
-    /// Returns the step that changes a setting of a locked mesh whose value lists nodes.
-    pub fn advice_for_node_list(&self) -> String {
-        match self.other_command {
-            Some(advice) => advice.to_owned(),
-            None => self.advice("NODE,…", true),
-        }
-    }
-
-    /// Returns the step that gives one member of a locked mesh a value, and opens no other.
-    pub(crate) fn advice_for_member(&self, value: &str) -> String {
-        match self.for_single_members {
-            Some(advice) => advice.to_owned(),
-            None => format!("{}, for all nodes", self.advice(value, true)),
-        }
-    }
-
-    /// Like [`Self::advice`], for all nodes.
-    pub fn advice_for_all(&self, value: &str, is_locked: bool) -> String {
-        let steps = self.advice(value, is_locked);
-        if is_locked {
-            steps
-        } else if Deployment::of_this_node().is_in_kubernetes() {
-            format!("{steps}, and give machines outside Kubernetes {}={value}", self.variable)
-        } else {
-            format!("on each node, {steps}")
-        }
-    }
+    if value == SWITCH_ON { format!("`--{name}`") } else { format!("`--{name}={value}`") }
 }
 
 /// Returns the command that starts the agent.

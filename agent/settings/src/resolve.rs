@@ -1,5 +1,6 @@
 //! Decides each setting from its [`Sources`]. It reads no file, and nothing changes the result afterwards.
 
+mod for_mesh;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -9,12 +10,9 @@ use weave_paths::Method;
 
 use crate::conflict::Conflict;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
-use crate::table::{
-    DNS_DOMAIN, ENCRYPT, GATEWAYS, LOCKED, METHODS, NO_POLICIES, OUTSIDE_CLUSTER, POLICY_DIR, Setting,
-    Sharing, TABLE, Values,
-};
-use crate::values::ValueError;
-use crate::{Settings, token_options};
+use crate::table::{ENCRYPT, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, Values};
+use crate::values::{SWITCH_OFF, SWITCH_ON, ValueError};
+use crate::{OptionSpec, Settings, token_options};
 
 /// The value of [`POLICY_DIR`] while the policies of the member list replace the folder.
 pub const MESH_POLICIES: &str = "the policies of `weave policy apply`";
@@ -64,17 +62,17 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     resolved.settings.kubernetes.proxy = own.tcp.proxy();
 
     if own.tunnels.password().is_some() {
-        resolved.offer(&ENCRYPT, "true", Source::Password)?;
+        resolved.offer(&ENCRYPT, SWITCH_ON, Source::Password)?;
     }
     // `--no-policies` is an explicit way to choose the default of `--policy-dir`.
     if own.policies.no_policies && own.network.policy_dir.is_none() {
-        let source = resolved.chosen(&NO_POLICIES).source;
-        resolved.decision_entry(&POLICY_DIR).add(POLICY_DIR.default, source);
+        let source = resolved.decision_entry(OptionSpec::NO_POLICIES).chosen.source;
+        resolved.decision_entry(POLICY_DIR.spec()).add(POLICY_DIR.default, source);
     }
 
     resolved.add_token(&sources.token)?;
     if sources.is_outside {
-        resolved.offer(&OUTSIDE_CLUSTER, "true", Source::Cluster)?;
+        resolved.offer(&OUTSIDE_CLUSTER, SWITCH_ON, Source::Cluster)?;
     }
     if let Some(mesh) = &sources.mesh {
         resolved.add_mesh(mesh);
@@ -83,18 +81,20 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
 }
 
 impl Resolved {
-    /// Returns the decision about a setting. Creates it with the default if no source has a value yet.
-    fn decision_entry(&mut self, setting: &Setting) -> &mut Decision {
-        let first = Decision::new(setting.default, Some(setting.variable));
-        self.decisions.entry(setting.name.to_owned()).or_insert(first)
+    /// Returns the decision about an option. Creates it with the default if no source has a value yet.
+    fn decision_entry(&mut self, option: OptionSpec) -> &mut Decision {
+        let first = Decision::new(option.default, option.variable);
+        self.decisions.entry(option.name.to_owned()).or_insert(first)
     }
 
     /// Adds the value of a source, and applies it unless a stronger source has one.
     fn offer(&mut self, setting: &Setting, text: &str, source: Source) -> Result<(), ValueError> {
         let value = (setting.normalise)(text)?;
-        self.decision_entry(setting).add(&value, source);
-        if self.chosen(setting).source == source {
-            (setting.write)(&mut self.settings, &value)?;
+        self.decision_entry(setting.spec()).add(&value, source);
+        if self.chosen(setting).source == source
+            && let Some(option) = setting.option
+        {
+            (option.write)(&mut self.settings, &value)?;
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Resolved {
     fn add_mesh(&mut self, mesh: &MeshValues) {
         self.settings.is_locked = mesh.source != Source::UnlockedMesh;
         if mesh.has_policies {
-            self.decision_entry(&POLICY_DIR).add(MESH_POLICIES, mesh.source);
+            self.decision_entry(POLICY_DIR.spec()).add(MESH_POLICIES, mesh.source);
             self.settings.has_mesh_policies = self.chosen(&POLICY_DIR).source == mesh.source;
         }
 
@@ -127,7 +127,7 @@ impl Resolved {
             self.refusals = refusals;
         } else {
             // The values of an unlocked mesh are only defaults, so no node must have them.
-            self.decision_entry(&LOCKED).add("false", Source::Mesh);
+            self.decision_entry(OptionSpec::LOCKED).add(SWITCH_OFF, Source::Mesh);
         }
     }
 
@@ -166,7 +166,7 @@ impl Resolved {
             return;
         }
         self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);
-        self.decision_entry(&METHODS).add("fastdp,sleeve,quic", Source::Mesh);
+        self.decision_entry(OptionSpec::METHODS).add(OptionSpec::METHODS.default, Source::Mesh);
     }
 
     /// Returns the value in force, and its source.
@@ -175,76 +175,5 @@ impl Resolved {
             Some(decision) => decision.chosen.clone(),
             None => SourcedValue::new(setting.default, Source::Default),
         }
-    }
-
-    /// Returns the values that the node has from a source, whether they are overruled or not.
-    pub fn values_from(&self, source: Source) -> Values {
-        let mut values = Values::new();
-        for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
-            if let Some(decision) = self.decisions.get(setting.name)
-                && let Some(found) = decision.all().find(|value| value.source == source)
-            {
-                values.insert(setting.name.to_owned(), found.value.clone());
-            }
-        }
-        values
-    }
-
-    /// Returns the values for a new node.
-    ///
-    /// Of the values of `weave set`, it gets only the protections. The member list brings the others, and can
-    /// take them back.
-    pub fn token_values(&self) -> Values {
-        let mut values = Values::new();
-        for setting in TABLE.iter().filter(|setting| setting.must_agree) {
-            let Some(decision) = self.decisions.get(setting.name) else { continue };
-            let passed =
-                if setting.protection.is_some() { &decision.chosen } else { decision.without_mesh() };
-            if passed.value != setting.default {
-                values.insert(setting.name.to_owned(), passed.value.clone());
-            }
-        }
-
-        // The token has a line of its own for this option.
-        values.remove(OUTSIDE_CLUSTER.name);
-        // In a cluster, the domain is that of Kubernetes' own DNS.
-        if self.settings.kubernetes.kubernetes {
-            values.remove(DNS_DOMAIN.name);
-        }
-        values
-    }
-
-    /// Returns whether an agent with these settings must restart to have the `wanted` ones.
-    pub fn needs_restart_for(&self, wanted: &Self) -> bool {
-        let lacks_engine =
-            wanted.settings.has_container_policies() && !self.settings.has_container_policies();
-        let mut shared = TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart);
-        lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
-    }
-
-    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's
-    /// options, and no value that opens a node. `shared` are the values from an earlier lock. An empty value
-    /// removes a key.
-    pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
-        let mut changes = Values::new();
-        for (name, value) in shared {
-            if Setting::named(&name).is_some_and(|setting| self.drops_at_lock(setting, &value)) {
-                changes.insert(name, String::new());
-            }
-        }
-        if all_nodes_encrypt {
-            changes.insert(ENCRYPT.name.to_owned(), "true".to_owned());
-        }
-        changes
-    }
-
-    /// Returns whether a new lock removes a value of an earlier one.
-    fn drops_at_lock(&self, setting: &Setting, earlier: &str) -> bool {
-        // Nodes may have protected themselves since.
-        let opens_nodes =
-            setting.name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != earlier);
-        let own = self.chosen(setting);
-        let is_overruled_here = own.source > Source::UnlockedMesh && own.value != earlier;
-        opens_nodes || is_overruled_here
     }
 }

@@ -7,7 +7,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
 
 use crate::table::{ENCRYPT, GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
-use crate::values::list_items;
+use crate::values::{SWITCH_OFF, SWITCH_ON, list_items};
 
 pub use self::invocation::Invocation;
 
@@ -154,21 +154,23 @@ impl MeshValues {
     pub fn founding(founder: &Invocation) -> Self {
         let mut values = Values::new();
         for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
-            if founder.is_explicit(setting.name) {
-                values.insert(setting.name.to_owned(), (setting.read)(&founder.settings));
+            if founder.is_explicit(setting.name)
+                && let Some(own) = setting.read(&founder.settings)
+            {
+                values.insert(setting.name.to_owned(), own);
             } else if let Some(protection) = setting.protection {
                 values.insert(setting.name.to_owned(), protection.to_owned());
             }
         }
         if founder.settings.tunnels.password().is_some() {
-            values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
+            values.insert(ENCRYPT.name.to_owned(), SWITCH_ON.to_owned());
         }
         Self { source: Source::Mesh, values, has_policies: false }
     }
 
     /// Returns what an invited node assumes. Most locked meshes have this value, so it saves a restart.
     pub fn joining() -> Self {
-        let values = [(NO_GATEWAY.name.to_owned(), "true".to_owned())].into();
+        let values = [(NO_GATEWAY.name.to_owned(), SWITCH_ON.to_owned())].into();
         Self { source: Source::Joining, values, has_policies: false }
     }
 }
@@ -177,11 +179,15 @@ impl MeshValues {
 pub fn options_of_member(shared: &Values, member: PeerName) -> Values {
     let mut options = shared.clone();
     options.retain(|name, _| Setting::named(name).is_none_or(Setting::has_option));
-    let mut gateways = list_items(shared.get(GATEWAYS.name).map_or("", String::as_str));
-    if gateways.any(|name| name.parse().ok() == Some(member)) {
-        options.insert(NO_GATEWAY.name.to_owned(), "false".to_owned());
+    if is_gateway(shared, member) {
+        options.insert(NO_GATEWAY.name.to_owned(), SWITCH_OFF.to_owned());
     }
     options
+}
+
+fn is_gateway(shared: &Values, member: PeerName) -> bool {
+    let Some(gateways) = shared.get(GATEWAYS.name) else { return false };
+    list_items(gateways).any(|name| name.parse().ok() == Some(member))
 }
 
 /// Everything on which the settings of an agent depend.

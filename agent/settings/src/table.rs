@@ -1,7 +1,11 @@
 //! The table of the settings that have other sources than the command line, or that must not be lost.
 //!
-//! A row declares the option, its field in [`NetworkSettings`], and its [`Setting`]. Tokens, `weave set`, `weave settings`, the
-//! comparison of peers, the warnings and the manual's reference all follow from the rows.
+//! A row declares the option, its field in [`NetworkSettings`], and its [`Setting`]. Tokens, `weave set`,
+//! `weave settings`, the comparison of peers, the warnings and the manual's reference all follow from the rows.
+//! The rows without an option are in `member_lists`.
+
+mod member_lists;
+mod setting;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -13,123 +17,27 @@ use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN};
 use weave_proto::{Cidr, Ipv6Prefix, names};
 use weave_reporting::notes::ProblemKind;
 
+use self::setting::NodeOption;
 use crate::values::{
-    List, OFF, OrOff, SettingValue, TEMPORARY_ADVICE, ValueError, normalise, parse_lenient_switch,
+    List, OFF, OptionForm, OrOff, SWITCH_OFF, SWITCH_ON, SettingValue, parse_lenient_switch,
 };
-use crate::{DEFAULT_RANGE, Mtu, Settings};
+use crate::{DEFAULT_RANGE, Mtu};
+
+pub use self::member_lists::{FLOW_READERS, GATEWAYS, OFTEN_OFF, TEMPORARY};
+pub use self::setting::{Comparison, DefaultRule, Setting, Sharing};
 
 /// Values in their usual spelling, by the names of their settings.
 pub type Values = BTreeMap<String, String>;
 
-/// The rules of one setting.
-#[derive(Debug, Clone, Copy)]
-pub struct Setting {
-    /// The option without its hyphens, and the key of `weave set`.
-    pub name: &'static str,
-    pub variable: &'static str,
-    pub default: &'static str,
-    /// The chart's key, unless it takes the variable in `env`.
-    pub chart_key: Option<&'static str>,
-    /// Whether all nodes need the same value. A token then passes it on.
-    pub must_agree: bool,
-    pub comparison: Option<Comparison>,
-    pub sharing: Sharing,
-    pub default_rule: DefaultRule,
-    /// Whether the value marks members. It can then name an invitation in place of its members, and has no
-    /// effect on a revoked node.
-    pub marks_members: bool,
-    /// The value that protects containers. A new locked mesh has it.
-    pub protection: Option<&'static str>,
-    /// What happens on a node that loses its value, and so has the default. The agent then warns.
-    pub loss: Option<&'static str>,
-    /// What the operator may not expect of `weave set`.
-    pub after_change: Option<&'static str>,
-    /// The problems of a node that leave the mesh's value without its effect.
-    pub obstacle: Option<ProblemKind>,
-    /// How the operator changes the value, if another command than `weave set` does that.
-    pub(crate) other_command: Option<&'static str>,
-    /// How the operator gives only some members of a locked mesh another value, if that is possible.
-    pub(crate) for_single_members: Option<&'static str>,
-    /// Checks a value, and returns its usual spelling.
-    pub normalise: fn(&str) -> Result<String, ValueError>,
-    pub(crate) read: fn(&Settings) -> String,
-    pub(crate) write: fn(&mut Settings, &str) -> Result<(), ValueError>,
-}
-
-/// How a locked mesh gives a value to its nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sharing {
-    /// Each node has its own.
-    Never,
-    /// By `weave set`, for which the agents restart themselves.
-    Restart,
-    /// By `weave set`. The value is a list of members or one of these words. No node has an option for it.
-    Members(&'static [&'static str]),
-    /// By `weave policy apply`, without a restart.
-    Policies,
-}
-
-/// How `weave set` treats the default of a setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DefaultRule {
-    LikeOtherValues,
-    /// The default removes the key, because an agent of 0.3.0 reports a key that it does not know.
-    NeverStored,
-    /// The JSON has the default if the key is not set.
-    AlwaysShown,
-}
-
-/// How the status names peers with another value.
-#[derive(Debug, Clone, Copy)]
-pub struct Comparison {
-    pub advertised: AdvertisedSetting,
-    pub problem: ProblemKind,
-    pub effect: &'static str,
-    /// What advice has in the place of the peers' value.
-    pub placeholder: &'static str,
-}
-
-impl Setting {
-    /// Returns a setting without any rules.
-    pub const fn plain(name: &'static str, variable: &'static str) -> Self {
-        Self {
-            name,
-            variable,
-            default: OFF,
-            chart_key: None,
-            must_agree: false,
-            comparison: None,
-            sharing: Sharing::Never,
-            default_rule: DefaultRule::LikeOtherValues,
-            marks_members: false,
-            protection: None,
-            loss: None,
-            after_change: None,
-            obstacle: None,
-            other_command: None,
-            for_single_members: None,
-            normalise: |text| Ok(text.to_ascii_lowercase()),
-            read: |_| String::new(),
-            write: |_, _| Ok(()),
-        }
-    }
-
-    pub fn named(name: &str) -> Option<&'static Self> {
-        TABLE.iter().find(|setting| setting.name == name)
-    }
-
-    /// Returns whether `weave set` takes this setting.
-    pub const fn is_shared(&self) -> bool {
-        matches!(self.sharing, Sharing::Restart | Sharing::Members(_))
-    }
-
-    pub const fn has_option(&self) -> bool {
-        !matches!(self.sharing, Sharing::Members(_))
-    }
-}
-
-/// Declares the rows. The type of a field is its parser: see [`SettingValue`].
+/// Declares the rows. Each has the help text, clap's attributes, and then this form:
+///
+/// ```text
+/// field: Type => CONSTANT("option", "VARIABLE", default) { fields of the Setting }
+/// ```
+/// The type is also the parser: see [`SettingValue`]. An option without a default is `off` unless it is given.
 macro_rules! table {
+    (@default) => { OFF };
+    (@default $default:expr) => { $default };
     ($(
         $(#[$($attribute:tt)*])*
         $field:ident: $type:ty => $row:ident($name:literal, $variable:literal $(, $default:expr)?) { $($rules:tt)* }
@@ -144,12 +52,16 @@ macro_rules! table {
         )+}
 
         $(pub const $row: Setting = Setting {
-            $(default: $default,)?
-            normalise: normalise::<$type>,
-            read: |settings| settings.network.$field.text(),
-            write: |settings, text| <$type>::parse_value(text).map(|value| settings.network.$field = value),
             $($rules)*
-            ..Setting::plain($name, $variable)
+            ..Setting::with_option::<$type>($name, table!(@default $($default)?), NodeOption {
+                variable: $variable,
+                form: <$type as SettingValue>::FORM,
+                read: |settings| settings.network.$field.text(),
+                write: |settings, text| {
+                    settings.network.$field = <$type>::parse_value(text)?;
+                    Ok(())
+                },
+            })
         };)+
 
         pub static TABLE: &[Setting] = &[$($row,)+ SECOND_NAMES, OUTSIDE_CLUSTER, GATEWAYS, FLOW_READERS, OFTEN_OFF, TEMPORARY];
@@ -161,12 +73,12 @@ table! {
     ///
     /// Packets between two peers are encrypted if at least one of the two has this option.
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "encrypt")]
-    encrypt: bool => ENCRYPT("encrypt", "WEAVE_ENCRYPT", "false") {
+          default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch, overrides_with = "encrypt")]
+    encrypt: bool => ENCRYPT("encrypt", "WEAVE_ENCRYPT", SWITCH_OFF) {
         chart_key: Some("encryption.enabled"),
         must_agree: true,
         sharing: Sharing::Restart,
-        protection: Some("true"),
+        protection: Some(SWITCH_ON),
         loss: Some("packets of containers can travel unencrypted and be forged"),
     }
 
@@ -184,10 +96,10 @@ table! {
     ///
     /// Use it if untrusted hosts share the node's network. Published ports and Services keep working.
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_missing_value = "true", value_parser = parse_lenient_switch)]
-    no_gateway: bool => NO_GATEWAY("no-gateway", "WEAVE_NO_GATEWAY", "false") {
+          default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch)]
+    no_gateway: bool => NO_GATEWAY("no-gateway", "WEAVE_NO_GATEWAY", SWITCH_OFF) {
         sharing: Sharing::Restart,
-        protection: Some("true"),
+        protection: Some(SWITCH_ON),
         loss: Some("hosts in the node's network can reach all containers"),
         after_change: Some("with no-gateway=true, only the nodes of `weave set gateways=NODE,…` are open"),
         for_single_members: Some("name the open nodes with `weave set no-gateway=true gateways=NODE,…` on the admin node"),
@@ -195,15 +107,15 @@ table! {
 
     /// Carry multicast and broadcast between pods. Only nodes with this option take part
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_missing_value = "true", value_parser = parse_lenient_switch, overrides_with = "multicast")]
-    multicast: bool => MULTICAST("multicast", "WEAVE_MULTICAST", "false") {
+          default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch, overrides_with = "multicast")]
+    multicast: bool => MULTICAST("multicast", "WEAVE_MULTICAST", SWITCH_OFF) {
         chart_key: Some("multicast"),
         must_agree: true,
         comparison: Some(Comparison {
             advertised: AdvertisedSetting::Multicast,
             problem: ProblemKind::DifferentMulticast,
             effect: "multicast does not reach the peers that have it off",
-            placeholder: "true",
+            placeholder: SWITCH_ON,
         }),
         sharing: Sharing::Restart,
         after_change: Some("running containers with a second network get or lose the routes for multicast when they restart"),
@@ -221,8 +133,8 @@ table! {
 
     /// Keep the eBPF fast path off the uplink, so that the firewall sees each outer VXLAN packet
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_missing_value = "true", value_parser = parse_lenient_switch)]
-    no_shortcut: bool => NO_SHORTCUT("no-shortcut", "WEAVE_NO_SHORTCUT", "false") {
+          default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch)]
+    no_shortcut: bool => NO_SHORTCUT("no-shortcut", "WEAVE_NO_SHORTCUT", SWITCH_OFF) {
         sharing: Sharing::Restart,
     }
 
@@ -303,70 +215,38 @@ table! {
 
 /// All commands have this option, so the command line declares it.
 pub const SECOND_NAMES: Setting = Setting {
-    default: "false",
     chart_key: Some("secondNames"),
     must_agree: true,
-    normalise: normalise::<bool>,
-    read: |settings| settings.names.are_second().text(),
-    write: |settings, text| {
-        settings.use_names(if bool::parse_value(text)? { &names::SECOND } else { &names::USUAL });
-        Ok(())
-    },
-    ..Setting::plain("second-names", "WEAVE_SECOND_NAMES")
+    ..Setting::with_option::<bool>(
+        "second-names",
+        SWITCH_OFF,
+        NodeOption {
+            variable: "WEAVE_SECOND_NAMES",
+            form: OptionForm::Switch,
+            read: |settings| settings.names.are_second().text(),
+            write: |settings, text| {
+                let are_second = bool::parse_value(text)?;
+                settings.use_names(if are_second { &names::SECOND } else { &names::USUAL });
+                Ok(())
+            },
+        },
+    )
 };
 
 /// The client of Kubernetes needs this option, so it is declared with those of Kubernetes.
 pub const OUTSIDE_CLUSTER: Setting = Setting {
-    default: "false",
     must_agree: true,
-    normalise: normalise::<bool>,
-    read: |settings| settings.kubernetes.outside_cluster.text(),
-    write: |settings, text| bool::parse_value(text).map(|value| settings.kubernetes.outside_cluster = value),
-    ..Setting::plain("outside-cluster", "WEAVE_OUTSIDE_CLUSTER")
+    ..Setting::with_option::<bool>(
+        "outside-cluster",
+        SWITCH_OFF,
+        NodeOption {
+            variable: "WEAVE_OUTSIDE_CLUSTER",
+            form: OptionForm::Switch,
+            read: |settings| settings.kubernetes.outside_cluster.text(),
+            write: |settings, text| {
+                settings.kubernetes.outside_cluster = bool::parse_value(text)?;
+                Ok(())
+            },
+        },
+    )
 };
-
-/// The members that have `no-gateway=false`, while the mesh has `no-gateway=true`.
-pub const GATEWAYS: Setting = Setting {
-    default: "none",
-    after_change: Some(
-        "all other nodes close, but a former gateway stays open while its agent is stopped or cut off",
-    ),
-    sharing: Sharing::Members(&["none"]),
-    default_rule: DefaultRule::NeverStored,
-    ..Setting::plain("gateways", "")
-};
-
-/// The members that may read the logs and the settings of other nodes.
-pub const FLOW_READERS: Setting = Setting {
-    default: "admin",
-    sharing: Sharing::Members(&["admin", "all"]),
-    default_rule: DefaultRule::AlwaysShown,
-    ..Setting::plain("flow-readers", "")
-};
-
-/// The members whose absence is no problem. The ID of an invitation stands for its members.
-pub const OFTEN_OFF: Setting = Setting {
-    default: "none",
-    sharing: Sharing::Members(&["none"]),
-    default_rule: DefaultRule::NeverStored,
-    marks_members: true,
-    ..Setting::plain("often-off", "")
-};
-
-/// The invitations whose members are revoked after an absence, each as `ID:SECONDS`.
-pub const TEMPORARY: Setting = Setting {
-    default: "none",
-    sharing: Sharing::Members(&[]),
-    other_command: Some(TEMPORARY_ADVICE),
-    normalise: |_| Err(ValueError::Temporary),
-    ..Setting::plain("temporary", "")
-};
-
-/// The option that gives [`POLICY_DIR`] its default explicitly.
-pub(crate) const NO_POLICIES: Setting = Setting::plain("no-policies", "WEAVE_NO_POLICIES");
-
-/// The option that founds a locked mesh. `weave unlock` overrules it.
-pub(crate) const LOCKED: Setting = Setting::plain("locked", "WEAVE_LOCKED");
-
-/// The option that lists the transports. A mesh that encrypts can add to it.
-pub(crate) const METHODS: Setting = Setting::plain("methods", "");

@@ -1,42 +1,71 @@
-//! The settings in a join token, which has them as words of a command line. A node that joins saves these
-//! words.
+//! Writes and parses the settings in a join token.
+//!
+//! The token has them as a command line, such as `--encrypt --ipalloc-range 10.64.0.0/16`. A node that joins
+//! saves this line, so that later starts need no token.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
 use weave_os::text::{self, MAX_SETTINGS_MIB};
-use weave_peer::JoinToken;
 use weave_state_files::data_dir::MESH_OPTIONS;
 
-use crate::table::{DNS_DOMAIN, SECOND_NAMES, TABLE, Values};
+use crate::table::{Setting, TABLE, Values};
+use crate::values::{OptionForm, SWITCH_ON};
 
-/// Returns values as options.
+/// What each option begins with.
+const PREFIX: &str = "--";
+
+/// A line is not a sequence of options.
+#[derive(Debug, thiserror::Error)]
+#[error("a word is neither an option nor its value")]
+pub struct ParseError;
+
+/// Why the saved line cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("{}: {error}", path.display())]
+    Parse { path: PathBuf, error: ParseError },
+}
+
+/// Returns values as a line of options, in the order of the table. Leaves out unknown names.
 pub fn line(values: &Values) -> String {
     let mut options = Vec::new();
     for setting in TABLE {
-        let name = setting.name;
-        let Some(value) = values.get(name) else { continue };
-        if name == DNS_DOMAIN.name {
-            // A domain may begin with a hyphen.
-            options.push(format!("--{name}={value}"));
-        } else if value == "true" {
-            options.push(format!("--{name}"));
-        } else {
-            options.push(format!("--{name} {value}"));
+        if let Some(value) = values.get(setting.name) {
+            options.push(format_option(setting, value));
         }
     }
     options.join(" ")
 }
 
-/// Returns the last value of each option in `--switch --name value --name=value`.
-pub fn parse(line: &str) -> Result<Values> {
+fn format_option(setting: &Setting, value: &str) -> String {
+    let name = setting.name;
+    match (setting.option.map(|option| option.form), value) {
+        (Some(OptionForm::Switch), SWITCH_ON) => format!("{PREFIX}{name}"),
+        (Some(OptionForm::OneWord), _) => format!("{PREFIX}{name}={value}"),
+        (Some(OptionForm::Switch | OptionForm::TwoWords) | None, _) => format!("{PREFIX}{name} {value}"),
+    }
+}
+
+/// Returns the last value of each option in a line such as `--switch --name value --name=value`.
+///
+/// Names and values are not checked, because the token of a later version may have unknown ones.
+///
+/// # Errors
+/// Returns an error if a value follows no option.
+pub fn parse(line: &str) -> Result<Values, ParseError> {
     let mut values = Values::new();
     let mut words = line.split_whitespace().peekable();
     while let Some(word) = words.next() {
-        let option = word.strip_prefix("--").context("a word is neither an option nor its value")?;
-        let (name, value) = match option.split_once('=') {
-            Some(parts) => parts,
-            None => (option, words.next_if(|next| !next.starts_with("--")).unwrap_or("true")),
+        let option = word.strip_prefix(PREFIX).ok_or(ParseError)?;
+        let (name, value) = if let Some(parts) = option.split_once('=') {
+            parts
+        } else if let Some(value) = words.next_if(|next| !next.starts_with(PREFIX)) {
+            (option, value)
+        } else {
+            (option, SWITCH_ON)
         };
         values.insert(name.to_owned(), value.to_owned());
     }
@@ -44,22 +73,30 @@ pub fn parse(line: &str) -> Result<Values> {
 }
 
 /// Returns the values of the last token. `None` if the node has saved none.
-pub fn load(data_dir: &Path) -> Result<Option<Values>> {
+///
+/// # Errors
+/// Returns an error if the file is unreadable or damaged.
+pub fn load(data_dir: &Path) -> Result<Option<Values>, LoadError> {
     let file = MESH_OPTIONS.at(data_dir);
-    let line = file.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))?;
-    line.as_deref().map(parse).transpose().with_context(|| file.path().display().to_string())
+    let Some(line) = file.read(|reader| text::decode(text::read_bytes(reader, MAX_SETTINGS_MIB)?))? else {
+        return Ok(None);
+    };
+    let values = parse(&line).map_err(|error| LoadError::Parse { path: file.path().to_owned(), error })?;
+    Ok(Some(values))
 }
 
-/// Returns whether the agent gets `--second-names` from the token in this process's environment, or from an
-/// earlier one.
-///
-/// An invalid token or an unreadable file counts as no. Commands must work for users who cannot read the data
-/// directory, and the agent reports these errors when it starts.
-pub fn inherits_second_names(data_dir: &Path) -> bool {
-    let token = std::env::var_os("WEAVE_TOKEN").and_then(|text| text.to_str()?.parse::<JoinToken>().ok());
-    let values = match token {
-        Some(token) => parse(&token.options).ok(),
-        None => load(data_dir).unwrap_or_default(),
-    };
-    values.unwrap_or_default().get(SECOND_NAMES.name).is_some_and(|value| value == "true")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_form_of_an_option_is_written_as_it_was_read() {
+        let text = "--encrypt --multicast false --ipalloc-range 10.64.0.0/16 --dns-domain=--a.b";
+        assert_eq!(line(&parse(text).unwrap()), text);
+    }
+
+    #[test]
+    fn value_without_an_option_is_refused() {
+        assert!(parse("--mtu 1400 1500").is_err());
+    }
 }

@@ -9,6 +9,7 @@ use clap::{ArgAction, Args};
 use weave_paths::Method;
 use zeroize::Zeroizing;
 
+use super::OptionSpec;
 use super::conflict::Conflict;
 use super::values::{List, ListOf, parse_lenient_switch};
 
@@ -27,7 +28,7 @@ pub struct TunnelSettings {
     /// The transports that may carry packets to other nodes, in any order
     ///
     /// For each peer, the agent uses the first of fastdp, sleeve and quic that works.
-    #[arg(long, value_name = "METHODS", default_value = "fastdp,sleeve,quic",
+    #[arg(long, value_name = "METHODS", default_value = OptionSpec::METHODS.default,
           value_parser = ListOf(method_parser()))]
     pub methods: Vec<List<Method>>,
 

@@ -29,8 +29,13 @@ pub use self::list::{List, ListOf, list_items};
 pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
 pub(crate) use self::port::parse_port_of;
-pub(crate) use self::setting::{SettingValue, normalise};
+pub(crate) use self::setting::{OptionForm, SettingValue, normalise};
 pub use self::time::{Since, TimeError, parse_seconds, parse_seconds_in};
+
+/// The usual spelling of a switch that is on.
+pub(crate) const SWITCH_ON: &str = "true";
+/// The usual spelling of a switch that is off.
+pub(crate) const SWITCH_OFF: &str = "false";
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
 pub fn parse_switch(text: &str) -> Result<bool, ValueError> {

@@ -1,6 +1,7 @@
 //! Says by which means each option can be changed.
 
-use crate::table::{LOCKED, RANGE, SECOND_NAMES, Setting, Sharing};
+use crate::OptionSpec;
+use crate::table::{RANGE, SECOND_NAMES, Setting, Sharing};
 
 /// The list of peers on the command line.
 const PEERS: &str = "peers";
@@ -49,7 +50,7 @@ impl OptionRule {
         if is_in_kubernetes && FIXED_IN_KUBERNETES.contains(&name) {
             return Self::FixedInKubernetes;
         }
-        if name == LOCKED.name {
+        if name == OptionSpec::LOCKED.name {
             return Self::Lock;
         }
         if name == PEERS {

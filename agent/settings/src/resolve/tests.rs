@@ -7,7 +7,7 @@ use weave_state_files::data_dir::{EXPECTED_OPTIONS, MESH_OPTIONS};
 use super::*;
 use crate::advice::{DaemonSet, Deployment};
 use crate::sources::{Invocation, options_of_member};
-use crate::table::{MTU, MULTICAST};
+use crate::table::{MTU, MULTICAST, TABLE};
 use crate::token_options;
 
 fn values(words: &str) -> Values {
@@ -31,13 +31,13 @@ fn shared_values_replace_own_options_only_while_locked() {
     let locked = resolved(&own, Some((Source::Mesh, all)));
     assert!(locked.refusals.is_empty() && locked.settings.tunnels.allows(Method::Sleeve));
     for (name, value) in values(all) {
-        assert_eq!((Setting::named(&name).unwrap().read)(&locked.settings), value);
+        assert_eq!(Setting::named(&name).unwrap().read(&locked.settings).unwrap(), value);
     }
     assert_eq!(locked.ignored_options().len(), own.len());
 
     let unlocked = resolved(&own, Some((Source::UnlockedMesh, all)));
     assert!(unlocked.refusals.is_empty() && unlocked.settings.network.encrypt);
-    assert_eq!((MTU.read)(&unlocked.settings), "1400");
+    assert_eq!(MTU.read(&unlocked.settings).unwrap(), "1400");
     assert_eq!(unlocked.changes_for_lock(values(all), false), values("mtu= trusted-subnets="));
     assert_eq!(
         unlocked.changes_for_lock(values("gateways=a no-gateway=true encrypt=false"), false),

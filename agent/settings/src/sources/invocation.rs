@@ -93,8 +93,8 @@ fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decisio
         return decision;
     }
 
-    let value = match row {
-        Some(row) => (row.read)(settings),
+    let value = match row.and_then(|row| row.read(settings)) {
+        Some(value) => value,
         None => raw_value(arg, matches),
     };
     decision.add(&value, source);

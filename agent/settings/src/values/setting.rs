@@ -19,8 +19,21 @@ const RANGE_PREFIXES: RangeInclusive<u8> = 8..=29;
 /// The first address of class E, which is reserved (RFC 1112).
 const CLASS_E_START: Ipv4Addr = Ipv4Addr::new(240, 0, 0, 0);
 
+/// How an option and its value are written as words of a command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OptionForm {
+    /// `--name`, if the switch is on.
+    Switch,
+    /// `--name value`
+    TwoWords,
+    /// `--name=value`, for a value that may begin with a hyphen.
+    OneWord,
+}
+
 /// A value that options, tokens and the member list have as text.
 pub(crate) trait SettingValue: Sized {
+    const FORM: OptionForm = OptionForm::TwoWords;
+
     fn parse_value(text: &str) -> Result<Self, ValueError>;
 
     /// Returns the usual spelling. Equal values have the same.
@@ -44,6 +57,8 @@ fn parse_cidrs(text: &str) -> Result<List<Cidr>, ValueError> {
 }
 
 impl SettingValue for bool {
+    const FORM: OptionForm = OptionForm::Switch;
+
     fn parse_value(text: &str) -> Result<Self, ValueError> {
         parse_switch(text)
     }
@@ -125,6 +140,8 @@ impl SettingValue for OrOff<Ipv6Prefix> {
 }
 
 impl SettingValue for Domain {
+    const FORM: OptionForm = OptionForm::OneWord;
+
     fn parse_value(text: &str) -> Result<Self, ValueError> {
         parse_trimmed(text).map_err(ValueError::Domain)
     }

@@ -140,7 +140,7 @@ fn token_values(own: &Settings, loaded: &Loaded) -> Result<Values> {
         return Ok(Values::new());
     }
     match trust::token_with_options(own, loaded) {
-        Some(token) => token_options::parse(&token.options),
+        Some(token) => Ok(token_options::parse(&token.options)?),
         None => Ok(token_options::load(&own.paths.data_dir)?.unwrap_or_default()),
     }
 }

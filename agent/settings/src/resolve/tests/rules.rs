@@ -92,11 +92,11 @@ fn add(sources: &mut Sources, setting: &Setting, offer: &SourcedValue) {
         Source::Default => {}
         Source::Variable | Source::Option if is_no_policies(setting, &value) => {
             sources.own.settings.policies.no_policies = true;
-            sources.own.options.get_mut(NO_POLICIES.name).unwrap().add("true", source);
+            sources.own.options.get_mut(OptionSpec::NO_POLICIES.name).unwrap().add("true", source);
         }
         Source::Variable | Source::Option => {
-            (setting.write)(&mut sources.own.settings, &value).unwrap();
-            let first = Decision::new(setting.default, Some(setting.variable));
+            (setting.option.unwrap().write)(&mut sources.own.settings, &value).unwrap();
+            let first = Decision::new(setting.default, setting.variable());
             sources.own.options.entry(name).or_insert(first).add(&value, source);
         }
         Source::Token => drop(sources.token.insert(name, value)),
@@ -123,7 +123,7 @@ fn check_precedence(setting: &Setting, Case { offers, mesh, found, .. }: &Case) 
     let in_force = if found.settings.has_mesh_policies {
         MESH_POLICIES.to_owned()
     } else {
-        (setting.read)(&found.settings)
+        setting.read(&found.settings).unwrap()
     };
     assert_eq!(in_force, strongest.value, "{offers:?}");
     assert!(offers.is_empty() || found.decisions[setting.name].all().eq(all.iter().rev()), "{offers:?}");
@@ -144,9 +144,9 @@ fn check_ignored(setting: &Setting, offers: &Offers, found: &Resolved) {
     let chosen = found.chosen(setting);
     let warnings = found.ignored_options().concat();
     for SourcedValue { value, source } in offers.iter().filter(|it| it.source.is_explicit()) {
-        let name = if *source == Source::Option { setting.name } else { setting.variable };
+        let name = if *source == Source::Option { setting.name } else { setting.variable().unwrap() };
         let given = if is_no_policies(setting, value) {
-            NO_POLICIES.name.to_owned()
+            OptionSpec::NO_POLICIES.name.to_owned()
         } else {
             format!("{name}={value}")
         };

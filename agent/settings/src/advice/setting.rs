@@ -1,0 +1,47 @@
+//! Says how to change a setting of the table: on the node itself, or on the admin node of a locked mesh.
+
+use super::Deployment;
+use crate::table::{Setting, Sharing};
+
+impl Setting {
+    /// Returns the steps that put a value in force. In a locked mesh, an option may have no effect.
+    pub fn advice(&self, value: &str, is_locked: bool) -> String {
+        if !is_locked || self.sharing == Sharing::Never {
+            Deployment::of_this_node().how_to_set(self, value)
+        } else if self.sharing == Sharing::Policies {
+            "run `weave policy apply FOLDER` on the admin node".to_owned()
+        } else {
+            format!("run `weave set {}={value}` on the admin node", self.name)
+        }
+    }
+
+    /// Returns the step that changes a setting of a locked mesh whose value lists nodes.
+    pub fn advice_for_node_list(&self) -> String {
+        match self.other_command {
+            Some(advice) => advice.to_owned(),
+            None => self.advice("NODE,…", true),
+        }
+    }
+
+    /// Returns the step that gives one member of a locked mesh a value, and opens no other.
+    pub(crate) fn advice_for_member(&self, value: &str) -> String {
+        match self.for_single_members {
+            Some(advice) => advice.to_owned(),
+            None => format!("{}, for all nodes", self.advice(value, true)),
+        }
+    }
+
+    /// Like [`Self::advice`], for all nodes.
+    pub fn advice_for_all(&self, value: &str, is_locked: bool) -> String {
+        let steps = self.advice(value, is_locked);
+        if is_locked {
+            steps
+        } else if Deployment::of_this_node().is_in_kubernetes()
+            && let Some(variable) = self.variable()
+        {
+            format!("{steps}, and give machines outside Kubernetes {variable}={value}")
+        } else {
+            format!("on each node, {steps}")
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Derives from a node's resolved settings what it passes on to its mesh: the values in a join token, and those
+//! with which it locks the mesh. Also decides whether new values of the mesh need a restart.
+
+use super::Resolved;
+use crate::sources::Source;
+use crate::table::{DNS_DOMAIN, ENCRYPT, GATEWAYS, OUTSIDE_CLUSTER, Setting, Sharing, TABLE, Values};
+use crate::values::SWITCH_ON;
+
+impl Resolved {
+    /// Returns the values that the node has from a source, whether they are overruled or not.
+    pub fn values_from(&self, source: Source) -> Values {
+        let mut values = Values::new();
+        for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
+            if let Some(decision) = self.decisions.get(setting.name)
+                && let Some(found) = decision.all().find(|value| value.source == source)
+            {
+                values.insert(setting.name.to_owned(), found.value.clone());
+            }
+        }
+        values
+    }
+
+    /// Returns the values for a new node.
+    ///
+    /// Of the values of `weave set`, it gets only the protections. The member list brings the others, and can
+    /// take them back.
+    pub fn token_values(&self) -> Values {
+        let mut values = Values::new();
+        for setting in TABLE.iter().filter(|setting| setting.must_agree) {
+            let Some(decision) = self.decisions.get(setting.name) else { continue };
+            let passed =
+                if setting.protection.is_some() { &decision.chosen } else { decision.without_mesh() };
+            if passed.value != setting.default {
+                values.insert(setting.name.to_owned(), passed.value.clone());
+            }
+        }
+
+        // The token has a line of its own for this option.
+        values.remove(OUTSIDE_CLUSTER.name);
+        // In a cluster, the domain is that of Kubernetes' own DNS.
+        if self.settings.kubernetes.kubernetes {
+            values.remove(DNS_DOMAIN.name);
+        }
+        values
+    }
+
+    /// Returns whether an agent with these settings must restart to have the `wanted` ones.
+    pub fn needs_restart_for(&self, wanted: &Self) -> bool {
+        let lacks_engine =
+            wanted.settings.has_container_policies() && !self.settings.has_container_policies();
+        let mut shared = TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart);
+        lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
+    }
+
+    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's
+    /// options, and no value that opens a node. `shared` are the values from an earlier lock. An empty value
+    /// removes a key.
+    pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
+        let mut changes = Values::new();
+        for (name, value) in shared {
+            if Setting::named(&name).is_some_and(|setting| self.drops_at_lock(setting, &value)) {
+                changes.insert(name, String::new());
+            }
+        }
+        if all_nodes_encrypt {
+            changes.insert(ENCRYPT.name.to_owned(), SWITCH_ON.to_owned());
+        }
+        changes
+    }
+
+    /// Returns whether a new lock removes a value of an earlier one.
+    fn drops_at_lock(&self, setting: &Setting, earlier: &str) -> bool {
+        // Nodes may have protected themselves since.
+        let opens_nodes =
+            setting.name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != earlier);
+        let own = self.chosen(setting);
+        let is_overruled_here = own.source > Source::UnlockedMesh && own.value != earlier;
+        opens_nodes || is_overruled_here
+    }
+}
