@@ -1,4 +1,4 @@
-//! Finds the files with manifests, and parses them within fixed limits.
+//! Finds the files with manifests, and decides which of them count.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -9,59 +9,26 @@ use serde_json::Value;
 use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 
 use super::mistakes::{self, Mistake};
+use super::yaml::{ParseError, parse};
 
 /// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
 pub(super) const MAX_FILE_MIB: usize = 128;
-/// Maximum number of keys, values and collections in a file. Real manifests have about one per 15 bytes.
-const MAX_VALUES: usize = 10_000_000;
-/// Maximum nesting. The deepest real objects are CustomResourceDefinitions, with about 40 levels.
-const MAX_DEPTH: usize = 64;
-/// How many MiB of text the aliases of a file may add. Real ones repeat labels or a container.
-const MAX_ALIAS_MIB: usize = 16;
-/// How many values the aliases of a file may add. Each can take some hundred bytes of memory.
-const MAX_ALIAS_VALUES: usize = 250_000;
 /// The endings that people, editors and package managers give to copies of a file.
 const BACKUP_EXTENSIONS: [&str; 8] = ["backup", "bak", "dpkg-old", "old", "orig", "rpmsave", "save", "tmp"];
 
-/// Why a text is not read as YAML or JSON.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ParseError {
-    #[error("{0}; put a value that begins with * in quotes, such as \"*.example.com\"")]
-    UnknownAnchor(Box<serde_saphyr::Error>),
-    #[error(
-        "it exceeds a limit: {MAX_VALUES} values and {MAX_DEPTH} levels; aliases may add {MAX_ALIAS_VALUES} values \
-         and {MAX_ALIAS_MIB} MiB"
-    )]
-    TooLarge,
-    #[error("{0}")]
-    Malformed(Box<serde_saphyr::Error>),
-}
-
-impl From<serde_saphyr::Error> for ParseError {
-    fn from(error: serde_saphyr::Error) -> Self {
-        use serde_saphyr::Error;
-
-        // The parser wraps an error in others if an alias causes it.
-        let mut cause = &error;
-        while let Error::AliasError { error: inner, .. } | Error::WithSnippet { error: inner, .. } = cause {
-            cause = inner;
-        }
-
-        if matches!(cause, Error::UnknownAnchor { .. }) {
-            Self::UnknownAnchor(Box::new(error))
-        } else if matches!(cause, Error::Budget { .. }) {
-            Self::TooLarge
-        } else {
-            Self::Malformed(Box::new(error))
-        }
-    }
-}
+/// The reason why a file without documents is skipped.
+pub(super) const EMPTY: &str = "a file that is empty, or has only comments";
+/// The reason why a kustomization is skipped.
+pub(super) const KUSTOMIZATION: &str = "a kustomization, whose namespace, labels and patches do not apply: check the output of `kubectl kustomize` instead";
 
 /// A file that was given, or found in a folder.
 pub(super) enum FoundFile {
-    /// The documents of a file in YAML or JSON, or the parser's error, and the first line that suggests a
-    /// mistake.
-    Text(Result<Vec<Value>, ParseError>, Option<Mistake>),
+    /// A file in YAML or JSON.
+    Text {
+        documents: Result<Vec<Value>, ParseError>,
+        /// The first line that suggests a mistake.
+        mistake: Option<Mistake>,
+    },
     /// A file in which the operator has commented out everything.
     Comments,
     /// The text of a backup or a hidden file. It does not count, and its errors do not matter.
@@ -154,11 +121,6 @@ fn is_among(text: Option<&OsStr>, known: &[&str]) -> bool {
     text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
 }
 
-/// The reason why a file without documents is skipped.
-pub(super) const EMPTY: &str = "a file that is empty, or has only comments";
-/// The reason why a kustomization is skipped.
-pub(super) const KUSTOMIZATION: &str = "a kustomization, whose namespace, labels and patches do not apply: check the output of `kubectl kustomize` instead";
-
 /// Returns the entries of a folder, or nothing if it was visited already.
 fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTreeSet<PathBuf>> {
     if !visited.insert(folder.canonicalize()?) {
@@ -185,47 +147,6 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     match parse(&text) {
         Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,
         Ok(documents) if documents.is_empty() => FoundFile::Skipped(EMPTY),
-        documents => FoundFile::Text(documents, mistakes::find(&text)),
-    }
-}
-
-/// Returns the first document of a text in YAML. `None` if the text is empty or malformed.
-pub fn first_document(text: &str) -> Option<Value> {
-    parse(text).ok()?.into_iter().next()
-}
-
-fn parse(text: &str) -> Result<Vec<Value>, ParseError> {
-    // The parser's limits include what YAML aliases repeat. Without aliases, a file has fewer values than
-    // bytes. So the file's length plus an allowance limits what the aliases add.
-    let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! {
-            max_nodes: MAX_VALUES.min(text.len() + MAX_ALIAS_VALUES),
-            max_total_scalar_bytes: text.len() + (MAX_ALIAS_MIB << 20),
-            max_depth: MAX_DEPTH,
-            max_events: usize::MAX,
-            max_documents: usize::MAX,
-            max_aliases: usize::MAX,
-            max_anchors: usize::MAX,
-            max_merge_keys: usize::MAX,
-            enforce_alias_anchor_ratio: false,
-        },
-        with_snippet: false,
-    };
-    Ok(serde_saphyr::from_multiple_with_options(text, options)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parser_errors_are_told_apart_by_their_cause() {
-        assert!(matches!(parse("a: *.example.com"), Err(ParseError::UnknownAnchor(_))));
-        assert!(matches!(parse("a: ["), Err(ParseError::Malformed(_))));
-
-        let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
-        assert!(matches!(parse(&deep), Err(ParseError::TooLarge)));
-        let repeated = format!("a: &a {}\nb: [{}]\n", "x".repeat(100_000), "*a,".repeat(1000));
-        assert!(matches!(parse(&repeated), Err(ParseError::TooLarge)));
+        documents => FoundFile::Text { documents, mistake: mistakes::find(&text) },
     }
 }

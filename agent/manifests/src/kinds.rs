@@ -14,22 +14,40 @@ use super::files::KUSTOMIZATION;
 /// What to do with an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Handling {
+    /// Handle each of its items.
     List,
-    Pod,
-    Namespace,
-    Node,
-    Service,
-    NetworkPolicy,
-    ClusterNetworkPolicy,
-    /// Read the template of pods at this path.
-    Workload(&'static [&'static str]),
+    Read(ObjectKind),
     /// Skip the object, and print this reason.
     Note(&'static str),
     /// Skip the object, which has no effect on connections.
     Ignore,
 }
 
-const WORKLOAD: Handling = Handling::Workload(&["spec", "template"]);
+/// The kinds of objects on which network policies depend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ObjectKind {
+    Pod,
+    Namespace,
+    Node,
+    Service,
+    NetworkPolicy,
+    ClusterNetworkPolicy,
+    /// An object with a template of pods at this path.
+    Workload(&'static [&'static str]),
+}
+
+impl ObjectKind {
+    pub(super) const fn has_namespace(self) -> bool {
+        !matches!(self, Self::Namespace | Self::Node | Self::ClusterNetworkPolicy)
+    }
+
+    /// Returns whether the kind belongs to the core API, whose version is `v1`. Workloads do not count.
+    pub(super) const fn is_core(self) -> bool {
+        matches!(self, Self::Pod | Self::Namespace | Self::Node | Self::Service)
+    }
+}
+
+const WORKLOAD: ObjectKind = ObjectKind::Workload(&["spec", "template"]);
 
 #[derive(Clone, Copy)]
 struct KnownKind {
@@ -39,28 +57,28 @@ struct KnownKind {
 }
 
 impl KnownKind {
-    const fn new(kind: &'static str, version: &'static str, handling: Handling) -> Self {
-        Self { kind, version, handling }
+    const fn new(kind: &'static str, version: &'static str, read_as: ObjectKind) -> Self {
+        Self { kind, version, handling: Handling::Read(read_as) }
     }
 }
 
 /// The kinds that are read, with their API version.
 const KINDS: [KnownKind; 15] = [
-    KnownKind::new("List", "v1", Handling::List),
-    KnownKind::new("Pod", "v1", Handling::Pod),
-    KnownKind::new("Namespace", "v1", Handling::Namespace),
-    KnownKind::new("Node", "v1", Handling::Node),
-    KnownKind::new("Service", "v1", Handling::Service),
-    KnownKind::new("NetworkPolicy", "networking.k8s.io/v1", Handling::NetworkPolicy),
+    KnownKind { kind: "List", version: "v1", handling: Handling::List },
+    KnownKind::new("Pod", "v1", ObjectKind::Pod),
+    KnownKind::new("Namespace", "v1", ObjectKind::Namespace),
+    KnownKind::new("Node", "v1", ObjectKind::Node),
+    KnownKind::new("Service", "v1", ObjectKind::Service),
+    KnownKind::new("NetworkPolicy", "networking.k8s.io/v1", ObjectKind::NetworkPolicy),
     KnownKind::new(
         "ClusterNetworkPolicy",
         "policy.networking.k8s.io/v1alpha2",
-        Handling::ClusterNetworkPolicy,
+        ObjectKind::ClusterNetworkPolicy,
     ),
     KnownKind::new(
         "ClusterNetworkPolicy",
         "policy.networking.k8s.io/v1beta1",
-        Handling::ClusterNetworkPolicy,
+        ObjectKind::ClusterNetworkPolicy,
     ),
     KnownKind::new("Deployment", "apps/v1", WORKLOAD),
     KnownKind::new("StatefulSet", "apps/v1", WORKLOAD),
@@ -68,7 +86,7 @@ const KINDS: [KnownKind; 15] = [
     KnownKind::new("ReplicaSet", "apps/v1", WORKLOAD),
     KnownKind::new("ReplicationController", "v1", WORKLOAD),
     KnownKind::new("Job", "batch/v1", WORKLOAD),
-    KnownKind::new("CronJob", "batch/v1", Handling::Workload(&["spec", "jobTemplate", "spec", "template"])),
+    KnownKind::new("CronJob", "batch/v1", ObjectKind::Workload(&["spec", "jobTemplate", "spec", "template"])),
 ];
 
 const NO_MANIFEST: Handling = Handling::Note("a document that is no Kubernetes object");
@@ -76,7 +94,8 @@ const JSON_PATCH: Handling =
     Handling::Note("a document that is a JSON patch: check the output of `kubectl kustomize` instead");
 const FOREIGN_POLICY: Handling = Handling::Note("a policy that weave does not enforce");
 
-/// Returns what to do with an object. `kind` and `version` are empty if it has none.
+/// Returns what to do with an object. `kind` and `version` are empty if it has none, because
+/// Kubernetes treats a missing field like an empty one.
 pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Handling, ObjectError> {
     let group = group_of(version);
     if group == "kustomize.config.k8s.io" || (kind == "Kustomization" && version.is_empty()) {
@@ -110,7 +129,8 @@ fn classify_known_kind(object: &Value, known: &KnownKind, version: &str) -> Resu
     // All versions of a workload have the same template, and other projects copy it.
     let has_usual_template =
         group == group_of(known.version) || group == "extensions" || (!is_kubernetes && has_template(object));
-    let is_usual_workload = matches!(known.handling, Handling::Workload(_)) && has_usual_template;
+    let is_usual_workload =
+        matches!(known.handling, Handling::Read(ObjectKind::Workload(_))) && has_usual_template;
 
     if is_known_version || is_usual_workload {
         Ok(known.handling)

@@ -16,6 +16,7 @@ mod mistakes;
 mod object;
 mod packed;
 mod reader;
+mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,8 +28,9 @@ use weave_policy::{ClusterState, ObjectName};
 
 pub use self::annotations::ignored_annotations;
 use self::files::FoundFile;
-pub use self::files::{first_document, has_manifest_extension, is_hidden};
+pub use self::files::{has_manifest_extension, is_hidden};
 use self::reader::Reader;
+pub use self::yaml::first_document;
 
 /// The content of the manifests.
 #[derive(Debug, Default)]
@@ -142,11 +144,12 @@ impl Manifests {
 /// Returns whether a file has no manifest, and neither an error nor comments explain that.
 fn lacks_manifest(found: &FoundFile) -> bool {
     match found {
-        FoundFile::Text(Ok(documents), _) => !documents.iter().any(is_manifest),
+        FoundFile::Text { documents: Ok(documents), .. } => !documents.iter().any(is_manifest),
         FoundFile::Skipped(_) => true,
-        FoundFile::Text(Err(_), _) | FoundFile::Comments | FoundFile::Spare(_) | FoundFile::Unreadable(_) => {
-            false
-        }
+        FoundFile::Text { documents: Err(_), .. }
+        | FoundFile::Comments
+        | FoundFile::Spare(_)
+        | FoundFile::Unreadable(_) => false,
     }
 }
 

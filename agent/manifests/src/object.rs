@@ -7,7 +7,7 @@ use weave_policy::{ObjectName, Policy, Problem, WorkloadRef};
 
 use super::error::ObjectError;
 use super::fields::{Refuse, refuse_other_fields, refuse_other_value, typed};
-use super::kinds::Handling;
+use super::kinds::ObjectKind;
 
 /// The parts of an object on which answers depend.
 #[derive(Debug, PartialEq)]
@@ -22,55 +22,51 @@ pub(super) enum Object {
     Policy(Policy, Vec<Problem>),
 }
 
-/// Returns an object with its name. `None` if objects of its kind are skipped.
+/// Returns an object with its name. `kind_name` is the kind as the manifest spells it.
 pub(super) fn convert(
     mut object: Value,
-    kind: &str,
-    handling: Handling,
-) -> Result<Option<(ObjectName, Object)>, ObjectError> {
-    if matches!(handling, Handling::List | Handling::Note(_) | Handling::Ignore) {
-        return Ok(None);
-    }
-
+    kind_name: &str,
+    kind: ObjectKind,
+) -> Result<(ObjectName, Object), ObjectError> {
     refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
     let mut name = complete_name(&mut object)?;
-    if matches!(handling, Handling::Namespace | Handling::Node | Handling::ClusterNetworkPolicy) {
+    if !kind.has_namespace() {
+        // As in Kubernetes, such objects have the empty namespace.
         name.namespace = "".into();
     }
-    if matches!(handling, Handling::Pod | Handling::Namespace | Handling::Node | Handling::Service) {
+    if kind.is_core() {
         refuse_other_value(&object, "apiVersion", "v1")?;
-        refuse_other_value(&object, "kind", kind)?;
+        refuse_other_value(&object, "kind", kind_name)?;
     }
 
-    let converted = match handling {
-        Handling::Pod => {
+    let converted = match kind {
+        ObjectKind::Pod => {
             let pod: Pod = typed(&object, &[], Refuse::Misspelt)?;
             Object::Pod(weave_policy::Pod::from(&pod))
         }
-        Handling::Node => {
+        ObjectKind::Node => {
             let node: Node = typed(&object, &[], Refuse::Misspelt)?;
             Object::Node(weave_policy::Node::from(&node))
         }
-        Handling::Namespace => {
+        ObjectKind::Namespace => {
             let namespace: Namespace = typed(&object, &[], Refuse::Misspelt)?;
             Object::Namespace(namespace.metadata.labels.unwrap_or_default().into())
         }
-        Handling::Service => {
+        ObjectKind::Service => {
             let service: Service = typed(&object, &[], Refuse::Misspelt)?;
             Object::Service(Box::new(service.trimmed()))
         }
-        Handling::NetworkPolicy => {
+        ObjectKind::NetworkPolicy => {
             let (policy, problems) = Policy::from_network_policy(&typed_policy(&object)?);
             Object::Policy(policy, problems)
         }
-        Handling::ClusterNetworkPolicy => {
+        ObjectKind::ClusterNetworkPolicy => {
             let (policy, problems) = Policy::from_cluster_network_policy(&typed_policy(&object)?);
             Object::Policy(policy, problems)
         }
-        Handling::Workload(template) => workload(&object, kind, template)?,
-        Handling::List | Handling::Note(_) | Handling::Ignore => return Ok(None),
+        ObjectKind::Workload(template) => workload(&object, kind_name, template)?,
     };
-    Ok(Some((name, converted)))
+    Ok((name, converted))
 }
 
 /// Converts the metadata and the spec of a policy. Every unknown field in them is an error.

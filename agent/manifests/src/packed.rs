@@ -9,7 +9,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use weave_os::text;
 
@@ -18,30 +18,53 @@ use super::files::{FoundFile, MAX_FILE_MIB, found_in_folder, from_text};
 /// Maximum length of the line before a file. Linux allows 4,096 bytes for a path.
 const MAX_HEADER_BYTES: u64 = 8192;
 
+/// The line before a file.
+struct Header {
+    origin: Origin,
+    /// The length of the file in bytes.
+    size: u64,
+    name: PathBuf,
+}
+
+enum Origin {
+    /// The operator has named the file, so it counts whatever its name is.
+    Given,
+    InFolder,
+}
+
 /// Calls `visit` for each file of the stream at `path`.
 pub(super) fn unpack(path: &Path, visit: &mut impl FnMut(&Path, FoundFile)) -> io::Result<()> {
     let mut stream = BufReader::new(File::open(path)?);
-    loop {
-        let mut line = Vec::new();
-        (&mut stream).take(MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
-        let header = String::from_utf8_lossy(line.strip_suffix(b"\n").ok_or_else(damaged)?);
-        let words: Vec<_> = header.splitn(3, ' ').collect();
-        let (origin, size, name) = match words[..] {
-            ["end"] => return Ok(()),
-            [origin @ ("given" | "found"), size, name] => (origin, size, Path::new(name)),
-            _ => return Err(damaged()),
-        };
-        let size: u64 = size.parse().map_err(|_| damaged())?;
-
+    while let Some(Header { origin, size, name }) = read_header(&mut stream)? {
         let mut content = (&mut stream).take(size);
-        if origin == "given" {
-            visit(name, from_text(read_text(&mut content, MAX_FILE_MIB)));
-        } else if let Some(found) = found_in_folder(name, |max_mib| read_text(&mut content, max_mib)) {
-            visit(name, found);
+        let found = match origin {
+            Origin::Given => Some(from_text(read_text(&mut content, MAX_FILE_MIB))),
+            Origin::InFolder => found_in_folder(&name, |max_mib| read_text(&mut content, max_mib)),
+        };
+        if let Some(found) = found {
+            visit(&name, found);
         }
         // A file that is skipped or too large is not read to its end.
         io::copy(&mut content, &mut io::sink())?;
     }
+    Ok(())
+}
+
+/// Reads the line before a file. `None` if it is the last line of the stream.
+fn read_header(stream: impl BufRead) -> io::Result<Option<Header>> {
+    let mut line = Vec::new();
+    stream.take(MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
+    let line = String::from_utf8_lossy(line.strip_suffix(b"\n").ok_or_else(damaged)?);
+
+    let words: Vec<_> = line.splitn(3, ' ').collect();
+    let (origin, size, name) = match words[..] {
+        ["end"] => return Ok(None),
+        ["given", size, name] => (Origin::Given, size, name),
+        ["found", size, name] => (Origin::InFolder, size, name),
+        _ => return Err(damaged()),
+    };
+    let size = size.parse().map_err(|_| damaged())?;
+    Ok(Some(Header { origin, size, name: name.into() }))
 }
 
 fn read_text(content: impl Read, max_mib: usize) -> io::Result<String> {

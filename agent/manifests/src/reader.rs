@@ -13,10 +13,11 @@ use super::Manifests;
 use super::annotations::ignored_annotations;
 use super::error::ObjectError;
 use super::fields::refuse_other_fields;
-use super::files::{self, FoundFile, ParseError};
-use super::kinds::{self, Handling};
+use super::files::{self, FoundFile};
+use super::kinds::{self, Handling, ObjectKind};
 use super::mistakes::Mistake;
 use super::object::{Object, convert, namespace};
+use super::yaml::ParseError;
 
 /// How many controllers are followed from a pod upwards. The chain pod, Job, CronJob has two. The limit ends
 /// cycles.
@@ -32,6 +33,19 @@ struct ObjectType<'a> {
     version: &'a str,
 }
 
+/// What identifies an object in a cluster.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ObjectKey {
+    kind: String,
+    name: ObjectName,
+}
+
+/// An object, and the first file that has it.
+struct StoredObject {
+    object: Object,
+    file: PathBuf,
+}
+
 /// The state while files are read.
 #[derive(Default)]
 pub(super) struct Reader {
@@ -39,14 +53,13 @@ pub(super) struct Reader {
     manifests: Manifests,
     /// The policies in backups and hidden files.
     spare_policies: BTreeMap<ObjectName, PathBuf>,
-    /// The objects that were read and their files, by kind and name.
-    objects: BTreeMap<(String, ObjectName), (Object, PathBuf)>,
+    objects: BTreeMap<ObjectKey, StoredObject>,
 }
 
 impl Reader {
     pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
         match found {
-            FoundFile::Text(documents, mistake) => self.add_file(file, documents, mistake),
+            FoundFile::Text { documents, mistake } => self.add_file(file, documents, mistake),
             FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
             FoundFile::Spare(text) => {
                 self.spare_policies.extend(Manifests::parse(&file.to_string_lossy(), text).policy_files)
@@ -121,24 +134,28 @@ impl Reader {
         object_type: ObjectType<'_>,
     ) -> Result<(), ObjectError> {
         let ObjectType { kind, version } = object_type;
-        let handling = kinds::classify(&object, kind, version)?;
-        if handling == Handling::List {
-            return self.add_list(file, object, object_type);
-        }
+        let read_as = match kinds::classify(&object, kind, version)? {
+            Handling::List => return self.add_list(file, object, object_type),
+            Handling::Read(read_as) => Some(read_as),
+            Handling::Note(reason) => {
+                self.add_note(format!("{place}: skipped {reason}"));
+                None
+            }
+            Handling::Ignore => None,
+        };
 
-        if let Handling::Note(reason) = handling {
-            self.add_note(format!("{place}: skipped {reason}"));
-        }
-        if handling == Handling::NetworkPolicy && namespace(&object).is_none() {
-            self.manifests.policies_without_namespace.push(place.to_owned());
-        }
+        // The annotations of a skipped object can mislead the operator, too.
         if let Some(annotations) = object["metadata"]["annotations"].as_object() {
             let problems = ignored_annotations(kind, place, annotations.keys());
             self.manifests.notes.extend(problems.iter().map(ToString::to_string));
         }
 
-        let Some((name, object)) = convert(object, kind, handling)? else { return Ok(()) };
-        self.store(file, (kind.to_owned(), name), object)
+        let Some(read_as) = read_as else { return Ok(()) };
+        if read_as == ObjectKind::NetworkPolicy && namespace(&object).is_none() {
+            self.manifests.policies_without_namespace.push(place.to_owned());
+        }
+        let (name, object) = convert(object, kind, read_as)?;
+        self.store(file, ObjectKey { kind: kind.to_owned(), name }, object)
     }
 
     fn add_list(
@@ -165,19 +182,19 @@ impl Reader {
 
     /// Stores a converted object. Returns an error if it contradicts an earlier one, because the order of the
     /// files would decide.
-    fn store(&mut self, file: &Path, key: (String, ObjectName), object: Object) -> Result<(), ObjectError> {
+    fn store(&mut self, file: &Path, key: ObjectKey, object: Object) -> Result<(), ObjectError> {
         if let Object::Policy(_, problems) = &object {
             self.manifests
                 .errors
                 .extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
         }
         match self.objects.get(&key) {
-            Some((earlier, other)) if *earlier != object => {
-                Err(ObjectError::Conflict { other_file: other.clone() })
+            Some(earlier) if earlier.object != object => {
+                Err(ObjectError::Conflict { other_file: earlier.file.clone() })
             }
             Some(_) => Ok(()),
             None => {
-                self.objects.insert(key, (object, file.to_owned()));
+                self.objects.insert(key, StoredObject { object, file: file.to_owned() });
                 Ok(())
             }
         }
@@ -194,7 +211,8 @@ impl Reader {
     fn move_objects_to_cluster(&mut self) -> Controllers {
         let Manifests { cluster, services, policy_files, namespace_files, .. } = &mut self.manifests;
         let mut controllers = Controllers::new();
-        for ((kind, ObjectName { namespace, name }), (object, file)) in std::mem::take(&mut self.objects) {
+        for (key, StoredObject { object, file }) in std::mem::take(&mut self.objects) {
+            let ObjectName { namespace, name } = key.name;
             match object {
                 // Workloads of different kinds may have the same name.
                 Object::Pod(pod) => {
@@ -202,13 +220,15 @@ impl Reader {
                     cluster.pods.insert(key, pod.into());
                 }
                 Object::Controlled(owner) => {
-                    controllers.insert((namespace.to_string(), WorkloadRef::new(&name, &kind)), owner);
+                    controllers.insert((namespace.to_string(), WorkloadRef::new(&name, &key.kind)), owner);
                 }
                 Object::Namespace(labels) => {
                     namespace_files.insert(name.to_string(), file);
                     cluster.namespaces.insert(name.to_string(), labels);
                 }
-                Object::Node(node) => drop(cluster.nodes.insert(name.to_string(), node)),
+                Object::Node(node) => {
+                    cluster.nodes.insert(name.to_string(), node);
+                }
                 Object::Service(service) => services.push(*service),
                 Object::Policy(policy, _) => {
                     policy_files.insert(policy.object_name(), file);
@@ -245,6 +265,7 @@ impl Reader {
     }
 }
 
+/// Returns what messages call an object, such as `Pod shop/web`. It is empty without a kind and a name.
 fn title(object: &Value, kind: &str) -> String {
     let title = match (namespace(object), object["metadata"]["name"].as_str()) {
         (Some(namespace), Some(name)) => format!("{kind} {namespace}/{name}"),
