@@ -24,12 +24,14 @@ mod listener;
 pub(crate) mod outcome;
 pub mod ping;
 pub mod schedule;
+mod source;
+mod target;
 #[cfg(test)]
 mod tests;
 mod wire;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -39,20 +41,23 @@ use tokio::time::Instant;
 use weave_node::firewall::arrival_probe;
 use weave_node::net::NodeNetwork;
 use weave_os::sync::lock;
-use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::status::{MethodStatus, Status};
+use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::check::{CheckReport, Finding, LimitedPath, PathProblem, ProbePort};
-use weave_proto::{Ipv6Range, Names, PeerName};
+use weave_proto::{Names, PeerName};
 use weave_status::{StatusReceiver, complete_status};
 
 use self::connection::ProbeToken;
 use self::firewall::FirewallTest;
 use self::listener::{OpenPort, ProbePorts};
 use self::outcome::{Connection, Outcome, Pings};
-use self::ping::{Pinger, TestPacket};
+use self::ping::TestPacket;
+use self::source::Source;
+use self::target::{Target, ipv6_range, owned_by, peer_address, target};
 use self::wire::WireWatch;
+
+pub use self::target::own_address;
 
 /// Sends a query with a time limit to a peer, and returns its answer in JSON.
 pub type AskPeer =
@@ -70,21 +75,6 @@ pub struct Checker {
     /// The earliest start of the next test. It also holds for the next check, so that many short checks
     /// cannot flood a peer.
     next_test: Mutex<Instant>,
-}
-
-/// A peer to test.
-#[derive(Debug, Clone)]
-struct Target {
-    peer: PeerName,
-    /// Its address in the overlay. `None` if this node does not know it, so it tests nothing.
-    address: Option<Ipv4Addr>,
-    path: Option<MethodStatus>,
-}
-
-impl Target {
-    fn must_encrypt(&self) -> bool {
-        self.address.is_some() && self.path.as_ref().is_some_and(|path| path.encryption_required)
-    }
 }
 
 impl Checker {
@@ -139,9 +129,13 @@ impl Checker {
         };
 
         let status = complete_status(&self.status).await;
-        let tests = schedule::tests(status.name, &peers, only);
-        let (targets, delays): (Vec<_>, Vec<_>) =
-            tests.map(|(peer, delay)| (target(&status, peer), delay)).unzip();
+        let mut targets = Vec::new();
+        let mut delays = Vec::new();
+        for (peer, delay) in schedule::tests(status.name, &peers, only) {
+            targets.push(target(&status, peer));
+            delays.push(delay);
+        }
+
         let firewall = FirewallTest::start(&self.node, ipv6_range(&status)).await;
         let source = Source {
             address: own_address(&status)?,
@@ -269,43 +263,6 @@ impl Checker {
     }
 }
 
-/// What all tests of a check have in common.
-#[derive(Debug)]
-struct Source {
-    address: Ipv4Addr,
-    /// The largest packet that a pod of this node can send, in bytes.
-    mtu: u32,
-    packet: TestPacket,
-    ipv6: Option<Ipv6Range>,
-    /// Where peers send the packets that test this node's firewall.
-    unused_address: Option<Ipv4Addr>,
-}
-
-impl Source {
-    /// Sends a small packet, and then one of `size` bytes.
-    async fn ping(&self, from: IpAddr, to: IpAddr, number: usize, size: u32) -> std::io::Result<Pings> {
-        let pinger = Pinger::open(from, to)?;
-        if !pinger.ping(&self.packet, number, ping::SMALL).await {
-            return Ok(Pings::AllLost);
-        }
-        Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
-    }
-
-    /// Pings with IPv6, if pods have it. Returns which packets are lost.
-    async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
-        let range = self.ipv6?;
-        let size = size.max(IPV6_MIN_MTU);
-        let from = range.address(self.address)?;
-        let to = range.address(to)?;
-        match self.ping(from.into(), to.into(), number, size).await {
-            Ok(Pings::AllAnswered) => None,
-            Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
-            Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
-            Err(error) => Some(format!("cannot send: {error}")),
-        }
-    }
-}
-
 /// Sends the packets with which a peer tests its firewall. The peer's pings show a missing path, so a failure
 /// is only logged.
 fn send_arrival_probe(status: &Status, from: Ipv4Addr, to: Ipv4Addr) {
@@ -319,44 +276,4 @@ fn limited_paths(targets: &[Target], findings: &[Finding]) -> Vec<LimitedPath> {
     let faultless =
         targets.iter().filter(|target| findings.iter().all(|finding| finding.peer != target.peer));
     faultless.filter_map(outcome::limited_path).collect()
-}
-
-/// Returns this node's IPv4 address in the overlay.
-pub fn own_address(status: &Status) -> Result<Ipv4Addr, Failure> {
-    if let Some(IpAddr::V4(address)) = status.node.address {
-        return Ok(address);
-    }
-    let message = "its node has no address in the overlay yet: `weave status` on it says what it waits for";
-    Err(Failure::new(FailureCode::NotReady, message))
-}
-
-fn ipv6_range(status: &Status) -> Option<Ipv6Range> {
-    status.node.ipv6_range?.try_into().ok()
-}
-
-fn target(status: &Status, peer: PeerName) -> Target {
-    let known = status.router.peers.iter().find(|known| known.name == peer);
-    Target { peer, address: peer_address(status, peer), path: known.and_then(|known| known.method.clone()) }
-}
-
-/// Returns another peer's address in the overlay.
-///
-/// A member can write any address into its advertisement, also that of a service on this node. So the address
-/// counts only if the ring says that the peer owns it.
-fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
-    let known = status.router.peers.iter().find(|known| known.name == peer)?;
-    owned_by(status, peer, known.overlay?)
-}
-
-/// Returns the address if it belongs to that other peer.
-fn owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr> {
-    let ipam = status.ipam.as_ref()?;
-    let belongs_to_peer = ipam.range.contains(address)
-        && ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));
-    let is_on_this_node = peer == status.name
-        || address.is_loopback()
-        || status.node.address == Some(address)
-        || ipam.allocations.iter().chain(&ipam.lost).any(|own| own.address == address);
-    let IpAddr::V4(ipv4) = address else { return None };
-    if belongs_to_peer && !is_on_this_node { Some(ipv4) } else { None }
 }

@@ -1,12 +1,13 @@
 use tokio::sync::{mpsc, watch};
 use weave_node::net::NodeSettings;
 use weave_proto::AddressRange;
-use weave_proto::local::status::{MethodName, RejectedMethod, RingEntryStatus};
+use weave_proto::local::status::{MethodName, MethodStatus, RejectedMethod, RingEntryStatus};
 use weave_proto::names::USUAL;
 use weave_status::samples::{peer, sample};
 
 use super::*;
 use crate::check::outcome::ConnectionError;
+use crate::check::ping::Pinger;
 
 /// Returns peers that never answer, and the queries that they receive.
 fn silent_peers() -> (AskPeer, mpsc::Receiver<Query>) {

@@ -1,29 +1,28 @@
-//! The check of `weave doctor` for settings of kube-proxy that do not suit weave. kube-proxy serves them as
-//! JSON (`/configz`).
+//! The check of `weave doctor` for settings of kube-proxy that do not suit weave.
 //!
-//! The agent also reports the settings that hide the addresses of pods.
+//! kube-proxy masquerades a connection to a Service unless it recognises the client as a pod. The server and its
+//! network policies then see a node in place of the client. The agent also reports such settings, by [`watch`].
 
-use std::net::{Ipv4Addr, SocketAddr};
+mod configz;
+mod settings;
+
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
 use serde_json::Value;
-use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
 
+use self::configz::{PORT, request_blocking};
+use self::settings::{LocalMode, ProxySettings};
 use super::{Finding, Node, Severity, or_ok};
 
+pub use self::configz::running_configuration;
+pub use self::settings::cluster_cidrs;
+
 const CHECK: &str = "kube-proxy";
-/// The default port of kube-proxy's metrics and configuration.
-const PORT: u16 = 10249;
-/// Time limit for the answer, which kube-proxy has in memory.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest answer in bytes: some hundred times the usual length.
-const MAX_ANSWER: u64 = 1 << 20;
 /// How often the agent reads the configuration. kube-proxy restarts with another one without notice.
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -44,7 +43,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     }
 }
 
-/// Keeps the problems correct that kube-proxy causes. `range` has the IPv4 addresses of pods. Never returns.
+/// Reports and clears the problems that kube-proxy causes. `range` has the IPv4 addresses of pods. Never returns.
 pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
         // Many clusters have no kube-proxy. An empty configuration causes no problem, and clears earlier
@@ -65,19 +64,14 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
     }
 }
 
-/// Returns the configuration of this node's kube-proxy. `None` if it does not answer, or if the cluster has
-/// none.
-pub async fn running_configuration() -> Option<Value> {
-    request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok()
-}
-
 /// Returns an error if kube-proxy does not recognise the addresses of pods.
 fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
-    if !uses_cluster_cidr(configuration) {
+    let settings = ProxySettings::new(configuration);
+    if settings.local_mode != LocalMode::ClusterCidr {
         return None;
     }
     // A wider clusterCIDR, as during a migration, or none at all keeps the addresses.
-    let mut cidrs = cluster_cidrs(configuration).into_iter().filter_map(|text| text.parse::<Cidr>().ok());
+    let mut cidrs = settings.cluster_cidrs.iter().filter_map(|text| text.parse::<Cidr>().ok());
     let cidr = cidrs.find(|cidr| cidr.first().is_ipv4() == range.first().is_ipv4())?;
     if covers(cidr, range) {
         return None;
@@ -98,86 +92,35 @@ fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
     ))
 }
 
-/// Like [`request`], for a caller without a runtime.
-fn request_blocking(address: SocketAddr) -> Result<Value> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
-}
-
-/// Requests the configuration from the kube-proxy at this address.
-async fn request(address: SocketAddr) -> Result<Value> {
-    let exchange = async {
-        let (status, body) = weave_http_client::get(TcpStream::connect(address).await?, "/configz").await?;
-        ensure!(status.is_success(), "it answers with the status {status}");
-        let mut answer = Vec::new();
-        body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
-        Ok(serde_json::from_slice(&answer)?)
-    };
-    tokio::time::timeout(TIMEOUT, exchange).await?
-}
-
-/// Judges kube-proxy's configuration. The names of its fields and their nesting differ between versions.
+/// Returns the findings about a configuration, for pods with addresses in these ranges.
 pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
+    let ProxySettings { masquerades_all, uses_ipvs, local_mode, cluster_cidrs: cidrs } =
+        ProxySettings::new(configuration);
     let range = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
     let mut found = Vec::new();
-    if masquerades_all(configuration) {
+    if masquerades_all {
         let text =
             "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
         found.push(Finding::problem(CHECK, text, "remove masqueradeAll from kube-proxy's configuration"));
     }
-    if uses_ipvs(configuration) {
+    if uses_ipvs {
         let text = format!("{IPVS_PROBLEM} of network policies");
         found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
-    if detect_local_mode(configuration) == Some("NodeCIDR") {
+    if local_mode == LocalMode::NodeCidr {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
         let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
         found.push(Finding::problem(CHECK, text, remedy));
     }
 
-    let cidrs = cluster_cidrs(configuration);
     let is_listed =
         |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
-    if uses_cluster_cidr(configuration) && !ranges.iter().all(is_listed) {
+    if local_mode == LocalMode::ClusterCidr && !ranges.iter().all(is_listed) {
         let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
         let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
         found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
     }
     or_ok(found, CHECK, "its settings suit the range of pods")
-}
-
-/// Returns whether masqueradeAll is on. Each mode has its own field of that name.
-fn masquerades_all(configuration: &Value) -> bool {
-    find(configuration, &["masqueradeall"]).iter().any(|value| value.as_bool() == Some(true))
-}
-
-fn uses_ipvs(configuration: &Value) -> bool {
-    find(configuration, &["mode"]).iter().any(|value| value.as_str() == Some("ipvs"))
-}
-
-/// Returns how kube-proxy recognises pods. `None` if the setting is missing or empty.
-fn detect_local_mode(configuration: &Value) -> Option<&str> {
-    let mode = find(configuration, &["detectlocalmode"]).first()?.as_str()?;
-    if mode.is_empty() { None } else { Some(mode) }
-}
-
-/// Returns whether kube-proxy recognises pods by clusterCIDR, which is the default.
-fn uses_cluster_cidr(configuration: &Value) -> bool {
-    matches!(detect_local_mode(configuration), None | Some("ClusterCIDR"))
-}
-
-/// Returns the entries of clusterCIDR. Depending on the version, it is a list or a text with commas.
-pub fn cluster_cidrs(configuration: &Value) -> Vec<&str> {
-    let mut cidrs = Vec::new();
-    for field in find(configuration, &["clustercidr", "clustercidrs"]) {
-        let items = match field.as_array() {
-            Some(items) => items.as_slice(),
-            None => std::slice::from_ref(field),
-        };
-        for text in items.iter().filter_map(Value::as_str) {
-            cidrs.extend(text.split(',').map(str::trim).filter(|cidr| !cidr.is_empty()));
-        }
-    }
-    cidrs
 }
 
 /// Returns whether a clusterCIDR is right for a range. For IPv6, a larger one is right too, because kubeadm
@@ -190,25 +133,8 @@ fn covers(cidr: Cidr, range: Cidr) -> bool {
     cidr.contains(range.first()) && cidr.contains(range.last())
 }
 
-/// Returns the values of all fields with one of these names, at any depth. Ignores the case of names.
-fn find<'a>(value: &'a Value, names: &[&str]) -> Vec<&'a Value> {
-    let Value::Object(fields) = value else { return Vec::new() };
-    let mut found = Vec::new();
-    for (name, field) in fields {
-        if names.contains(&name.to_lowercase().as_str()) {
-            found.push(field);
-        } else {
-            found.extend(find(field, names));
-        }
-    }
-    found
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead, BufReader, Write};
-    use std::net::TcpListener;
-
     use super::*;
 
     #[test]
@@ -227,23 +153,5 @@ mod tests {
             assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
             assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
         }
-    }
-
-    #[test]
-    fn json_of_an_error_is_no_configuration() {
-        let with_status = |status: &str| {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-            std::thread::scope(|scope| {
-                scope.spawn(|| {
-                    let (mut stream, _) = listener.accept().unwrap();
-                    BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
-                    write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
-                });
-                request_blocking(listener.local_addr().unwrap())
-            })
-        };
-        assert_eq!(with_status("200 OK").unwrap(), serde_json::json!({}));
-        let error = with_status("403 Forbidden").unwrap_err().to_string();
-        assert!(error.contains("403"), "{error}");
     }
 }

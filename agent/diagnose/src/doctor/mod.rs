@@ -27,7 +27,9 @@ mod files;
 mod firewall;
 mod kernel;
 pub mod kube_proxy;
+mod leftovers;
 mod managers;
+mod mtu;
 mod network;
 mod settings;
 mod systemd;
@@ -271,11 +273,11 @@ pub fn examine(node: &Node) -> Vec<Finding> {
         firewall::check,
         network::nat,
         network::iptables,
-        network::mtu,
+        mtu::check,
         settings::check,
         clock::check,
         files::cni,
-        network::leftovers,
+        leftovers::check,
         kube_proxy::check,
         managers::network_managers,
         managers::udev,

@@ -1,5 +1,4 @@
-//! The checks of `weave doctor` for the node's network: ports, routes, iptables, the MTU, and what other
-//! networks have left.
+//! The checks of `weave doctor` for the node's network: ports, routes, NAT and iptables.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -10,12 +9,8 @@ use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
 use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
 use weave_proto::local::status::NatStatus;
-use weave_settings::table::MTU;
-use weave_status::peers::locked_membership;
 
-use super::{Finding, Node, matches_pattern, or_ok};
-use crate::check::outcome::MTU_TOLERANCE;
-use crate::weave_net;
+use super::{Finding, Node, or_ok};
 
 /// The most relayed peers that the check `nat` lists. `weave status connections` has all.
 const MAX_RELAYED: usize = 5;
@@ -99,13 +94,19 @@ pub(super) fn nat(node: &Node) -> Vec<Finding> {
         }
         None => "no other node sees this one at a translated address".to_owned(),
     };
-    let relayed = status.router.peers.iter().filter_map(|peer| {
-        let path = peer.method.as_ref().filter(|path| path.via.is_some() && path.obstacle.is_some())?;
-        Some(format!("packets to {} take a relay: {}", peer.nickname, path.reason))
-    });
+
+    let mut relayed = Vec::new();
+    for peer in &status.router.peers {
+        if let Some(path) = &peer.method
+            && path.via.is_some()
+            && path.obstacle.is_some()
+        {
+            relayed.push(format!("packets to {} take a relay: {}", peer.nickname, path.reason));
+        }
+    }
 
     let mut found = vec![Finding::ok(CHECK, own)];
-    found.extend(relayed.take(MAX_RELAYED).map(|text| Finding::ok(CHECK, text)));
+    found.extend(relayed.into_iter().take(MAX_RELAYED).map(|text| Finding::ok(CHECK, text)));
     found
 }
 
@@ -137,99 +138,4 @@ fn iptables_variants(family: IpFamily) -> Finding {
         return Finding::warning(CHECK, text, remedy);
     }
     Finding::ok(CHECK, format!("at most one of {legacy} and {nft} has rules for forwarded packets"))
-}
-
-/// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a
-/// delay.
-pub(super) fn mtu(node: &Node) -> Vec<Finding> {
-    const CHECK: &str = "mtu";
-    let mtu = node.agent.status().and_then(|status| status.node.mtu);
-    let (Some(status), Some(mtu)) = (node.agent.status(), mtu) else {
-        return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
-    };
-
-    let mut paths = Vec::new();
-    for peer in &status.router.peers {
-        if let Some(path) = &peer.method {
-            paths.push((&peer.nickname, path));
-        }
-    }
-    if paths.iter().all(|(_, path)| path.round_trip_us.is_none()) {
-        return vec![Finding::skipped(CHECK, "no other node has answered a probe")];
-    }
-    if paths.iter().any(|(_, path)| path.measuring_mtu) {
-        return vec![Finding::skipped(CHECK, "the agent is measuring a path that has shrunk: check again")];
-    }
-
-    let small = paths
-        .iter()
-        .filter(|(_, path)| path.name.has_full_mtu())
-        .filter_map(|(name, path)| Some((path.mtu?, name)))
-        .filter(|(path_mtu, _)| path_mtu + MTU_TOLERANCE < mtu);
-    let Some((smallest, name)) = small.min() else {
-        return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];
-    };
-    let text = format!(
-        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
-    );
-
-    let remedy = if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {
-        // A new MTU restarts the agents, which could not connect again.
-        "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
-         cannot connect over less than 1228"
-            .to_owned()
-    } else {
-        let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
-        format!("raise the MTU of the network between the nodes, or {set_mtu}")
-    };
-    vec![Finding::warning(CHECK, text, remedy)]
-}
-
-/// Other networks, with the patterns of the devices by which they are recognized.
-const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
-    ("flannel", &["flannel.1", "flannel-v6.1", "flannel-wg"]),
-    ("Calico", &["cali*", "vxlan.calico", "wireguard.cali"]),
-    ("Cilium", &["cilium_host", "cilium_net", "cilium_vxlan", "cilium_geneve"]),
-    ("kube-router", &["kube-bridge"]),
-    ("Antrea", &["antrea-gw0"]),
-    ("kindnet", &["knet*"]),
-];
-
-pub(super) fn leftovers(node: &Node) -> Vec<Finding> {
-    const CHECK: &str = "leftovers";
-    let mut found = Vec::from_iter(weave_net_leftovers(CHECK, node));
-
-    // The search for Weave Net also lists the devices, and has reported a failure to do so.
-    let all_devices = net::device_names().unwrap_or_default();
-    for (network, patterns) in OTHER_NETWORKS {
-        let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));
-        let devices: Vec<_> = all_devices.iter().filter(is_its).collect();
-        let Some(first) = devices.first() else { continue };
-        let text = format!("{network} has {} devices on this node, such as {first}", devices.len());
-        let commands: Vec<_> = devices.iter().map(|device| format!("`ip link delete {device}`")).collect();
-        let remedy = format!(
-            "if no pod uses {network} any more, remove its files from {}, and its devices: {}. A reboot also removes its \
-             firewall rules",
-            node.paths.conf_dir.display(),
-            commands.join(", ")
-        );
-        found.push(Finding::warning(CHECK, text, remedy));
-    }
-    or_ok(found, CHECK, "no other network has left devices")
-}
-
-/// Describes what Weave Net has left, or why that is unknown. `None` if it has left nothing.
-fn weave_net_leftovers(check: &'static str, node: &Node) -> Option<Finding> {
-    match weave_net::find(&node.paths) {
-        Ok(leftovers) if leftovers.is_empty() => None,
-        Ok(leftovers) => {
-            let names: Vec<_> = leftovers.iter().map(ToString::to_string).collect();
-            let text = format!("Weave Net has left: {}", names.join(", "));
-            let remedy = "if it no longer runs on this node, run `weave reset --weave-net`";
-            Some(Finding::warning(check, text, remedy))
-        }
-        Err(error) => {
-            Some(Finding::from_error(check, format!("cannot look for what Weave Net left: {error}")))
-        }
-    }
 }

@@ -32,6 +32,15 @@ fn read_setting(node: &Node, setting: &str) -> Option<String> {
     read(&node.proc_sys.join(setting))
 }
 
+/// Reads a setting that is 0 or 1. `None` if the kernel lacks it, or if it has another value.
+fn read_switch(node: &Node, setting: &str) -> Option<bool> {
+    match read_setting(node, setting)?.parse::<u8>() {
+        Ok(0) => Some(false),
+        Ok(1) => Some(true),
+        Ok(_) | Err(_) => None,
+    }
+}
+
 fn fix(node: &Node, setting: &str, value: String) -> Fix {
     Fix::KernelSetting { path: node.proc_sys.join(setting), value }
 }
@@ -40,9 +49,9 @@ fn fix(node: &Node, setting: &str, value: String) -> Fix {
 /// The agent turns all of them on if `ip_forward` is off when it starts.
 fn forwarding(node: &Node, device: &str) -> Option<Finding> {
     let setting = format!("net/ipv4/conf/{device}/forwarding");
-    let is_off_for_device = read_setting(node, &setting)? == "0";
-    let is_on_for_node = read_setting(node, "net/ipv4/ip_forward")? == "1";
-    if !(is_off_for_device && is_on_for_node) {
+    let forwards_on_device = read_switch(node, &setting)?;
+    let forwards_on_node = read_switch(node, "net/ipv4/ip_forward")?;
+    if forwards_on_device || !forwards_on_node {
         return None;
     }
     let text = format!(
@@ -57,9 +66,8 @@ fn forwarding(node: &Node, device: &str) -> Option<Finding> {
 
 /// Finds out whether any program can get one of the agent's ports by chance. Then the agent cannot start.
 pub(super) fn ports(node: &Node) -> Option<Finding> {
-    let range = read_setting(node, "net/ipv4/ip_local_port_range")?;
-    let (first, last) = range.split_once(char::is_whitespace)?;
-    let given_out = first.parse::<u16>().ok()?..=last.trim().parse::<u16>().ok()?;
+    let given_out = ephemeral_ports(node)?;
+    // A kernel without the setting reserves no ports.
     let reserved = read_setting(node, RESERVED_PORTS).unwrap_or_default();
     let mut own_ports = node.ports().into_iter().flatten();
     if !own_ports.any(|port| given_out.contains(&port) && !is_in_list(port, &reserved)) {
@@ -77,6 +85,13 @@ pub(super) fn ports(node: &Node) -> Option<Finding> {
         "run `sysctl -w {RESERVED_PORTS}={value}`, and write the setting to /etc/sysctl.d for the next boot"
     );
     Some(Finding::warning(CHECK, text, remedy).fixed_by(fix(node, RESERVED_PORTS, value)))
+}
+
+/// Returns the ports from which the kernel chooses if a program asks for any.
+fn ephemeral_ports(node: &Node) -> Option<RangeInclusive<u16>> {
+    let range = read_setting(node, "net/ipv4/ip_local_port_range")?;
+    let (first, last) = range.split_once(char::is_whitespace)?;
+    Some(first.parse().ok()?..=last.trim().parse().ok()?)
 }
 
 /// Returns whether a list of the form `80,7000-7010` contains the port.

@@ -13,6 +13,9 @@ use super::{Node, matches_pattern};
 /// Where systemd and NetworkManager look for files, the most important directory first.
 pub(super) const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
 
+/// Where the `.network` and `.link` files are in each of these directories.
+const NETWORK_DIR: &str = "systemd/network";
+
 /// A device as systemd sees it. Its driver has the name of its kind.
 struct Device {
     name: &'static str,
@@ -41,7 +44,7 @@ pub(super) struct SystemdFile {
 impl SystemdFile {
     /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
     pub(super) fn find_applied(node: &Node, extension: &str) -> Vec<Self> {
-        let paths = systemd_files(&node.root, "", extension);
+        let paths = systemd_files(&node.root, Path::new(NETWORK_DIR), extension);
         let files: Vec<_> = paths.into_iter().filter_map(|path| Self::load(&node.root, path)).collect();
 
         let mut applied = Vec::new();
@@ -52,7 +55,7 @@ impl SystemdFile {
     }
 
     fn load(root: &Path, path: PathBuf) -> Option<Self> {
-        let drop_in_dir = format!("{}.d", path.file_name()?.display());
+        let drop_in_dir = Path::new(NETWORK_DIR).join(format!("{}.d", path.file_name()?.display()));
         let mut texts = Vec::new();
         texts.extend(read(&path));
         for drop_in in systemd_files(root, &drop_in_dir, "conf") {
@@ -66,20 +69,23 @@ impl SystemdFile {
         matches!(self.link_setting("Unmanaged"), Some("yes" | "true" | "on" | "1"))
     }
 
-    /// Returns the values of each key in the sections with this header.
+    /// Returns the values of each key in the sections with this header. systemd has hundreds of keys, so they
+    /// stay texts.
     fn settings(&self, header: &str) -> BTreeMap<&str, Vec<&str>> {
         let mut settings = BTreeMap::<_, Vec<_>>::new();
-        let mut section = "";
+        let mut is_in_section = false;
         for line in self.text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
             if line.starts_with('[') {
-                section = line;
+                is_in_section = line == header;
             }
-            if section != header {
+            if !is_in_section {
                 continue;
             }
             match line.split_once('=') {
                 // An empty value clears the earlier ones.
-                Some((key, "")) => drop(settings.remove(key.trim())),
+                Some((key, "")) => {
+                    settings.remove(key.trim());
+                }
                 Some((key, value)) => settings.entry(key.trim()).or_default().push(value.trim()),
                 None => {}
             }
@@ -134,12 +140,12 @@ fn is_selected(value: &str, lists: &[&str]) -> bool {
     !excluding.iter().any(has_value) && (including.is_empty() || including.iter().any(has_value))
 }
 
-/// Returns files below `systemd/network`, sorted by name. A file hides those with the same name in later
-/// directories.
-fn systemd_files(root: &Path, subdirectory: &str, extension: &str) -> Vec<PathBuf> {
+/// Returns the files in a subdirectory of all [`CONFIGURATION_DIRS`], sorted by name. A file hides those with
+/// the same name in later directories.
+fn systemd_files(root: &Path, subdirectory: &Path, extension: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for directory in CONFIGURATION_DIRS {
-        let directory = root.join(directory).join("systemd/network").join(subdirectory);
+        let directory = root.join(directory).join(subdirectory);
         files.extend(files_in(&directory, extension));
     }
     files.sort_by_key(|file| file.file_name().map(ToOwned::to_owned));

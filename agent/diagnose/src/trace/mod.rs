@@ -8,13 +8,14 @@
 
 mod firewalls;
 mod packet;
+mod sender;
 mod sockets;
 #[cfg(test)]
 mod tests;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +34,8 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 use weave_status::{StatusReceiver, complete_status};
 
 use self::packet::TestPacket;
+use self::sender::{Sender, sender};
 use self::sockets::{Receiver, protocol, send_from_node};
-use crate::check::own_address;
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;
@@ -62,15 +63,6 @@ pub struct Tracer {
     port_hash: RandomState,
     /// Locked while the firewalls are watched.
     watching: Arc<Mutex<()>>,
-}
-
-/// Where a test packet starts.
-#[derive(Debug, PartialEq, Eq)]
-enum Sender {
-    /// The node itself, with this IPv4 address in the overlay.
-    Node(IpAddr),
-    /// A pod with this IPv4 address and host interface.
-    Pod(IpAddr, String),
 }
 
 /// What came back for a test packet.
@@ -131,6 +123,7 @@ impl Tracer {
         let address = if request.to.is_ipv6() { status.node.ipv6_twin(ipv4) } else { Some(ipv4) };
         let address = address.ok_or_else(|| Failure::new(FailureCode::NotFound, NO_IPV6))?;
         let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
+        // `FIRST_SOURCE_PORT` is the highest bit, and the hash chooses the others.
         let [high, low, ..] = self.port_hash.hash_one((flow, address, request.to)).to_be_bytes();
         Ok(SocketAddr::new(address, FIRST_SOURCE_PORT | u16::from_be_bytes([high, low])))
     }
@@ -195,40 +188,4 @@ fn report(packet: &TestPacket, answered: Option<Answered>) -> TraceReport {
         translated,
         source: Some(packet.source),
     }
-}
-
-/// Returns the sender of a packet.
-///
-/// Another member must not use this node to reach addresses outside the overlay. So if `asker` is another
-/// peer, the destination must be in the overlay. If the sender is the node itself, the packet must also be a
-/// ping.
-fn sender(status: &Status, asker: PeerName, request: &TracePacket) -> Result<Sender, Failure> {
-    let refused = |message: &str| Err(Failure::new(FailureCode::Refused, message));
-    let ipam = status.ipam.as_ref();
-    let to = status.node.to_ipv4(request.to);
-    let is_inside = ipam.is_some_and(|ipam| {
-        // Pods with addresses of another IPAM plugin are outside the range.
-        ipam.range.contains(to) || ipam.allocations.iter().any(|allocation| allocation.address == to)
-    });
-    if asker != status.name && !is_inside {
-        return refused(
-            "for other nodes, its agent sends packets only to pods: run `weave trace` on that node",
-        );
-    }
-
-    let Some(address) = request.from.map(|from| status.node.to_ipv4(from)) else {
-        if asker != status.name && request.content != PacketContent::Ping {
-            return refused("for other nodes, its agent only pings: run `weave trace` on that node");
-        }
-        return Ok(Sender::Node(own_address(status)?.into()));
-    };
-
-    let pod = ipam.and_then(|ipam| ipam.allocations.iter().find(|allocation| allocation.address == address));
-    let Some(port) = pod.and_then(|pod| pod.host_interface.clone()) else {
-        return Err(Failure::new(
-            FailureCode::NotFound,
-            format!("its node has no pod with address {address}"),
-        ));
-    };
-    Ok(Sender::Pod(address, port))
 }

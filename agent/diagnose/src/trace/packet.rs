@@ -77,7 +77,6 @@ impl TestPacket {
     }
 
     /// Returns what a received IP packet says about this one. `None` if it belongs to something else.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all other messages belong to something else")]
     pub(super) fn answer(&self, packet: &[u8]) -> Option<TraceAnswer> {
         let packet = SlicedPacket::from_ip(packet).ok()?;
         let (source, receiver): (IpAddr, IpAddr) = match packet.net.as_ref()? {
@@ -89,41 +88,44 @@ impl TestPacket {
             return None;
         }
 
-        let reply_ports = (self.destination().port(), self.source.port());
-        // The destination *refuses* a packet to a closed port. Any other ICMP error *rejects* it.
         match (packet.transport?, self.content) {
-            (TransportSlice::Icmpv4(message), _) => match message.icmp_type() {
-                Icmpv4Type::EchoReply(reply) => self.answer_by_echo(source, reply.id),
-                Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Port) if source == self.to => {
-                    self.answer_by_error(message.payload(), TraceAnswer::Refused)
-                }
-                Icmpv4Type::DestinationUnreachable(_) | Icmpv4Type::TimeExceeded(_) => {
-                    self.answer_by_error(message.payload(), TraceAnswer::Rejected(source))
-                }
-                _ => None,
-            },
-            (TransportSlice::Icmpv6(message), _) => match message.icmp_type() {
-                Icmpv6Type::EchoReply(reply) => self.answer_by_echo(source, reply.id),
-                Icmpv6Type::DestinationUnreachable(DestUnreachableCode::Port) if source == self.to => {
-                    self.answer_by_error(message.payload(), TraceAnswer::Refused)
-                }
-                Icmpv6Type::DestinationUnreachable(_) | Icmpv6Type::TimeExceeded(_) => {
-                    self.answer_by_error(message.payload(), TraceAnswer::Rejected(source))
-                }
-                _ => None,
-            },
-            _ if source != self.to => None,
+            (TransportSlice::Icmpv4(message), _) => {
+                self.answer_by_icmp(source, IcmpMessage::from_v4(&message.icmp_type())?, message.payload())
+            }
+            (TransportSlice::Icmpv6(message), _) => {
+                self.answer_by_icmp(source, IcmpMessage::from_v6(&message.icmp_type())?, message.payload())
+            }
             (TransportSlice::Tcp(segment), PacketContent::Tcp(_))
-                if (segment.source_port(), segment.destination_port()) == reply_ports =>
+                if self
+                    .is_reply(SocketAddr::new(source, segment.source_port()), segment.destination_port()) =>
             {
                 Some(if segment.rst() { TraceAnswer::Refused } else { TraceAnswer::Accepted })
             }
             (TransportSlice::Udp(datagram), PacketContent::Udp(_))
-                if (datagram.source_port(), datagram.destination_port()) == reply_ports =>
+                if self.is_reply(
+                    SocketAddr::new(source, datagram.source_port()),
+                    datagram.destination_port(),
+                ) =>
             {
                 Some(TraceAnswer::Accepted)
             }
             _ => None,
+        }
+    }
+
+    /// Returns whether a segment or datagram comes from this packet's destination, and goes to its source port.
+    fn is_reply(&self, from: SocketAddr, to_port: u16) -> bool {
+        from == self.destination() && to_port == self.source.port()
+    }
+
+    /// Returns what an ICMP message from `source` says about this packet. The destination *refuses* a packet
+    /// to a closed port. Any other error *rejects* it.
+    fn answer_by_icmp(&self, source: IpAddr, message: IcmpMessage, payload: &[u8]) -> Option<TraceAnswer> {
+        match message {
+            IcmpMessage::EchoReply { identifier } => self.answer_by_echo(source, identifier),
+            IcmpMessage::PortUnreachable | IcmpMessage::OtherError if !self.is_quoted(payload) => None,
+            IcmpMessage::PortUnreachable if source == self.to => Some(TraceAnswer::Refused),
+            IcmpMessage::PortUnreachable | IcmpMessage::OtherError => Some(TraceAnswer::Rejected(source)),
         }
     }
 
@@ -132,11 +134,6 @@ impl TestPacket {
         let is_reply =
             self.content == PacketContent::Ping && source == self.to && identifier == self.source.port();
         if is_reply { Some(TraceAnswer::Accepted) } else { None }
-    }
-
-    /// Returns `answer` if the ICMP error with this quote is about this packet.
-    fn answer_by_error(&self, quote: &[u8], answer: TraceAnswer) -> Option<TraceAnswer> {
-        if self.is_quoted(quote) { Some(answer) } else { None }
     }
 
     /// Like [`Self::answer`], for what a raw socket for IPv6 receives: the content of a packet from `source`.
@@ -166,6 +163,38 @@ impl TestPacket {
         let at = if self.content == PacketContent::Ping { ECHO_IDENTIFIER_OFFSET } else { 0 };
         let port = quote.get(header_len + at..).and_then(|bytes| bytes.first_chunk());
         to == self.to && port.copied().map(u16::from_be_bytes) == Some(self.source.port())
+    }
+}
+
+/// The messages of ICMP and ICMPv6 that can answer a test packet.
+#[derive(Clone, Copy)]
+enum IcmpMessage {
+    EchoReply {
+        identifier: u16,
+    },
+    PortUnreachable,
+    /// The destination is unreachable for another reason, or the TTL has expired.
+    OtherError,
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other messages belong to something else")]
+impl IcmpMessage {
+    const fn from_v4(message: &Icmpv4Type) -> Option<Self> {
+        match message {
+            Icmpv4Type::EchoReply(reply) => Some(Self::EchoReply { identifier: reply.id }),
+            Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Port) => Some(Self::PortUnreachable),
+            Icmpv4Type::DestinationUnreachable(_) | Icmpv4Type::TimeExceeded(_) => Some(Self::OtherError),
+            _ => None,
+        }
+    }
+
+    const fn from_v6(message: &Icmpv6Type) -> Option<Self> {
+        match message {
+            Icmpv6Type::EchoReply(reply) => Some(Self::EchoReply { identifier: reply.id }),
+            Icmpv6Type::DestinationUnreachable(DestUnreachableCode::Port) => Some(Self::PortUnreachable),
+            Icmpv6Type::DestinationUnreachable(_) | Icmpv6Type::TimeExceeded(_) => Some(Self::OtherError),
+            _ => None,
+        }
     }
 }
 

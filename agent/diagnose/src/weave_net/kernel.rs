@@ -1,20 +1,25 @@
-//! Finds and removes the devices, Open vSwitch datapaths and ipsets of Weave Net over netlink.
+//! Finds and removes the devices of Weave Net over netlink.
 //!
 //! The *router* here is Weave Net's daemon. A *datapath* is a switch in the kernel, with which Weave Net
 //! forwarded packets. Some names are the same for both programs. This agent's bridge and ports differ by
 //! their device group.
 
+mod datapath;
+mod ipset;
+
 use std::collections::BTreeMap;
 use std::io;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
-use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
-use rustix::io::Errno;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use weave_kernel::Netlink;
 use weave_kernel::names::{BRIDGE_GROUP, PORT_GROUP};
-use weave_kernel::{Netlink, attributes, errno};
 use weave_nftables::Message;
 use weave_node::net::observe::{self, ObservedDevice, Shape};
 use weave_node::net::reset;
+
+use self::datapath::remove_datapath;
+
+pub(super) use self::ipset::{remove_set, sets};
 
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the
 /// bridge's MTU.
@@ -29,28 +34,6 @@ const POD_PORTS: &str = "vethwepl";
 const DATAPATH: &str = "datapath";
 /// The kind of the device of a datapath.
 const OPEN_VSWITCH: &str = "openvswitch";
-
-// These constants have their names from linux/netfilter/ipset/ip_set.h. The high byte of a command is the
-// subsystem.
-const NFNL_SUBSYS_IPSET: u16 = 6;
-const IPSET_CMD_DESTROY: u16 = NFNL_SUBSYS_IPSET << 8 | 3;
-const IPSET_CMD_LIST: u16 = NFNL_SUBSYS_IPSET << 8 | 7;
-const IPSET_ATTR_PROTOCOL: u16 = 1;
-const IPSET_ATTR_SETNAME: u16 = 2;
-/// All kernels since 2.6.39 support this version of the protocol.
-const IPSET_PROTOCOL_MIN: u8 = 6;
-
-// These are from linux/genetlink.h and linux/openvswitch.h.
-const GENL_ID_CTRL: u16 = 16;
-const CTRL_CMD_GETFAMILY: u8 = 3;
-/// The kernel's controller ignores the version of a request.
-const CTRL_VERSION: u8 = 1;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
-const OVS_DATAPATH_FAMILY: &str = "ovs_datapath";
-const OVS_DATAPATH_VERSION: u8 = 2;
-const OVS_DP_CMD_DEL: u8 = 2;
-const OVS_DP_ATTR_NAME: u16 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
@@ -144,72 +127,7 @@ pub(super) fn remove_device(device: &Device) -> io::Result<()> {
     reset::delete_device(&device.name, device.index).map_err(io::Error::other)
 }
 
-/// Removes a datapath and its device. Only Open vSwitch's netlink family can do that.
-fn remove_datapath(name: &str) -> io::Result<()> {
-    let socket = Netlink::open(NETLINK_GENERIC)?;
-    let family = open_vswitch_family(&socket)?;
-    let mut request =
-        generic_message(family, NLM_F_REQUEST | NLM_F_ACK, OVS_DP_CMD_DEL, OVS_DATAPATH_VERSION);
-    // Open vSwitch's header: the index of the device, or 0 if the name follows.
-    request.raw(&0_u32.to_ne_bytes());
-    request.text(OVS_DP_ATTR_NAME, name);
-    execute(&socket, request)
-}
-
-/// Returns the number of Open vSwitch's family. Generic netlink numbers its families at run time.
-fn open_vswitch_family(socket: &Netlink) -> io::Result<u16> {
-    let mut request = generic_message(GENL_ID_CTRL, NLM_F_REQUEST, CTRL_CMD_GETFAMILY, CTRL_VERSION);
-    request.text(CTRL_ATTR_FAMILY_NAME, OVS_DATAPATH_FAMILY);
-    let answer = socket.get(&request.finish())?;
-
-    let mut family = None;
-    attributes(answer.attributes(), |kind, value| {
-        if kind == CTRL_ATTR_FAMILY_ID {
-            family = value.try_into().ok().map(u16::from_ne_bytes);
-        }
-    });
-    family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))
-}
-
-/// Starts a message with a `struct genlmsghdr`, whose last two bytes are reserved.
-fn generic_message(family: u16, flags: u16, command: u8, version: u8) -> Message {
-    Message::with_header(family, flags, [command, version, 0, 0])
-}
-
-/// Returns the names of the ipsets of Weave Net.
-pub(super) fn sets() -> io::Result<Vec<String>> {
-    let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
-    request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
-    let answers = match Netlink::open(NETLINK_NETFILTER)?.dump(&request.finish()) {
-        Ok(answers) => answers,
-        // The kernel does not support ipsets.
-        Err(error) if matches!(errno(&error), Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT)) => {
-            return Ok(Vec::new());
-        }
-        Err(error) => return Err(error),
-    };
-
-    let mut names: Vec<String> = Vec::new();
-    for answer in answers {
-        attributes(answer.attributes(), |kind, value| {
-            let name = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
-            let is_legacy = name.starts_with("weave-") || name == "weaver-no-masq-local";
-            if kind == IPSET_ATTR_SETNAME && is_legacy && !names.contains(&name) {
-                names.push(name);
-            }
-        });
-    }
-    Ok(names)
-}
-
-/// Destroys an ipset. This fails while a rule or another set uses it.
-pub(super) fn remove_set(name: &str) -> io::Result<()> {
-    let mut request = Message::new(IPSET_CMD_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 0);
-    request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
-    request.text(IPSET_ATTR_SETNAME, name);
-    execute(&Netlink::open(NETLINK_NETFILTER)?, request)
-}
-
+/// Sends one request, and waits for the kernel's acknowledgement.
 fn execute(socket: &Netlink, request: Message) -> io::Result<()> {
     socket.requests(&[request.finish()])?.into_iter().collect()
 }

@@ -1,0 +1,52 @@
+//! This node's end of the paths that `weave check` tests, and the pings that it sends from there.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_proto::Ipv6Range;
+use weave_proto::ipv6::IPV6_MIN_MTU;
+
+use super::outcome::Pings;
+use super::ping::{self, Pinger, TestPacket};
+
+/// What all tests of a check have in common.
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) address: Ipv4Addr,
+    /// The largest packet that a pod of this node can send, in bytes.
+    pub(super) mtu: u32,
+    pub(super) packet: TestPacket,
+    pub(super) ipv6: Option<Ipv6Range>,
+    /// Where peers send the packets that test this node's firewall.
+    pub(super) unused_address: Option<Ipv4Addr>,
+}
+
+impl Source {
+    /// Sends a small packet, and then one of `size` bytes.
+    pub(super) async fn ping(
+        &self,
+        from: IpAddr,
+        to: IpAddr,
+        number: usize,
+        size: u32,
+    ) -> std::io::Result<Pings> {
+        let pinger = Pinger::open(from, to)?;
+        if !pinger.ping(&self.packet, number, ping::SMALL).await {
+            return Ok(Pings::AllLost);
+        }
+        Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
+    }
+
+    /// Pings with IPv6, if pods have it. Returns which packets are lost.
+    pub(super) async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
+        let range = self.ipv6?;
+        let size = size.max(IPV6_MIN_MTU);
+        let from = range.address(self.address)?;
+        let to = range.address(to)?;
+        match self.ping(from.into(), to.into(), number, size).await {
+            Ok(Pings::AllAnswered) => None,
+            Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
+            Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
+            Err(error) => Some(format!("cannot send: {error}")),
+        }
+    }
+}
