@@ -1,9 +1,14 @@
-//! Says at once if a command leaves a policy without the node or the container that it is about.
+//! Finds the network policies that refer to a node or a container.
+//!
+//! `weave policy apply`, `weave revoke` and `weave attach` use this to warn the operator if their change makes a
+//! policy miss its subject.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_policy::{ClusterState, Direction, HOST_NAME_LABEL, NODES_NAMESPACE, OlderAgentEffect, Peer};
+use weave_policy::{
+    ClusterState, Direction, HOST_NAME_LABEL, NODES_NAMESPACE, OlderAgentEffect, Peer, Policy,
+};
 use weave_proto::PeerName;
 use weave_proto::local::control::PodSelection;
 use weave_proto::text::abridged;
@@ -20,27 +25,47 @@ pub(crate) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String>
     let mut notes = BTreeSet::new();
     for policy in cluster.policies.values() {
         for peer in policy.peers() {
-            if let Peer::Nodes(selector) = peer
-                && !cluster.nodes.values().any(|node| node.is_selected_by(selector))
-            {
-                notes.insert(format!(
-                    "a rule of {policy} selects no node. The label {HOST_NAME_LABEL} needs a name exactly as in `weave nodes`. \
-                     If that node joins later, apply the policies again"
-                ));
-            }
-            if let Peer::Pods(selector) = peer
-                && selector.pods.0.iter().any(|requirement| requirement.key == HOST_NAME_LABEL)
-            {
-                notes.insert(format!(
-                    "a rule of {policy} looks for {HOST_NAME_LABEL} on containers. For nodes, select the namespace {NODES_NAMESPACE}: {MANUAL}"
-                ));
-            }
-            let Peer::Block(block) = peer else { continue };
-            for node in block.single_addresses().filter_map(|address| cluster.endpoint(address).node) {
-                let name = node.host_name();
-                notes.insert(format!("{policy} has the address of {name}, which can pass to another node. Select it by name: {MANUAL}"));
-            }
+            notes.extend(unmatched_node_note(cluster, policy, peer));
+            notes.extend(misplaced_label_note(policy, peer));
+            notes.extend(node_address_notes(cluster, policy, peer));
         }
+    }
+    notes
+}
+
+/// Returns a note if a rule selects nodes, but matches none.
+fn unmatched_node_note(cluster: &ClusterState, policy: &Policy, peer: &Peer) -> Option<String> {
+    let Peer::Nodes(selector) = peer else { return None };
+    if cluster.nodes.values().any(|node| node.is_selected_by(selector)) {
+        return None;
+    }
+    Some(format!(
+        "a rule of {policy} selects no node. The label {HOST_NAME_LABEL} needs a name exactly as in \
+         `weave nodes`. If that node joins later, apply the policies again"
+    ))
+}
+
+/// Returns a note if a rule selects containers by a label that only nodes have.
+fn misplaced_label_note(policy: &Policy, peer: &Peer) -> Option<String> {
+    let Peer::Pods(selector) = peer else { return None };
+    if selector.pods.0.iter().all(|requirement| requirement.key != HOST_NAME_LABEL) {
+        return None;
+    }
+    Some(format!(
+        "a rule of {policy} looks for {HOST_NAME_LABEL} on containers. For nodes, select the namespace \
+         {NODES_NAMESPACE}: {MANUAL}"
+    ))
+}
+
+/// Returns a note for each node that a rule selects by its address.
+fn node_address_notes(cluster: &ClusterState, policy: &Policy, peer: &Peer) -> Vec<String> {
+    let Peer::Block(block) = peer else { return Vec::new() };
+    let mut notes = Vec::new();
+    for node in block.single_addresses().filter_map(|address| cluster.endpoint(address).node) {
+        let name = node.host_name();
+        notes.push(format!(
+            "{policy} has the address of {name}, which can pass to another node. Select it by name: {MANUAL}"
+        ));
     }
     notes
 }
@@ -98,6 +123,7 @@ pub(crate) fn policies_at(agent: &AgentClient, addresses: &[IpAddr]) -> BTreeSet
     if addresses.is_empty() {
         return names;
     }
+    // An agent that enforces no policies refuses this request. Only a note depends on the answer.
     let Ok(objects) = agent.policies(PodSelection::Local) else { return names };
     for pod in addresses.iter().filter_map(|&address| objects.cluster.endpoint(address).pod) {
         for direction in [Direction::Ingress, Direction::Egress] {

@@ -37,7 +37,7 @@ pub(crate) fn gather(
     let nodes = select_nodes(&status, node)?;
     let show_progress = |done| terminal.progress(&format!("asked {done} of {} nodes", nodes.len()));
     let report = ask(agent, &nodes, filter, show_progress);
-    terminal.progress("");
+    terminal.clear_progress();
 
     let mut report = report?;
     if node.is_none() {

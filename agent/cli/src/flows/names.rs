@@ -16,29 +16,22 @@ use weave_status::peers::host_names;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
 
+/// How the IDs of the node's own addresses begin, such as `weave:expose`.
+const NODE_ID_PREFIX: &str = "weave:";
+
 /// Rewrites the names in `filter`, with the help of a report of all flows. Returns a sentence for each that
 /// is unknown or ambiguous.
 pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut FlowFilter) -> Vec<String> {
-    let ends = all.flows.iter().flat_map(|flow| [&*flow.key.source, &*flow.key.destination]);
-    let ends: BTreeSet<&End> = ends.filter(|end| **end != End::Many).collect();
+    let log = LogNames::new(resolver, all);
     let mut notes = Vec::new();
     if let Some(namespace) = &mut filter.namespace {
-        let running = containers::all(resolver.status)
-            .filter_map(|container| Some(container.identity.as_ref()?.namespace.as_str()));
-        let known: BTreeSet<_> = ends.iter().filter_map(|end| end.namespace()).chain(running).collect();
+        // The namespace of a project of Compose has hyphens in place of its underscores.
         *namespace = plain_name(namespace).replace('_', "-");
-        if namespace.contains(',') {
-            notes.push(format!("a filter takes one namespace, and not the list {namespace:?}"));
-        } else if !known.contains(namespace.as_str()) {
-            notes.push(format!(
-                "the flow log has no namespace {namespace:?}{}",
-                did_you_mean(namespace, known)
-            ));
-        }
+        notes.extend(log.unknown_namespace_note(namespace));
     }
 
     for text in filter.from.iter_mut().chain(&mut filter.to) {
-        match name_in_log(resolver, &ends, text) {
+        match log.find(text) {
             Ok(name) => *text = name,
             Err(error) => {
                 notes.push(error.to_string());
@@ -52,55 +45,114 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
     notes
 }
 
-/// Returns the name under which the log has the end that the operator means by `text`.
-fn name_in_log(resolver: &Resolver<'_>, ends: &BTreeSet<&End>, text: &str) -> CommandResult<String> {
-    let name = resolver.normalise(text);
-    let is_logged = |name: &String| ends.iter().any(|end| is_called(end, name));
-    if let Some(logged) = [text.to_owned(), name.clone(), plain_name(&name)].into_iter().find(is_logged) {
-        return Ok(logged);
-    }
-    if let Some(end) = ends.iter().find(|end| end.to_string().eq_ignore_ascii_case(&name)) {
-        return Ok(filter_text(end));
+/// The sources and destinations in the flow log, which are called its *ends*.
+struct LogNames<'a> {
+    resolver: &'a Resolver<'a>,
+    ends: BTreeSet<&'a End>,
+}
+
+impl<'a> LogNames<'a> {
+    fn new(resolver: &'a Resolver<'a>, all: &'a FlowReport) -> Self {
+        let ends = all.flows.iter().flat_map(|flow| [&*flow.key.source, &*flow.key.destination]);
+        Self { resolver, ends: ends.filter(|end| **end != End::Many).collect() }
     }
 
-    let workloads: BTreeSet<_> = ends.iter().filter_map(|end| end.workload()).collect();
-    let named = best_matches(workloads, |workload| {
-        match_names(without_kind(&name), &workload.namespace, &[&workload.name])
-    });
-    if let [only] = named[..] {
-        return Ok(format!("{}/{}", only.namespace, only.name));
+    fn contains(&self, name: &str) -> bool {
+        self.ends.iter().any(|end| is_called(end, name))
     }
 
-    if let Some(node) = resolver.node(text).ok().and_then(|peer| host_names(resolver.status).remove(&peer)) {
-        return Ok(format!("node {node}"));
+    /// Returns a note if neither the log nor a container of this node has the namespace.
+    fn unknown_namespace_note(&self, namespace: &str) -> Option<String> {
+        if namespace.contains(',') {
+            return Some(format!("a filter takes one namespace, and not the list {namespace:?}"));
+        }
+
+        let mut known: BTreeSet<&str> = self.ends.iter().filter_map(|end| end.namespace()).collect();
+        let identities =
+            containers::all(self.resolver.status).filter_map(|container| container.identity.as_ref());
+        known.extend(identities.map(|identity| identity.namespace.as_str()));
+        if known.contains(namespace) {
+            return None;
+        }
+        Some(format!("the flow log has no namespace {namespace:?}{}", did_you_mean(namespace, known)))
     }
 
-    let found = resolver.replicas(text)?;
-    // The node's own addresses are in the log as addresses.
-    if let Some(container) = found.iter().find(|replica| !replica.allocation.container.starts_with("weave:"))
-    {
-        if let Some(workload) = container.workload() {
+    /// Returns the name under which the log has the end that the operator means by `text`.
+    fn find(&self, text: &str) -> CommandResult<String> {
+        let name = self.resolver.normalise(text);
+        if let Some(end) = self.find_end(text, &name) {
+            return Ok(end);
+        }
+        if let Some(workload) = self.find_workload(&name) {
             return Ok(workload);
         }
-        // Without an identity, a container is in the log without a namespace.
-        let full_name = container.name();
-        let short_name = full_name.rsplit('/').next().map(str::to_owned);
-        return Ok(short_name.filter(is_logged).unwrap_or(full_name));
+        if let Some(node) = self.find_node(text) {
+            return Ok(node);
+        }
+        if let Some(container) = self.find_container(text)? {
+            return Ok(container);
+        }
+
+        if name.parse() == Ok(DNS_ADDRESS) {
+            return Err(CommandError::usage(format!(
+                "the flow log has the node in place of {DNS_ADDRESS}: use `--port 53`"
+            )));
+        }
+        if name.contains(',') {
+            return Err(CommandError::usage(format!("a filter takes one name, and not the list {text:?}")));
+        }
+        if name.parse::<IpAddr>().is_ok() || name.parse::<Cidr>().is_ok() {
+            return Ok(name);
+        }
+        let message = format!("nothing in the flow log or on a reachable node is called {text:?}");
+        Err(self.resolver.unknown_name_error(message, text, self.ends.iter().map(|end| filter_text(end))))
     }
 
-    if name.parse() == Ok(DNS_ADDRESS) {
-        return Err(CommandError::usage(format!(
-            "the flow log has the node in place of {DNS_ADDRESS}: use `--port 53`"
-        )));
+    /// Finds an end by any spelling of its name, or as `weave flows` prints it. `name` is the normalised `text`.
+    fn find_end(&self, text: &str, name: &str) -> Option<String> {
+        for spelling in [text, name, &plain_name(name)] {
+            if self.contains(spelling) {
+                return Some(spelling.to_owned());
+            }
+        }
+        let printed = self.ends.iter().find(|end| end.to_string().eq_ignore_ascii_case(name))?;
+        Some(filter_text(printed))
     }
-    if name.contains(',') {
-        return Err(CommandError::usage(format!("a filter takes one name, and not the list {text:?}")));
+
+    /// Finds the one workload of the log that matches the name best.
+    fn find_workload(&self, name: &str) -> Option<String> {
+        let workloads: BTreeSet<_> = self.ends.iter().filter_map(|end| end.workload()).collect();
+        let matches = best_matches(workloads, |workload| {
+            match_names(without_kind(name), &workload.namespace, &[&workload.name])
+        });
+        let [only] = matches[..] else { return None };
+        Some(format!("{}/{}", only.namespace, only.name))
     }
-    if name.parse::<IpAddr>().is_ok() || name.parse::<Cidr>().is_ok() {
-        return Ok(name);
+
+    fn find_node(&self, text: &str) -> Option<String> {
+        // A text that names no node can still name a container.
+        let peer = self.resolver.node(text).ok()?;
+        let host_name = host_names(self.resolver.status).remove(&peer)?;
+        Some(format!("node {host_name}"))
     }
-    let message = format!("nothing in the flow log or on a reachable node is called {text:?}");
-    Err(resolver.unknown_name_error(message, text, ends.iter().map(|end| filter_text(end))))
+
+    /// Finds a running container of any node, and returns the name of its workload if it has one.
+    fn find_container(&self, text: &str) -> CommandResult<Option<String>> {
+        let mut replicas = self.resolver.replicas(text)?;
+        // The node's own addresses are in the log as addresses.
+        replicas.retain(|replica| !replica.allocation.container.starts_with(NODE_ID_PREFIX));
+        let Some(container) = replicas.first() else { return Ok(None) };
+        if let Some(workload) = container.workload() {
+            return Ok(Some(workload));
+        }
+
+        // Without an identity, a container is in the log without a namespace.
+        let full_name = container.name();
+        match full_name.rsplit_once('/') {
+            Some((_, short_name)) if self.contains(short_name) => Ok(Some(short_name.to_owned())),
+            Some(_) | None => Ok(Some(full_name)),
+        }
+    }
 }
 
 /// Returns a text by which a filter selects this end.

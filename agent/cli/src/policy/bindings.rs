@@ -1,10 +1,13 @@
 //! Binds the host names in policies to members, so that no later node gets their access by taking a name.
+//!
+//! A policy can select a node by its host name, but each node chooses that name itself. So `weave policy apply`
+//! adds a manifest with the *bindings*. It is a Namespace with one label per member: `PEER: HOST-NAME`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use weave_manifests::Manifests;
-use weave_policy::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, PEER_LABEL, Policy};
+use weave_policy::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, Labels, PEER_LABEL, Policy};
 use weave_proto::PeerName;
 use weave_proto::local::status::Status;
 use weave_proto::peer::members::PolicyBundle;
@@ -12,6 +15,7 @@ use weave_status::peers::member_names;
 
 use crate::error::{CommandError, CommandResult};
 
+/// The name of the bindings' manifest in the bundle.
 const FILE: &str = "_weave-node-names.json";
 
 /// The manifest in [`FILE`].
@@ -41,37 +45,13 @@ pub(super) fn add(
         return Ok(());
     }
 
-    let earlier = applied
-        .and_then(|applied| {
-            Manifests::parse_all(&applied.files).cluster.namespaces.remove(BINDINGS_NAMESPACE)
-        })
-        .unwrap_or_default();
-    let mut members = BTreeMap::new();
-    for member in status.membership.iter().flat_map(|membership| &membership.members) {
-        members.insert(label_value(member.name), member.nickname.to_string());
-    }
-
+    let earlier = applied.and_then(bindings_in).unwrap_or_default();
     let mut bindings = BTreeMap::new();
-    let labels = manifests.policies.values().flat_map(Policy::node_labels);
-    for (_, name) in labels.filter(|&(key, _)| key == HOST_NAME_LABEL) {
-        // A name stays with the member to which it was bound. Otherwise it goes to the member that has it.
-        let mut peers =
-            Vec::from_iter(members.keys().filter(|peer| earlier.get(peer) == Some(name)).cloned());
-        if peers.is_empty() {
-            peers.extend(members.keys().filter(|&peer| members[peer] == name).cloned());
-        }
-
-        match peers.as_slice() {
-            [] => refuse_self_chosen_name(name, status)?,
-            [peer] => {
-                bindings.insert(peer.clone(), name);
-            }
-            several => {
-                return Err(CommandError::usage(format!(
-                    "several nodes are called {name}: select one by the label {PEER_LABEL}, which is {}",
-                    several.join(" or ")
-                )));
-            }
+    for (key, name) in manifests.policies.values().flat_map(Policy::node_labels) {
+        if key == HOST_NAME_LABEL
+            && let Some(peer) = member_called(name, &earlier, status)?
+        {
+            bindings.insert(peer, name);
         }
     }
 
@@ -81,6 +61,40 @@ pub(super) fn add(
         bundle.files.insert(FILE.to_owned(), serde_json::to_string(&namespace)?);
     }
     Ok(())
+}
+
+fn bindings_in(bundle: &PolicyBundle) -> Option<Labels> {
+    Manifests::parse_all(&bundle.files).cluster.namespaces.remove(BINDINGS_NAMESPACE)
+}
+
+/// Returns the member to which a host name is to be bound, in the form of a label. `None` if no member has it.
+///
+/// A name stays with the member to which it was bound `earlier`. Otherwise it goes to the member that was
+/// admitted with it.
+fn member_called(name: &str, earlier: &Labels, status: &Status) -> CommandResult<Option<String>> {
+    let mut bound = BTreeSet::new();
+    let mut admitted = BTreeSet::new();
+    for member in status.membership.iter().flat_map(|membership| &membership.members) {
+        let peer = label_value(member.name);
+        if earlier.get(&peer) == Some(name) {
+            bound.insert(peer);
+        } else if member.nickname.to_string() == name {
+            admitted.insert(peer);
+        }
+    }
+
+    let candidates = Vec::from_iter(if bound.is_empty() { admitted } else { bound });
+    match candidates.as_slice() {
+        [] => {
+            refuse_self_chosen_name(name, status)?;
+            Ok(None)
+        }
+        [peer] => Ok(Some(peer.clone())),
+        several => Err(CommandError::usage(format!(
+            "several nodes are called {name}: select one by the label {PEER_LABEL}, which is {}",
+            several.join(" or ")
+        ))),
+    }
 }
 
 /// Fails if a member has taken `name` since its admission, which any node can do.
@@ -95,6 +109,7 @@ fn refuse_self_chosen_name(name: &str, status: &Status) -> CommandResult {
     )))
 }
 
+/// Returns a peer's name without its colons, which Kubernetes forbids in labels.
 fn label_value(peer: PeerName) -> String {
     peer.to_string().replace(':', "-")
 }

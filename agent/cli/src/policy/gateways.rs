@@ -8,6 +8,7 @@ use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::text::abridged;
 use weave_settings::table::NO_GATEWAY;
+use weave_settings::values::parse_switch;
 
 use super::ends::{Objects, is_kubernetes};
 use super::question::Question;
@@ -57,10 +58,10 @@ pub(super) fn routing(resolver: &Resolver<'_>, via: &str) -> CommandResult<Routi
         Ok(settings) => settings,
         Err(reason) => return Ok(Routing::Unknown { reason }),
     };
-    match settings.get(NO_GATEWAY.name) {
-        Some(setting) if setting.decision.chosen.value == "true" => Ok(Routing::Closed),
-        Some(_) | None => Ok(Routing::Gateway),
-    }
+    // An agent without the setting is always a gateway.
+    let Some(no_gateway) = settings.get(NO_GATEWAY.name) else { return Ok(Routing::Gateway) };
+    let is_closed = parse_switch(&no_gateway.decision.chosen.value) == Ok(true);
+    Ok(if is_closed { Routing::Closed } else { Routing::Gateway })
 }
 
 /// Returns whether the destination's policies see the address `entry` in place of the client's.

@@ -1,6 +1,9 @@
 //! Finds the containers that any policy isolates, because their labels are unknown.
 
+use std::collections::BTreeMap;
+
 use weave_policy::ClusterState;
+use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
@@ -17,42 +20,15 @@ use crate::terminal::Terminal;
 /// The most containers or nodes that a note names.
 const MAX_NAMED: usize = 20;
 
-/// Names these containers on all members, and the members that have not answered. Returns whether there are
-/// such containers. Fails if an older agent would read the manifests as allowing more.
+/// Prints the isolated containers of all members, and the members that have not answered. Returns whether
+/// there are such containers. Fails if an older agent would read the manifests as allowing more.
 pub(super) fn report(
     agent: &AgentClient,
     status: &Status,
     manifests: &ClusterState,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<bool> {
-    let mut unchecked = member_names(status);
-    let mut isolated = Vec::new();
-    let mut older_agents = Vec::new();
-
-    let peers = Vec::from_iter(reachable_peers(status));
-    let query = PeerQuery {
-        peers,
-        query: Query::Status { brief: false },
-        timeout: NODE_TIMEOUT,
-        parallel: MAX_PARALLEL,
-    };
-    agent.ask(query, |PeerAnswer { peer, result }| {
-        let Ok(Ok(Status { ipam: Some(ipam), nickname, version, .. })) = result.map(serde_json::from_value)
-        else {
-            return;
-        };
-        unchecked.remove(&peer);
-        if weave_policy::ignores_node_labels(&version) {
-            older_agents.push(nickname.to_string());
-        }
-        for allocation in &ipam.allocations {
-            if allocation.host_interface.is_some() && allocation.identity.is_none() {
-                let name = label(allocation).unwrap_or_else(|| short_id(allocation));
-                isolated.push(format!("{name} on {nickname}"));
-            }
-        }
-    })?;
-
+    let MemberReports { isolated, older_agents, unchecked } = MemberReports::request(agent, status)?;
     let unchecked: Vec<_> = unchecked.into_values().collect();
     terminal.print_notes(check_older_agents(manifests, &older_agents, &unchecked)?);
     if !isolated.is_empty() {
@@ -69,4 +45,55 @@ pub(super) fn report(
         )]);
     }
     Ok(!isolated.is_empty())
+}
+
+/// What the members have reported about their containers.
+struct MemberReports {
+    /// The containers with unknown labels, each with its node.
+    isolated: Vec<String>,
+    /// The host names of the nodes whose agents ignore the labels of nodes.
+    older_agents: Vec<String>,
+    /// The members that have sent no list of containers, with their host names.
+    unchecked: BTreeMap<PeerName, String>,
+}
+
+impl MemberReports {
+    /// Asks all reachable nodes for their status.
+    fn request(agent: &AgentClient, status: &Status) -> CommandResult<Self> {
+        let mut reports =
+            Self { isolated: Vec::new(), older_agents: Vec::new(), unchecked: member_names(status) };
+        let query = PeerQuery {
+            peers: Vec::from_iter(reachable_peers(status)),
+            query: Query::Status { brief: false },
+            timeout: NODE_TIMEOUT,
+            parallel: MAX_PARALLEL,
+        };
+        agent.ask(query, |PeerAnswer { peer, result }| {
+            // A member without a readable answer stays unchecked.
+            if let Ok(json) = result
+                && let Ok(reported) = serde_json::from_value::<Status>(json)
+            {
+                reports.add(peer, &reported);
+            }
+        })?;
+        Ok(reports)
+    }
+
+    fn add(&mut self, peer: PeerName, reported: &Status) {
+        let Some(ipam) = &reported.ipam else { return };
+        let nickname = &reported.nickname;
+        self.unchecked.remove(&peer);
+        if weave_policy::ignores_node_labels(&reported.version) {
+            self.older_agents.push(nickname.to_string());
+        }
+
+        for allocation in &ipam.allocations {
+            // The node's own addresses have no interface on the host.
+            let is_container = allocation.host_interface.is_some();
+            if is_container && allocation.identity.is_none() {
+                let name = label(allocation).unwrap_or_else(|| short_id(allocation));
+                self.isolated.push(format!("{name} on {nickname}"));
+            }
+        }
+    }
 }

@@ -1,4 +1,7 @@
 //! Translates the names that the operator writes to those by which the agent's policies know containers.
+//!
+//! The policies know a container as `NAMESPACE/NAME`, and by its address. The operator can also write its ID or
+//! one of its DNS names. Only the [`Resolver`] finds these.
 
 use std::net::IpAddr;
 
@@ -31,7 +34,8 @@ pub(super) fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandRe
 
     let cluster = request_named(resolver.agent, &[&name])?.cluster;
     // In Kubernetes, the policies know all names with a dot or a namespace.
-    let is_known_form = is_kubernetes(&cluster) && name.contains(['.', '/']) && !name.starts_with('/');
+    let is_path = name.starts_with('/');
+    let is_known_form = is_kubernetes(&cluster) && name.contains(['.', '/']) && !is_path;
     if is_known_form || cluster.policies.is_empty() || !named_pods(&cluster, &name)?.is_empty() {
         return Ok(name);
     }
@@ -50,7 +54,9 @@ pub(super) fn destination_in_policies(
 ) -> CommandResult<String> {
     let name = resolver.normalise(text);
     let cluster = request_named(resolver.agent, &[from])?.cluster;
-    if is_kubernetes(&cluster) || cluster.policies.is_empty() || name.contains(['/', '.', ':']) {
+    // A short name has no namespace and no domain, and is no address.
+    let is_short = !name.contains(['/', '.', ':']);
+    if !is_short || is_kubernetes(&cluster) || cluster.policies.is_empty() {
         return name_in_policies(resolver, text);
     }
 
@@ -60,7 +66,7 @@ pub(super) fn destination_in_policies(
         return Ok(own);
     }
 
-    // This fails if only another project has the service.
+    // This returns an error if only another project of Compose has a service of that name.
     if let Some(&address) = sender.addresses.first()
         && let Some(found) = resolver.replicas_for(address, text)?.first()
     {

@@ -1,24 +1,26 @@
 //! `weave status policy`: shows which policies apply to the pods of this node, or what they allow for one
 //! pod.
 
+mod json;
+mod text;
+
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use weave_policy::{ClusterState, Direction, DomainName, Labels, ObjectName, Pod, Resolution};
+use weave_policy::{ClusterState, Direction, ObjectName, Pod};
 use weave_proto::local::control::PodSelection;
-use weave_proto::local::status::{DeniedPackets, PolicyStatus, Status};
-use weave_status::answers::policies::{Connectivity, PolicyObjects, connectivity};
+use weave_proto::local::status::Status;
+use weave_status::answers::policies::{PolicyObjects, connectivity};
 use weave_status::containers::split_name;
-use weave_status::render::{self, Table};
 
+use self::json::{node_document, pod_document};
+use self::text::{node_text, pod_text};
 use super::domains::resolutions_text;
 use super::lookup::{NO_POLICIES, pod_name};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
-use crate::screen::{Screen, lay_out};
 use crate::terminal::{JsonArgs, Terminal};
 
 /// Shows which policies apply to the pods of this node, or who may connect to one pod and to whom it may
@@ -70,12 +72,10 @@ fn show_pod(
     }
     let pod = cluster.pods.get(name).ok_or_else(|| CommandError::usage(format!("{name} has just ended")))?;
     let connectivity = from_agent.unwrap_or_else(|| connectivity(&cluster, pod));
-    let resolutions = resolved.get(name);
+    let resolutions = resolved.get(name).map(Vec::as_slice);
 
     if output.json {
-        let mut document = pod_document(&cluster, pod, connectivity);
-        document.resolved = resolutions.map(|all| all.iter().map(ResolvedName::from).collect());
-        return terminal.print_json(&document);
+        return terminal.print_json(&pod_document(&cluster, pod, connectivity, resolutions));
     }
 
     let mut text = if cluster.policies.is_empty() {
@@ -108,111 +108,12 @@ fn add_bare_pod(cluster: &mut ClusterState, full_name: &str) {
     cluster.pods.entry(pod.object_name()).or_insert_with(|| pod.into());
 }
 
-/// The JSON document for all pods of this node. In all documents, the order of the fields is that of the
-/// released output.
-#[derive(Serialize)]
-struct NodeDocument {
-    /// Present, and true, if there are no policies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    allowed: Option<bool>,
-    denied: Vec<DeniedEntry>,
-    pods: Vec<PodPolicies>,
-}
-
-#[derive(Serialize)]
-struct DeniedEntry {
-    direction: String,
-    packets: u64,
-    policy: String,
-    port: u16,
-    protocol: String,
-}
-
-impl From<DeniedPackets> for DeniedEntry {
-    fn from(DeniedPackets { direction, packets, policy, port, protocol }: DeniedPackets) -> Self {
-        Self { direction, packets, policy, port, protocol }
-    }
-}
-
+/// The names of the policies that apply to a pod.
 #[derive(Serialize)]
 struct PodPolicies {
     egress: Vec<String>,
     ingress: Vec<String>,
     pod: ObjectName,
-}
-
-/// The JSON document for one pod.
-#[derive(Serialize)]
-struct PodDocument<'a> {
-    /// Present, and true, if there are no policies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    allowed: Option<bool>,
-    egress: Vec<String>,
-    from: Vec<AllowedSource>,
-    ingress: Vec<String>,
-    labels: &'a Labels,
-    pod: ObjectName,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    resolved: Option<Vec<ResolvedName<'a>>>,
-    to: Vec<AllowedDestination>,
-}
-
-#[derive(Serialize)]
-struct AllowedSource {
-    conn: String,
-    src: String,
-}
-
-#[derive(Serialize)]
-struct AllowedDestination {
-    conn: String,
-    dst: String,
-}
-
-#[derive(Serialize)]
-struct ResolvedName<'a> {
-    address: IpAddr,
-    expires: u64,
-    name: &'a DomainName,
-}
-
-impl<'a> From<&'a Resolution> for ResolvedName<'a> {
-    fn from(resolution: &'a Resolution) -> Self {
-        Self { address: resolution.address, expires: resolution.expires, name: &resolution.name }
-    }
-}
-
-fn allowed_field(cluster: &ClusterState) -> Option<bool> {
-    if cluster.policies.is_empty() { Some(true) } else { None }
-}
-
-fn node_document(cluster: &ClusterState, status: &Status) -> NodeDocument {
-    let PolicyStatus { denied, .. } = status.node.policies.clone().unwrap_or_default();
-    NodeDocument {
-        allowed: allowed_field(cluster),
-        denied: denied.into_iter().map(DeniedEntry::from).collect(),
-        pods: local_pods(cluster, status).map(|pod| pod_policies(cluster, pod)).collect(),
-    }
-}
-
-fn pod_document<'a>(
-    cluster: &ClusterState,
-    pod: &'a Pod,
-    Connectivity { sources, destinations }: Connectivity,
-) -> PodDocument<'a> {
-    PodDocument {
-        allowed: allowed_field(cluster),
-        egress: policy_names(cluster, pod, Direction::Egress),
-        from: sources.into_iter().map(|end| AllowedSource { conn: end.ports, src: end.name }).collect(),
-        ingress: policy_names(cluster, pod, Direction::Ingress),
-        labels: &pod.labels,
-        pod: pod.object_name(),
-        resolved: None,
-        to: destinations
-            .into_iter()
-            .map(|end| AllowedDestination { conn: end.ports, dst: end.name })
-            .collect(),
-    }
 }
 
 /// Returns the pods to which this node's agent has given an address. Without Kubernetes, only the address
@@ -238,70 +139,4 @@ fn pod_policies(cluster: &ClusterState, pod: &Pod) -> PodPolicies {
         ingress: policy_names(cluster, pod, Direction::Ingress),
         pod: pod.object_name(),
     }
-}
-
-fn node_text(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> String {
-    let pods: Vec<_> = local_pods(cluster, status).map(|pod| pod_policies(cluster, pod)).collect();
-    // The figures in the status can be older than the table.
-    let count = cluster.policies.len();
-    let selected = pods.iter().filter(|pod| !pod.ingress.is_empty() || !pod.egress.is_empty()).count();
-    let mut out = format!(
-        "{count} network policies. They apply to {selected} of the {} pods of this node.\n",
-        status.node.pods
-    );
-
-    let mut table = Table::default();
-    table.row(["POD", "CONNECTIONS TO IT", "CONNECTIONS FROM IT"].map(str::to_owned));
-    for PodPolicies { pod, ingress, egress } in pods {
-        table.row([pod.to_string(), policies_cell(&ingress), policies_cell(&egress)]);
-    }
-    out += &format!("\n{}", lay_out(&table, screen));
-
-    let PolicyStatus { denied, .. } = status.node.policies.clone().unwrap_or_default();
-    if !denied.is_empty() {
-        out += &format!("\n{}", lay_out(&denied_table(denied), screen));
-    }
-    out
-}
-
-fn policies_cell(names: &[String]) -> String {
-    if names.is_empty() { "all allowed".to_owned() } else { names.join(", ") }
-}
-
-fn denied_table(denied: Vec<DeniedPackets>) -> Table {
-    let mut table = Table::default();
-    table.row(["DENIED PACKETS", "DIRECTION", "PORT", "BY"].map(str::to_owned));
-    for DeniedPackets { direction, packets, policy, port, protocol } in denied {
-        // Some protocols have no ports.
-        let port = if port == 0 { protocol } else { format!("{protocol} {port}") };
-        table.row([packets.to_string(), direction, port, policy]);
-    }
-    table
-}
-
-fn pod_text(
-    cluster: &ClusterState,
-    pod: &Pod,
-    Connectivity { sources, destinations }: Connectivity,
-) -> String {
-    let mut out = String::new();
-    let ends = [
-        (Direction::Ingress, "Connections to", sources),
-        (Direction::Egress, "Connections from", destinations),
-    ];
-    for (direction, title, peers) in ends {
-        let names = policy_names(cluster, pod, direction);
-        let by = if names.is_empty() { "no policy applies".to_owned() } else { names.join(", ") };
-        out += &format!("{title} {} ({by}):\n", pod.object_name());
-        let mut table = Table::default();
-        for peer in &peers {
-            table.row([format!("  {}", peer.name), peer.ports.clone()]);
-        }
-        if peers.is_empty() {
-            out += "  none\n";
-        } else {
-            out += &table.to_string();
-        }
-    }
-    render::clean_lines(&out) + "\n"
 }
