@@ -1,25 +1,25 @@
 //! The list of commands, and the parser of the command line. Each command has its options and help texts in
 //! its own module.
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
+mod environment;
+
 use std::path::PathBuf;
 
-use clap::error::{ContextKind, ContextValue};
-use clap::{Arg, Args, Command, CommandFactory, Parser, Subcommand};
-use weave_os::text::trim;
-use weave_settings::values::{list_items, parse_switch};
+use clap::{Args, Command, CommandFactory, Parser, Subcommand};
+use weave_settings::values::parse_switch;
 use weave_settings::{DEFAULT_RUN_DIR, Settings};
 
 use super::change_secret::ChangeSecretArgs;
 use super::members::{admin, invite, lock, revoke};
 use super::policy::PolicyAction;
-use super::service_settings::{self, ServiceSettings};
+use super::service_settings::ServiceSettings;
 use super::terminal::JsonArgs;
 use super::{
     attach, check, cni_files, completion, dns, doctor, expose, flows, help, migrate, nodes, peers, prime, ps,
     report, reset, status, stop, trace, ui, values, weave_net,
 };
+
+pub(crate) use self::environment::{variable_note, variables, with_extra};
 
 /// The whole command line.
 #[derive(Debug, Clone, PartialEq, Eq, Parser)]
@@ -212,8 +212,8 @@ pub(super) enum Action {
     /// Add or remove the entry of --host-dns in /etc/resolv.conf, for the units of systemd
     #[command(hide = true)]
     ResolvConf {
-        #[arg(hide = true, value_parser = ["add", "remove"])]
-        change: String,
+        #[arg(hide = true)]
+        change: dns::ResolvConfChange,
     },
 
     /// Rotate the mesh secret in Kubernetes. An interrupted rotation continues when you repeat the command
@@ -247,63 +247,6 @@ pub(super) fn command() -> Command {
 /// Returns the commands with their whole help, and without the defaults from this machine's settings file.
 pub(super) fn built_in_command() -> Command {
     CommandLine::command()
-}
-
-/// Returns the global options, and the arguments of each command.
-fn all_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments))
-}
-
-/// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes
-/// as arguments.
-pub(crate) fn variables() -> BTreeSet<String> {
-    let command = CommandLine::command();
-    let arguments = all_arguments(&command);
-    let names = arguments.filter_map(Arg::get_env).map(|name| name.to_string_lossy().into_owned());
-    names.chain(["EXTRA_ARGS", "WEAVE_PEERS"].map(str::to_owned)).collect()
-}
-
-/// Appends the words of EXTRA_ARGS to `weave launch --kubernetes`, as Weave Net's manifests expect. Quotes
-/// work as in a shell. Without them, the second word of a password would count as a peer, and be logged.
-/// Returns `None` if a quote is not closed.
-pub(crate) fn with_extra(mut words: Vec<OsString>, extra: &str) -> Option<Vec<OsString>> {
-    let has = |wanted: &str| words.iter().skip(1).any(|word| word == wanted);
-    if has("launch") && has("--kubernetes") {
-        words.extend(shlex::split(&trim(extra).replace("\r\n", "\n"))?.into_iter().map(OsString::from));
-    }
-    Some(words)
-}
-
-/// Returns a note for an invalid value that comes from an environment variable.
-pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
-    let (Some(ContextValue::String(flag)), Some(ContextValue::String(value))) =
-        (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
-    else {
-        return None;
-    };
-
-    let flag = flag.split(' ').next()?.strip_prefix("--")?;
-    let command = command();
-    let arguments = all_arguments(&command);
-    let options: Vec<_> = arguments.filter(|arg| arg.get_long() == Some(flag)).collect();
-    let name = options.iter().find_map(|arg| arg.get_env())?;
-
-    // The built-in defaults are valid. So an invalid default comes from the settings file of the systemd
-    // unit.
-    if options.iter().flat_map(|arg| arg.get_default_values()).any(|default| default == value) {
-        return Some(format!(
-            "the value comes from {} in {}",
-            name.to_string_lossy(),
-            service_settings::FILE
-        ));
-    }
-
-    let found = std::env::var_os(name)?.to_string_lossy().into_owned();
-    let is_from_there = found == *value || list_items(&found).any(|item| item == value);
-    if !is_from_there {
-        return None;
-    }
-    Some(format!("the value comes from the environment variable {}", name.to_string_lossy()))
 }
 
 const ABOUT: &str = "An overlay network and CNI plugin for containers";

@@ -23,18 +23,23 @@ pub(crate) trait Backend {
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem>;
 
     /// Returns the number of containers that have an interface of weave.
-    fn attached_containers(&self) -> usize {
-        0
-    }
+    fn attached_containers(&self) -> usize;
 
-    /// Finds what Weave Net left, and removes it if `remove` is set. Continues after failures.
+    /// Finds what Weave Net left, and lists or removes it. Continues after failures.
     ///
     /// # Errors
     /// Returns an error if the search fails. Then nothing was removed.
-    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>>;
+    fn weave_net(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>>;
 
     /// Examines this node.
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;
+}
+
+/// What to do with the objects that Weave Net left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeftoverAction {
+    List,
+    Remove,
 }
 
 /// The agent's directories, and the names of its devices.

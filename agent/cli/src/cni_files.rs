@@ -4,13 +4,15 @@
 //! same node. With the usual names, weave replaces Weave Net, and the installation removes Weave Net's
 //! plugins and network file.
 
+mod drivers;
+mod network;
+
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::{ArgAction, Args};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
-use serde_json::Value;
 use weave_cni_server::Paths;
 use weave_cni_server::conflist::{self, ChainedPlugin, Conflist};
 use weave_diagnose::{doctor, weave_net};
@@ -19,6 +21,8 @@ use weave_proto::names;
 use weave_settings::DEFAULT_DATA_DIR;
 use weave_settings::values::parse_switch;
 
+use self::drivers::install_drivers;
+use self::network::{install_network, remove_legacy_network};
 use super::backend::ResetItem;
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
@@ -28,8 +32,6 @@ use super::terminal::Terminal;
 
 /// The name under which the same program is installed as an IPAM plugin for other networks.
 const IPAM_PLUGIN: &str = "weave-ipam";
-/// Weave Net's network file. It sorts before ours, so the container runtime would use it instead.
-const WEAVE_NET_CONFLIST: &str = "10-weave.conf";
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct SetupCniArgs {
@@ -169,25 +171,6 @@ fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Te
     Ok(())
 }
 
-/// Installs the network drivers of the container runtimes that the node has.
-fn install_drivers(
-    args: &SetupCniArgs,
-    names: &Names,
-    run_dir: &Path,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult {
-    let SetupCniArgs { dirs, netavark, docker, .. } = args;
-    if netavark.needs_driver() {
-        let result = netavark.install(&dirs.bin_dir.join(names.plugin));
-        report_driver("podman", &netavark.driver(), result, netavark.netavark_dir.is_some(), terminal)?;
-    }
-    if docker.needs_driver() {
-        let result = docker.install(run_dir);
-        report_driver("Docker", &docker.file(), result, docker.docker_plugin_dir.is_some(), terminal)?;
-    }
-    Ok(())
-}
-
 /// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying
 /// weave's manifest replaces Weave Net node by node. The error stops that rollout. Kubernetes has already
 /// ended Weave Net's router on this node.
@@ -215,94 +198,10 @@ fn ensure_writable(dir: &Path) -> CommandResult {
     Ok(())
 }
 
-/// Prints the `result` of installing a runtime's network driver. The network for CNI works without a driver.
-/// So a failure is an error only if the driver `is_requested` by an option.
-fn report_driver(
-    runtime: &str,
-    path: &Path,
-    result: io::Result<()>,
-    is_requested: bool,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult {
-    match result.map_err(failed_to(&format!("install {runtime}'s network driver"), path)) {
-        Ok(()) => writeln!(terminal.out, "installed {}, a network driver for {runtime}", path.display())?,
-        Err(error) if is_requested => return Err(error),
-        Err(error) => writeln!(terminal.err, "note: {error}")?,
-    }
-    Ok(())
-}
-
-/// How the network file on the node compares with the desired one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NetworkFile {
-    Missing,
-    UpToDate,
-    /// An earlier `weave setup-cni` or Weave Net has written it.
-    Outdated,
-    /// The operator has changed it.
-    Edited,
-}
-
-impl NetworkFile {
-    fn examine(path: &Path, desired: &Conflist) -> io::Result<Self> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::Missing),
-            Err(error) => return Err(error),
-        };
-        // Neither program writes invalid JSON.
-        let Ok(found) = serde_json::from_slice::<Value>(&bytes) else { return Ok(Self::Edited) };
-        Ok(if found == desired.render() {
-            Self::UpToDate
-        } else if desired.is_earlier(&found) || weave_net::is_stock_network(&found) {
-            Self::Outdated
-        } else {
-            Self::Edited
-        })
-    }
-}
-
-/// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the
-/// file exists.
-fn install_network(network: &Conflist, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
-    let names = network.paths.names;
-    remove_legacy_network(names, conf_dir, terminal)?;
-    let path = conflist::path(names, conf_dir);
-    match NetworkFile::examine(&path, network).map_err(failed_to("read the network", &path))? {
-        NetworkFile::UpToDate => writeln!(terminal.out, "{} is up to date", path.display())?,
-        NetworkFile::Edited => writeln!(
-            terminal.out,
-            "{} was changed by hand and stays as it is. To replace it, remove it and run this command again",
-            path.display()
-        )?,
-        file @ (NetworkFile::Missing | NetworkFile::Outdated) => {
-            network.install(conf_dir).map_err(failed_to("write the network", &path))?;
-            let done = if file == NetworkFile::Missing { "installed" } else { "updated" };
-            writeln!(terminal.out, "{done} {}", path.display())?;
-        }
-    }
-
-    if let Some(hidden) = conflist::hidden_by(names, conf_dir) {
-        writeln!(terminal.err, "note: {hidden}")?;
-    }
-    Ok(())
-}
-
 fn remove_legacy_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
     for old in weave_net::programs(bin_dir) {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
         writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
-    }
-    Ok(())
-}
-
-fn remove_legacy_network(names: &Names, conf_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
-    let old = conf_dir.join(WEAVE_NET_CONFLIST);
-    if conflist::uses_shim(names, &old) {
-        fs::remove_file(&old).map_err(failed_to("remove Weave Net's network", &old))?;
-        let old = old.display();
-        let ours = conflist::FILE;
-        writeln!(terminal.out, "removed {old}, which would be used instead of {ours}")?;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! `weave completion SHELL -- WORDS`, which prints the nodes, containers or settings that complete the last
 //! word.
 
+mod subject;
 #[cfg(test)]
 mod tests;
 
@@ -11,13 +12,14 @@ use std::collections::BTreeSet;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use clap::{Arg, Args, Command};
+use clap::{Args, Command};
 use clap_complete::Shell;
 use weave_proto::local::status::Status;
 use weave_settings::table::TABLE;
 use weave_status::containers;
 use weave_status::peers::{host_names, member_names};
 
+use self::subject::{Subject, subject};
 use crate::client::AgentClient;
 use crate::error::CommandResult;
 use crate::terminal::Terminal;
@@ -40,16 +42,6 @@ Print a completion script for a shell. In bash, zsh and fish, it also completes 
 names of nodes and of this node's containers. For example:
 
   weave completion bash > /etc/bash_completion.d/weave";
-
-/// What an argument names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Subject {
-    Node,
-    Container,
-    /// A node or a container.
-    Endpoint,
-    Setting,
-}
 
 pub(super) fn run(
     agent: &AgentClient,
@@ -94,65 +86,6 @@ fn script(shell: Shell, parser: &mut Command) -> String {
     }
 }
 
-/// The argument to which the next word of a command line belongs.
-struct NextArgument<'a> {
-    command: &'a Command,
-    arg: &'a Arg,
-    /// How many positional words precede it.
-    position: usize,
-}
-
-/// Finds the argument of the word after `words`. `None` if the command takes no further word.
-fn next_argument<'a>(parser: &'a Command, words: &[String]) -> Option<NextArgument<'a>> {
-    let mut command = parser;
-    let mut open_option = None;
-    let mut position = 0;
-    for word in words.iter().skip(1) {
-        if open_option.is_some() {
-            // The word is the option's value.
-            open_option = None;
-        } else if word.starts_with('-') {
-            open_option = command.get_arguments().find(|arg| takes_next_word(arg, word));
-        } else if let Some(below) = command.find_subcommand(word) {
-            command = below;
-        } else {
-            position += 1;
-        }
-    }
-
-    let repeated = command.get_positionals().last().filter(|arg| is_repeated(arg));
-    let arg = open_option.or_else(|| command.get_positionals().nth(position)).or(repeated)?;
-    Some(NextArgument { command, arg, position })
-}
-
-/// Returns what the word after `words` names. The first word is the program.
-fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
-    let NextArgument { command, arg, position } = next_argument(parser, words)?;
-    let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
-    match (command.get_name(), value_name) {
-        // The agent does not know the container yet.
-        ("attach", _) => None,
-        ("set", _) => Some(Subject::Setting),
-        ("trace" | "why", _) if arg.is_positional() && position < 2 => Some(Subject::Endpoint),
-        ("rmpeer", "PEER") | (_, "NODE") => Some(Subject::Node),
-        // Addresses may precede the container.
-        ("detach" | "dns-add" | "dns-remove", _) if arg.is_positional() => Some(Subject::Container),
-        (_, "CONTAINER" | "POD") => Some(Subject::Container),
-        _ => None,
-    }
-}
-
-/// Returns whether `word` is the option `arg`, and its value is the next word.
-fn takes_next_word(arg: &Arg, word: &str) -> bool {
-    let is_long = arg.get_long().is_some_and(|long| word == format!("--{long}"));
-    let is_short = arg.get_short().is_some_and(|short| word == format!("-{short}"));
-    (is_long || is_short) && arg.get_action().takes_values() && !arg.is_require_equals_set()
-}
-
-fn is_repeated(arg: &Arg) -> bool {
-    arg.get_num_args().is_some_and(|count| count.max_values() > 1)
-}
-
 fn setting_keys() -> BTreeSet<String> {
     TABLE.iter().filter(|setting| setting.is_shared()).map(|setting| format!("{}=", setting.name)).collect()
 }
@@ -163,8 +96,13 @@ fn quick_status(agent: &AgentClient) -> Option<Status> {
     let (sender, receiver) = mpsc::channel();
     let agent = agent.clone();
     let thread = std::thread::Builder::new().name("completion".to_owned());
-    thread.spawn(move || sender.send(agent.status().ok()).is_ok()).ok()?;
-    receiver.recv_timeout(AGENT_TIMEOUT).ok()?
+    let request = move || {
+        // After the timeout, the receiver is gone.
+        let _ = sender.send(agent.status());
+    };
+    thread.spawn(request).ok()?;
+    let answer = receiver.recv_timeout(AGENT_TIMEOUT).ok()?;
+    answer.ok()
 }
 
 fn names(status: &Status, subject: Subject) -> BTreeSet<String> {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use weave_settings::values::{PortArg, Url};
+use weave_settings::values::{PortArg, Url, ValueError};
 
 use crate::error::{CommandError, CommandResult};
 
@@ -20,8 +20,8 @@ pub(super) struct Destination {
 pub(super) enum DestinationError {
     #[error("add the port after {host}")]
     IncompleteUrl { host: String },
-    #[error("{reason}")]
-    InvalidUrlPort { reason: String },
+    #[error(transparent)]
+    InvalidUrlPort(ValueError),
     #[error("the port {0:?} is invalid: write a number from 1 to 65535, then /UDP if needed")]
     InvalidPort(String),
 }
@@ -30,18 +30,8 @@ impl FromStr for Destination {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some(Url { scheme, host, port, .. }) = Url::parse(text) {
-            let port = match (scheme.as_str(), port) {
-                ("udp", Some(port)) => &format!("{port}/udp"),
-                (_, Some(port)) => port,
-                ("http", None) => "80",
-                ("https", None) => "443",
-                (_, None) => return Err(DestinationError::IncompleteUrl { host: host.to_owned() }),
-            };
-            let port = port
-                .parse::<PortArg>()
-                .map_err(|error| DestinationError::InvalidUrlPort { reason: error.to_string() })?;
-            return Ok(Self { name: host.to_owned(), port: Some(port) });
+        if let Some(url) = Url::parse(text) {
+            return Ok(Self { name: url.host.to_owned(), port: Some(port_of_url(&url)?) });
         }
 
         match text.rsplit_once(':') {
@@ -53,6 +43,18 @@ impl FromStr for Destination {
             Some(_) | None => Ok(Self { name: without_brackets(text).to_owned(), port: None }),
         }
     }
+}
+
+/// Returns the port that a URL names, or else the well-known one of its scheme.
+fn port_of_url(url: &Url<'_>) -> Result<PortArg, DestinationError> {
+    let port = match (url.scheme.as_str(), url.port) {
+        ("udp", Some(port)) => &format!("{port}/udp"),
+        (_, Some(port)) => port,
+        ("http", None) => "80",
+        ("https", None) => "443",
+        (_, None) => return Err(DestinationError::IncompleteUrl { host: url.host.to_owned() }),
+    };
+    port.parse().map_err(DestinationError::InvalidUrlPort)
 }
 
 /// Returns whether the text is an IP address. It may have a prefix length, as in the output of `weave ps`.

@@ -25,6 +25,8 @@ use super::terminal::{JsonArgs, Terminal};
 const CLOCK_PEERS: u32 = 4;
 /// Seconds for the answer of a peer. It needs one round trip, and the operator waits.
 const CLOCK_TIMEOUT: u32 = 3;
+/// The width of the first column: the longest severity, and two spaces.
+const LABEL_WIDTH: usize = 9;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct DoctorArgs {
@@ -118,6 +120,7 @@ fn agent_state(agent: &AgentClient) -> CommandResult<AgentState> {
     }
 }
 
+/// Asks a few other peers for their time. Leaves out those that do not answer.
 fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
     let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
@@ -139,13 +142,13 @@ fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
 fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
     for fix in findings.iter().filter_map(|finding| finding.fix.as_ref()) {
         let path = fix.path().display();
-        let _ = match fix.apply() {
-            Ok(()) => match fix {
-                Fix::KernelSetting { .. } => writeln!(terminal.err, "wrote {path}"),
-                Fix::NewFile(file) => writeln!(terminal.err, "wrote {path}: now run `{}`", file.reload),
-            },
-            Err(error) => writeln!(terminal.err, "weave: cannot write {path}: {error}"),
+        let message = match (fix.apply(), fix) {
+            (Ok(()), Fix::KernelSetting { .. }) => format!("wrote {path}"),
+            (Ok(()), Fix::NewFile(file)) => format!("wrote {path}: now run `{}`", file.reload),
+            (Err(error), _) => format!("weave: cannot write {path}: {error}"),
         };
+        // A closed standard error must not stop the other repairs.
+        let _ = writeln!(terminal.err, "{message}");
     }
 }
 
@@ -162,9 +165,9 @@ fn text(findings: &[Finding]) -> String {
             Severity::Problem => "problem",
         };
         let line = render::clean_lines(&finding.text);
-        out.push_str(&format!("{label:<9}{}: {line}\n", finding.check));
+        out.push_str(&format!("{label:<LABEL_WIDTH$}{}: {line}\n", finding.check));
         if let Some(remedy) = &finding.remedy {
-            out.push_str(&format!("{:9}next: {}\n", "", render::clean_lines(remedy)));
+            out.push_str(&format!("{:LABEL_WIDTH$}next: {}\n", "", render::clean_lines(remedy)));
         }
     }
 

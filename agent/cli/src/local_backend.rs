@@ -5,14 +5,14 @@ use std::{fs, io};
 
 use rustix::thread::{CapabilitySet, capabilities};
 use weave_diagnose::doctor;
-use weave_diagnose::weave_net::{self, WeaveNetPaths};
+use weave_diagnose::weave_net::{self, Leftover, WeaveNetPaths};
 use weave_kernel::KernelError;
 use weave_node::net;
 use weave_proto::Names;
 use weave_settings::sources::Invocation;
 use weave_state_files::data_dir;
 
-use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+use super::backend::{Backend, LeftoverAction, ResetItem, ResetOutcome, ResetPaths};
 
 /// Runs the agent until it is stopped.
 pub type Launch = fn(Invocation) -> anyhow::Result<()>;
@@ -47,8 +47,12 @@ impl Backend for LocalBackend {
         weave_cni_server::running_pods::running_pods().map_or(0, |pods| pods.len())
     }
 
-    fn weave_net(&self, paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
-        weave_net(paths, remove)
+    fn weave_net(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
+        let found = weave_net::find(paths)?;
+        Ok(match action {
+            LeftoverAction::List => list_leftovers(&found),
+            LeftoverAction::Remove => remove_leftovers(found),
+        })
     }
 
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
@@ -58,8 +62,8 @@ impl Backend for LocalBackend {
 
 /// Removes everything, also after failures. Returns the outcome for each object.
 fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
-    let mut items = kernel(paths.names);
-    items.extend(host_dns(paths));
+    let mut items = reset_kernel(paths.names);
+    items.extend(reset_host_dns(paths));
     let failure = paths.run_dir.join(crate::last_failure::FILE);
     items.push(ResetItem::remove_file(&failure));
     for file in weave_store::files(&paths.data_dir) {
@@ -76,29 +80,28 @@ fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     items
 }
 
-/// Finds what Weave Net left, and removes it if `remove` is set.
-fn weave_net(paths: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
-    let found = weave_net::find(paths)?;
+fn list_leftovers(found: &[Leftover]) -> Vec<ResetItem> {
+    found
+        .iter()
+        .map(|leftover| ResetItem { what: leftover.to_string(), outcome: Ok(ResetOutcome::Kept) })
+        .collect()
+}
+
+fn remove_leftovers(found: Vec<Leftover>) -> Vec<ResetItem> {
     let mut items = Vec::new();
-    if remove {
-        for (leftover, result) in weave_net::remove(found) {
-            let outcome = match result {
-                Ok(()) => Ok(ResetOutcome::Removed),
-                Err(error) => Err(error.to_string()),
-            };
-            items.push(ResetItem { what: leftover.to_string(), outcome });
-        }
-    } else {
-        for leftover in found {
-            items.push(ResetItem { what: leftover.to_string(), outcome: Ok(ResetOutcome::Kept) });
-        }
+    for (leftover, result) in weave_net::remove(found) {
+        let outcome = match result {
+            Ok(()) => Ok(ResetOutcome::Removed),
+            Err(error) => Err(error.to_string()),
+        };
+        items.push(ResetItem { what: leftover.to_string(), outcome });
     }
-    Ok(items)
+    items
 }
 
 /// Undoes `--host-dns`. systemd-resolved forgets the routing domain together with its device.
-fn host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
-    let outcome = match weave_dns::set_resolv_conf_entry(false) {
+fn reset_host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
+    let outcome = match weave_dns::set_resolv_conf_entry(weave_dns::EntryChange::Remove) {
         Ok(true) => Ok(ResetOutcome::Removed),
         Ok(false) => Ok(ResetOutcome::Absent),
         Err(error) => Err(error.to_string()),
@@ -110,7 +113,7 @@ fn host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
     ]
 }
 
-fn kernel(names: &Names) -> Vec<ResetItem> {
+fn reset_kernel(names: &Names) -> Vec<ResetItem> {
     let report = match net::reset::reset(names) {
         Ok(report) => report,
         Err(error) => return vec![kernel_failure(error)],

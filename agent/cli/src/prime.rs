@@ -36,32 +36,25 @@ pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
     let timeout = args.timeout.map(Duration::from_secs);
     let started = Instant::now();
-    let mut last_running = started;
-    let mut first_failure = None;
+    let mut outage = Outage::new(started);
     loop {
         let answer = agent.status();
         let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
         match answer {
             Ok(status) => {
-                let awaited = match awaited_addresses(&status) {
-                    Some(awaited) => awaited,
-                    None if args.handover && !run_dir::is_serving(agent.run_dir()) => {
-                        "the agent of this container has not taken the node over"
-                    }
-                    None => return Ok(()),
+                let Some(awaited) = awaited_addresses(&status).or_else(|| awaited_handover(agent, args))
+                else {
+                    return Ok(());
                 };
                 if is_late {
                     return Err(CommandError::not_ready(format!("no addresses yet: {awaited}")));
                 }
-                last_running = Instant::now();
+                outage.note_answer();
             }
             Err(error @ (ClientError::NotRunning(_) | ClientError::Broken { .. })) => {
-                // A service manager starts a failed agent again and again, and each may answer for a moment.
-                let since = match agent.last_failure() {
-                    Some(_) => *first_failure.get_or_insert(last_running),
-                    None => last_running,
-                };
-                if is_late || (timeout.is_none() && since.elapsed() >= START_TIMEOUT) {
+                outage.note_absence(agent);
+                let is_overdue = timeout.is_none() && outage.began.elapsed() >= START_TIMEOUT;
+                if is_late || is_overdue {
                     return Err(error.into());
                 }
             }
@@ -71,21 +64,62 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
     }
 }
 
+/// Measures for how long no agent has worked.
+///
+/// A service manager starts a failed agent again and again, and each may answer for a moment. Such answers do
+/// not end the outage.
+struct Outage {
+    began: Instant,
+    last_answer: Instant,
+    /// The last answer before an agent has ended with an error. `None` until one has.
+    first_failure: Option<Instant>,
+}
+
+impl Outage {
+    const fn new(now: Instant) -> Self {
+        Self { began: now, last_answer: now, first_failure: None }
+    }
+
+    fn note_answer(&mut self) {
+        self.last_answer = Instant::now();
+    }
+
+    fn note_absence(&mut self, agent: &AgentClient) {
+        self.began = if agent.last_failure().is_some() {
+            *self.first_failure.get_or_insert(self.last_answer)
+        } else {
+            self.last_answer
+        };
+    }
+}
+
+/// Returns what `--handover` waits for. `None` without that option, or if the handover is done.
+fn awaited_handover(agent: &AgentClient, args: PrimeArgs) -> Option<&'static str> {
+    if args.handover && !run_dir::is_serving(agent.run_dir()) {
+        return Some("the agent of this container has not taken the node over");
+    }
+    None
+}
+
 /// Returns what the node waits for. `None` if it can give out addresses, and has tried to apply its settings
 /// to the kernel.
 fn awaited_addresses(status: &Status) -> Option<&str> {
-    let is_set_up = status.node.mtu.is_some() || !status.node.problems.is_empty();
-    match &status.ipam {
-        Some(ipam) if !ipam.ready => Some(&ipam.state),
-        // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
-        Some(_) if is_set_up && status.membership.as_ref().is_some_and(|mesh| mesh.locked) => {
-            let problem =
-                status.problems.iter().find(|problem| problem.category == ProblemCategory::NotReady)?;
-            Some(problem.detail.as_ref().unwrap_or(&problem.summary))
-        }
-        Some(_) if is_set_up => None,
-        Some(_) | None => {
-            Some(status.waiting_for.first().map_or("the agent is still starting", String::as_str))
-        }
+    if let Some(ipam) = &status.ipam
+        && !ipam.ready
+    {
+        return Some(&ipam.state);
     }
+
+    let has_tried_kernel = status.node.mtu.is_some() || !status.node.problems.is_empty();
+    if status.ipam.is_none() || !has_tried_kernel {
+        return Some(status.waiting_for.first().map_or("the agent is still starting", String::as_str));
+    }
+
+    let is_locked = status.membership.as_ref().is_some_and(|mesh| mesh.locked);
+    if !is_locked {
+        return None;
+    }
+    // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
+    let problem = status.problems.iter().find(|problem| problem.category == ProblemCategory::NotReady)?;
+    Some(problem.detail.as_ref().unwrap_or(&problem.summary))
 }

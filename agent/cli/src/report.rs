@@ -208,7 +208,7 @@ fn collect<'a>(
 
     ask_for(agent, Part::Status, &mut nodes, terminal)?;
     ask_for(agent, Part::Log, &mut nodes, terminal)?;
-    terminal.progress("");
+    terminal.clear_progress();
     Ok(nodes)
 }
 

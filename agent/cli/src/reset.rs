@@ -21,7 +21,7 @@ use weave_status::render;
 use weave_store::Store;
 
 use self::departure::{Departure, end_agent, removal_advice};
-use super::backend::{Backend, ResetItem, ResetOutcome, ResetPaths};
+use super::backend::{Backend, LeftoverAction, ResetItem, ResetOutcome, ResetPaths};
 use super::client::AgentClient;
 use super::cni_files::{self, CniDirs};
 use super::docker::DockerArgs;
@@ -218,7 +218,8 @@ fn reset_weave_net(
     }
     let CniDirs { bin_dir, conf_dir } = args.cni.clone();
     let paths = WeaveNetPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
-    let items = backend.weave_net(&paths, !args.dry_run).map_err(|error| {
+    let action = if args.dry_run { LeftoverAction::List } else { LeftoverAction::Remove };
+    let items = backend.weave_net(&paths, action).map_err(|error| {
         CommandError::failed(format!("cannot find out what Weave Net left on this node: {error}"))
     })?;
     print_items(&items, terminal)?;

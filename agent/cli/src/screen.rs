@@ -5,6 +5,7 @@
 
 #[cfg(test)]
 mod tests;
+mod wrapping;
 
 use std::ffi::OsStr;
 use std::os::fd::AsFd;
@@ -13,6 +14,8 @@ use clap::builder::styling::{AnsiColor, Style};
 use rustix::termios::tcgetwinsize;
 use weave_proto::local::status::Severity;
 use weave_status::render::{Table, clean};
+
+use self::wrapping::{indentation, length, statements, words, wrap};
 
 /// Lines are no longer than this, also in a wider window.
 const MAX_WIDTH: usize = 100;
@@ -209,72 +212,10 @@ struct Column {
     min_width: usize,
 }
 
-fn length(text: &str) -> usize {
-    text.chars().count()
-}
-
 /// Returns the number of characters in a line, without the escape sequences of its colours.
 pub(crate) fn visible_length(line: &str) -> usize {
     let mut parts = line.split('\x1b');
     let first = parts.next().map_or(0, length);
     let rest: usize = parts.map(|part| length(part.split_once('m').map_or(part, |(_, text)| text))).sum();
     first + rest
-}
-
-fn indentation(line: &str) -> &str {
-    line.strip_suffix(line.trim_start_matches(' ')).unwrap_or_default()
-}
-
-/// Splits a text at its spaces. A command in backticks is one word, so that the operator can copy it.
-fn words(text: &str) -> Vec<&str> {
-    let mut ticks_left = text.matches('`').count() / 2 * 2;
-    let parts = text.split(|letter| {
-        if letter == '`' {
-            ticks_left = ticks_left.saturating_sub(1);
-        }
-        letter == ' ' && ticks_left.is_multiple_of(2)
-    });
-    parts.filter(|word| !word.is_empty()).collect()
-}
-
-/// Breaks a text into lines. A word that is longer than a line stays whole.
-fn wrap(text: &str, first_width: usize, width: usize) -> Vec<String> {
-    if length(text) <= first_width {
-        return vec![text.to_owned()];
-    }
-
-    let mut lines = Vec::new();
-    let mut line = String::new();
-    for word in words(text) {
-        let limit = if lines.is_empty() { first_width } else { width };
-        if !line.is_empty() && length(&line) + 1 + length(word) > limit {
-            lines.push(std::mem::take(&mut line));
-        }
-        if !line.is_empty() {
-            line.push(' ');
-        }
-        line += word;
-    }
-    lines.push(line);
-    lines
-}
-
-/// Splits a line into its sentences, and splits off its last clause.
-fn statements(line: &str) -> Vec<String> {
-    let words = words(line);
-    // The first word is a label, such as `weave:`.
-    let inner = words.get(..words.len().saturating_sub(1)).unwrap_or_default();
-    let last_break =
-        inner.iter().rposition(|word| word.ends_with([':', ';', '.', '?'])).filter(|&index| index > 0);
-
-    let mut statements = Vec::new();
-    let mut statement = Vec::new();
-    for (index, word) in words.iter().enumerate() {
-        statement.push(*word);
-        if word.ends_with('.') || Some(index) == last_break || index + 1 == words.len() {
-            statements.push(statement.join(" "));
-            statement.clear();
-        }
-    }
-    statements
 }

@@ -1,23 +1,22 @@
 //! `weave set`: shows and changes the shared settings of a locked mesh.
 
-use std::collections::BTreeMap;
+mod assignment;
+
 use std::time::Duration;
 
 use clap::Args;
-use weave_os::text::trim;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
 use weave_settings::shared;
 use weave_settings::sources::Source;
-use weave_settings::table::{DefaultRule, Setting, Sharing, TABLE, Values};
-use weave_settings::values::{did_you_mean, list_items};
+use weave_settings::table::{DefaultRule, Setting, TABLE, Values};
 use weave_status::absence::marks;
-use weave_status::peers::{is_revoked, member_names, resolve_member};
+use weave_status::peers::{is_revoked, member_names};
 use weave_status::render::Table;
 
+use self::assignment::{Assignment, Changes, parse_assignment, resolve_assignments};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use super::members::invite::require_known;
 use super::members::{
     Change, Details, Goal, Outcome, admin_status, consequences, locked_status, refuse_old_agents, report,
     wait_for_nodes,
@@ -57,47 +56,8 @@ pub(super) struct SetArgs {
     output: JsonArgs,
 }
 
-#[derive(Debug, Clone)]
-struct Assignment {
-    setting: &'static Setting,
-    /// `None` removes the key.
-    value: Option<String>,
-}
-
-// A setting has pointers to functions, which cannot be compared. Its name identifies it.
-impl PartialEq for Assignment {
-    fn eq(&self, other: &Self) -> bool {
-        self.setting.name == other.setting.name && self.value == other.value
-    }
-}
-
-impl Eq for Assignment {}
-
-/// New values by their keys. `None` removes the key.
-type Changes = BTreeMap<String, Option<String>>;
-
 fn shared_settings() -> impl Iterator<Item = &'static Setting> {
     TABLE.iter().filter(|setting| setting.is_shared())
-}
-
-fn parse_assignment(text: &str) -> Result<Assignment, String> {
-    let (key, value) =
-        text.split_once('=').ok_or("write KEY=VALUE without blanks, such as multicast=true")?;
-    let key = trim(key).to_ascii_lowercase();
-    let Some(setting) = shared_settings().find(|setting| setting.name == key) else {
-        let keys = Vec::from_iter(shared_settings().map(|setting| setting.name));
-        return Err(format!(
-            "the settings of a mesh are {}, and `weave settings` shows those of a node{}",
-            keys.join(", "),
-            did_you_mean(&key, keys.clone())
-        ));
-    };
-
-    let value = match trim(value) {
-        "" => None,
-        text => Some((setting.normalise)(text).map_err(|error| error.to_string())?),
-    };
-    Ok(Assignment { setting, value })
 }
 
 pub(super) fn run(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -191,34 +151,6 @@ fn mesh_values(status: &Status) -> Values {
     status.membership.as_ref().map(|mesh| mesh.settings.clone()).unwrap_or_default()
 }
 
-/// Returns the changes as the member list stores them.
-fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandResult<Changes> {
-    let mut changes = Changes::new();
-    for assignment in assignments {
-        let key = assignment.setting.name;
-        let earlier = changes.insert(key.to_owned(), stored_value(status, assignment)?);
-        if earlier.is_some() {
-            return Err(CommandError::usage(format!("give {key} only once")));
-        }
-    }
-    Ok(changes)
-}
-
-/// Returns the value for the member list. `None` removes the key.
-fn stored_value(status: &Status, assignment: &Assignment) -> CommandResult<Option<String>> {
-    let Some(text) = &assignment.value else { return Ok(None) };
-    let setting = assignment.setting;
-    if let Sharing::Members(words) = setting.sharing
-        && !words.contains(&text.as_str())
-    {
-        return resolve_members(status, setting, text).map(Some);
-    }
-    if setting.default_rule == DefaultRule::NeverStored && text == setting.default {
-        return Ok(None);
-    }
-    Ok(Some(text.clone()))
-}
-
 /// Returns a note for each member whose mark ends with these values. The old value may have only the ID of
 /// its invitation.
 fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
@@ -236,27 +168,6 @@ fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
         }
     }
     notes
-}
-
-/// Replaces host names with the names of peers, because a new node chooses its own host name.
-fn resolve_members(status: &Status, setting: &Setting, text: &str) -> CommandResult<String> {
-    let members = member_names(status);
-    let mesh = status.membership.clone().unwrap_or_default();
-
-    let mut resolved = Vec::new();
-    for item in list_items(text) {
-        match resolve_member(status, item) {
-            Ok(peer) if members.contains_key(&peer) => resolved.push(peer.to_string()),
-            Ok(_) => return Err(CommandError::usage(format!("{item} is no member"))),
-            Err(_) if setting.marks_members && require_known(&mesh, item).is_ok() => {
-                resolved.push(item.to_owned())
-            }
-            Err(error) => {
-                return Err(CommandError::usage(format!("{item} names no member, or several: {error}")));
-            }
-        }
-    }
-    Ok(resolved.join(","))
 }
 
 /// Returns a value with host names in place of peer names. The mark of a revoked node has no effect, and is

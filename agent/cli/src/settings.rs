@@ -40,35 +40,41 @@ pub(super) struct SettingsArgs {
 
 pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let status = agent.status()?;
-    let peer = args.node.as_ref().map_or(Ok(status.name), |node| resolve_peer(&status, node))?;
+    let peer = match &args.node {
+        Some(node) => resolve_peer(&status, node)?,
+        None => status.name,
+    };
     let answer = ask(agent, vec![peer])?.remove(&peer).ok_or_else(|| agent.malformed("it sent no answer"))?;
     let node = args.node.as_deref().unwrap_or("this node");
-    let settings = answer.map_err(|reason| CommandError::failed(format!("cannot ask {node}: {reason}")))?;
+    let mut settings =
+        answer.map_err(|reason| CommandError::failed(format!("cannot ask {node}: {reason}")))?;
     if args.output.json {
         return terminal.print_json(&settings);
     }
 
+    if !args.all {
+        // The rows of the table of settings matter also with their defaults.
+        settings.retain(|name, status| {
+            status.decision.chosen.source != Source::Default || Setting::named(name).is_some()
+        });
+    }
+    terminal.print_table(&table(settings))
+}
+
+/// Returns a row for each setting. Below it are the other values that it has overruled.
+fn table(settings: NodeSettings) -> Table {
     let mut table = Table::default();
     table.row(["SETTING", "VALUE", "SOURCE", "TO CHANGE IT"].map(str::to_owned));
     for (name, SettingStatus { decision, change }) in settings {
         let Decision { chosen, overruled, .. } = decision;
-        if !args.all && chosen.source == Source::Default && Setting::named(&name).is_none() {
-            continue;
-        }
         table.row([name, chosen.value.clone(), chosen.source.description().to_owned(), change]);
-        for other in overruled
-            .into_iter()
-            .filter(|other| other.source != Source::Default && other.value != chosen.value)
-        {
-            table.row([
-                "  overrules".to_owned(),
-                other.value,
-                other.source.description().to_owned(),
-                String::new(),
-            ]);
+        for other in overruled {
+            if other.source != Source::Default && other.value != chosen.value {
+                table.row(["  overrules", &other.value, other.source.description(), ""].map(str::to_owned));
+            }
         }
     }
-    terminal.print_table(&table)
+    table
 }
 
 /// Asks nodes for their settings. Returns those of each node, or why it has not sent them.

@@ -17,7 +17,7 @@ use weave_proto::local::status::Status;
 use weave_status::render::View;
 use weave_status::samples::sample;
 
-use super::backend::{ResetItem, ResetOutcome};
+use super::backend::{LeftoverAction, ResetItem, ResetOutcome};
 use weave_settings::Settings;
 use weave_settings::sources::Invocation;
 
@@ -71,11 +71,16 @@ impl Backend for FakeBackend {
         vec![ResetItem { what: "bridge weave".to_owned(), outcome }]
     }
 
-    fn weave_net(&self, _: &WeaveNetPaths, remove: bool) -> io::Result<Vec<ResetItem>> {
+    fn attached_containers(&self) -> usize {
+        0
+    }
+
+    fn weave_net(&self, _: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
         if self.fails {
             return Err(io::Error::other("not permitted"));
         }
-        let outcome = Ok(if remove { ResetOutcome::Removed } else { ResetOutcome::Kept });
+        let outcome =
+            Ok(if action == LeftoverAction::Remove { ResetOutcome::Removed } else { ResetOutcome::Kept });
         Ok(vec![ResetItem { what: "device vethwe-bridge".to_owned(), outcome }])
     }
 

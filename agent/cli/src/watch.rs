@@ -9,7 +9,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,11 +70,11 @@ async fn run(
         let show = Arc::clone(&show);
         let output =
             tokio::task::spawn_blocking(move || capture(&*show)).await.map_err(io::Error::from)??;
-        let text = match (&last, changes) {
-            _ if terminal.is_interactive => redrawn(&output, tcgetwinsize(io::stdout()).ok()),
-            (Some(last), _) if *last == output => String::new(),
-            (Some(last), Changes::Lines) => changed_lines(last, &output, &timestamp(unix_time())),
-            (None, _) | (_, Changes::Whole) => output.clone(),
+        let text = if terminal.is_interactive {
+            // Without a size of the window, all lines are shown.
+            redrawn(&output, tcgetwinsize(io::stdout()).ok())
+        } else {
+            appended(last.as_deref(), &output, changes)
         };
         terminal.out.write_all(text.as_bytes())?;
         terminal.out.flush()?;
@@ -118,13 +117,25 @@ fn redrawn(output: &str, window: Option<Winsize>) -> String {
     text + CLEAR_BELOW
 }
 
+/// Returns the text that a file or pipe gets after the `last` output.
+fn appended(last: Option<&str>, output: &str, changes: Changes) -> String {
+    let Some(last) = last else { return output.to_owned() };
+    if last == output {
+        return String::new();
+    }
+    match changes {
+        Changes::Lines => changed_lines(last, output, &timestamp(unix_time())),
+        Changes::Whole => output.to_owned(),
+    }
+}
+
 /// Returns the lines that are gone (`-`) and those that are new (`+`).
 fn changed_lines(before: &str, after: &str, time: &str) -> String {
     let mut text = String::new();
     for (sign, lines, others) in [('-', before, after), ('+', after, before)] {
         let others: BTreeSet<&str> = others.lines().collect();
         for line in lines.lines().filter(|line| !others.contains(line)) {
-            let _ = writeln!(text, "{time} {sign} {}", line.trim_start());
+            text += &format!("{time} {sign} {}\n", line.trim_start());
         }
     }
     text

@@ -1,12 +1,14 @@
 //! The options and commands of Weave Net that weave lacks. `weave launch` accepts the harmless options, and
 //! refuses the others with the reason.
 
+use std::fmt;
+
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use weave_settings::values::parse_lenient_switch;
 use weave_settings::{IpallocInit, Settings};
 
-use self::LegacyOption::{Switch, Valued};
+use self::LegacyOption::{Short, Switch, Valued};
 use crate::error::{CommandError, CommandResult};
 
 /// An option of Weave Net, by its name without hyphens.
@@ -14,33 +16,44 @@ use crate::error::{CommandError, CommandResult};
 enum LegacyOption {
     Switch(&'static str),
     Valued(&'static str),
+    /// An option with a value that has one letter and one hyphen.
+    Short {
+        letter: char,
+        id: &'static str,
+    },
 }
 
 impl LegacyOption {
-    const fn name(self) -> &'static str {
-        let (Switch(name) | Valued(name)) = self;
-        name
-    }
-
-    /// Returns whether this is `-H`, the only short option.
-    fn is_short(self) -> bool {
-        self.name() == "H"
+    /// Returns the ID under which clap has the option's values.
+    const fn id(self) -> &'static str {
+        let (Switch(id) | Valued(id) | Short { id, .. }) = self;
+        id
     }
 
     fn to_arg(self) -> Arg {
-        let arg = Arg::new(self.name()).hide(true).action(ArgAction::Append);
-        let arg = if self.is_short() { arg.short('H') } else { arg.long(self.name()) };
+        let arg = Arg::new(self.id()).hide(true).action(ArgAction::Append);
         match self {
-            Switch(_) => arg.num_args(0..=1).require_equals(true).default_missing_value("true"),
-            Valued(_) => arg,
+            Switch(name) => arg.long(name).num_args(0..=1).require_equals(true).default_missing_value("true"),
+            Valued(name) => arg.long(name),
+            Short { letter, .. } => arg.short(letter),
         }
     }
 
     /// Returns the option's last value. `None` if it is missing or empty, or a switch that is off.
     fn value_in(self, launch: &ArgMatches) -> Option<&str> {
-        let value = launch.get_many::<String>(self.name())?.next_back()?.trim();
+        let value = launch.get_many::<String>(self.id())?.next_back()?.trim();
         let is_off = matches!(self, Switch(_)) && parse_lenient_switch(value) == Ok(false);
         if value.is_empty() || is_off { None } else { Some(value) }
+    }
+}
+
+/// Writes the option as the operator types it.
+impl fmt::Display for LegacyOption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Switch(name) | Valued(name) => write!(f, "--{name}"),
+            Short { letter, .. } => write!(f, "-{letter}"),
+        }
     }
 }
 
@@ -60,8 +73,6 @@ impl OptionGroup {
 /// What `weave launch` does if an option is set.
 #[derive(Clone, Copy)]
 enum Verdict {
-    /// It starts: the option asks for what the agent does anyway.
-    Accept,
     Warn,
     Refuse,
     /// It refuses if this returns true for the value, and warns otherwise.
@@ -71,13 +82,12 @@ enum Verdict {
 const NO_PROXY: &str = "there is no proxy for Docker's API; run `docker network create --driver weave --ipam-driver weave weave` \
     once, then `docker run --network weave $(weave dns-args) …`";
 
-/// Options of `weave launch`, and why they have no effect.
+/// Options that ask for what the agent does anyway.
+const HARMLESS_OPTIONS: &[LegacyOption] =
+    &[Switch("no-rewrite-hosts"), Switch("no-detect-tls"), Switch("no-restart"), Switch("plugin")];
+
+/// The other options of `weave launch`, and why they have no effect.
 const OPTIONS: &[OptionGroup] = &[
-    OptionGroup::new(
-        &[Switch("no-rewrite-hosts"), Switch("no-detect-tls"), Switch("no-restart"), Switch("plugin")],
-        Verdict::Accept,
-        "",
-    ),
     OptionGroup::new(
         &[Switch("without-dns")],
         Verdict::Warn,
@@ -163,7 +173,7 @@ const OPTIONS: &[OptionGroup] = &[
         Verdict::Warn,
         NO_PROXY,
     ),
-    OptionGroup::new(&[Switch("proxy"), Valued("H")], Verdict::Refuse, NO_PROXY),
+    OptionGroup::new(&[Switch("proxy"), Short { letter: 'H', id: "H" }], Verdict::Refuse, NO_PROXY),
     OptionGroup::new(
         &[Switch("awsvpc")],
         Verdict::Refuse,
@@ -193,7 +203,7 @@ const UNKNOWN_WORDS: [(&[&str], &str); 4] = [
 
 /// Adds the options to `weave launch`. Its help does not show them.
 pub(super) fn with_options(command: Command) -> Command {
-    let options = OPTIONS.iter().flat_map(|group| group.options);
+    let options = HARMLESS_OPTIONS.iter().chain(OPTIONS.iter().flat_map(|group| group.options));
     command.mut_subcommand("launch", |launch| launch.args(options.map(|option| option.to_arg())))
 }
 
@@ -207,14 +217,12 @@ pub(super) fn review(launch: &ArgMatches, settings: &Settings) -> CommandResult<
         for option in *options {
             let Some(value) = option.value_in(launch) else { continue };
             let is_refused = match verdict {
-                Verdict::Accept => continue,
                 Verdict::Warn => false,
                 Verdict::Refuse => true,
                 Verdict::RefuseIf(refuses) => refuses(value, settings),
             };
 
-            let hyphens = if option.is_short() { "-" } else { "--" };
-            let option = format!("Weave Net's option {hyphens}{}", option.name());
+            let option = format!("Weave Net's option {option}");
             if is_refused {
                 return Err(CommandError::usage(format!("{option} is not supported: {reason}")));
             }

@@ -1,9 +1,10 @@
 //! `weave revoke`: shuts nodes out of a locked mesh, and reports who knows that and whether their addresses
 //! are free.
 
+mod addresses;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
@@ -19,18 +20,19 @@ use weave_status::peers::{
 };
 use weave_status::render::Table;
 
+use self::addresses::{RevokedNode, print_addresses, wait_for_addresses};
 use super::checks::{admin_status, membership};
 use super::invite::{admitted_by, is_open, require_known};
 use super::outcome::UNCHANGED;
 use super::risks::{MAX_NAMED, risks};
-use super::rollout::{GOSSIP_TIMEOUT, Goal, POLL_INTERVAL, Rollout, wait_for_nodes};
+use super::rollout::{GOSSIP_TIMEOUT, Goal, Rollout, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
 use crate::policy_references::notes_for_leaving_nodes;
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
-/// How long the command waits for the addresses. The voters sign a removal after they have not reached the
-/// peer for five seconds.
+/// How long the command waits for the addresses. The oldest members sign a removal after they have not
+/// reached the peer for five seconds.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -74,13 +76,6 @@ Examples:
 
 const IN_KUBERNETES: &str =
     "run `kubectl delete node NODE`, and then `kubectl weave change-secret` to keep the machine out";
-
-#[derive(Serialize)]
-struct RevokedNode {
-    name: String,
-    peer: PeerName,
-    addresses_free: bool,
-}
 
 /// The output of `--json`.
 #[derive(Serialize)]
@@ -131,10 +126,11 @@ fn follow_in_text(
 fn follow_in_json(
     agent: &AgentClient,
     before: &Status,
-    Change { names, cancelled, changed }: Change,
+    change: Change,
     limit: Duration,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
+    let Change { names, cancelled, changed } = change;
     let rollout = wait_for_nodes(agent, before, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
     let revoked = wait_for_addresses(agent, names, limit, terminal)?;
     let document = Revocation { changed, revoked, cancelled, rollout };
@@ -282,57 +278,4 @@ fn newly_cancelled(before: &MembershipStatus, after: &MembershipStatus) -> Vec<S
         .filter(|invitation| is_open(before, &invitation.id))
         .map(|invitation| invitation.id.clone())
         .collect()
-}
-
-/// Waits until the peers own no addresses, or `limit` is over.
-fn wait_for_addresses(
-    agent: &AgentClient,
-    names: BTreeMap<PeerName, String>,
-    limit: Duration,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult<Vec<RevokedNode>> {
-    terminal.progress("waiting until the addresses are free");
-    let owners = poll_owners(agent, &names, limit);
-    terminal.progress("");
-
-    let owners = owners?;
-    Ok(names
-        .into_iter()
-        .map(|(peer, name)| RevokedNode { name, peer, addresses_free: !owners.contains(&peer) })
-        .collect())
-}
-
-/// Returns those of the peers that still own addresses after `limit`. Returns earlier if none does.
-fn poll_owners(
-    agent: &AgentClient,
-    names: &BTreeMap<PeerName, String>,
-    limit: Duration,
-) -> CommandResult<BTreeSet<PeerName>> {
-    let deadline = Instant::now() + limit;
-    let mut owners: BTreeSet<_> = names.keys().copied().collect();
-    loop {
-        let status = agent.status()?;
-        // The status of an agent that is starting or overloaded lists no peers and no shares.
-        if !status.router.peers.is_empty() {
-            let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
-            owners = shares.map(|share| share.peer).filter(|peer| names.contains_key(peer)).collect();
-        }
-        if owners.is_empty() || Instant::now() >= deadline {
-            return Ok(owners);
-        }
-        sleep(POLL_INTERVAL);
-    }
-}
-
-fn print_addresses(revoked: &[RevokedNode], terminal: &mut Terminal<'_>) -> CommandResult {
-    const NOT_FREE: &str = "not free yet: this node frees them as soon as enough members have agreed. \
-                            If absent nodes prevent that, `weave status` says so";
-    for (is_free, verdict) in [(true, "free"), (false, NOT_FREE)] {
-        let nodes = revoked.iter().filter(|node| node.addresses_free == is_free);
-        let names = abridged(nodes.map(|node| &node.name), MAX_NAMED);
-        if !names.is_empty() {
-            terminal.print_line(&format!("The addresses of {names} are {verdict}."))?;
-        }
-    }
-    Ok(())
 }

@@ -1,26 +1,27 @@
-//! Waits until a change of the member list has reached the nodes, and says which ones it has not reached.
+//! Waits until a change of the member list has reached the nodes.
+
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::peer::members::ListVersion;
-use weave_proto::text::abridged_with;
 use weave_status::answers::list_progress::ListProgress;
 use weave_status::applied::Applied;
 use weave_status::peers::{member_names, reachable_peers, unique_labels};
-use weave_status::render::clean_lines;
 
+use self::progress::{NodeProgress, NodeState};
 use super::old_agents::is_about_other_nodes;
 use crate::client::AgentClient;
-use crate::error::{CommandError, CommandResult, Exit};
+use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
+
+pub(crate) use self::progress::{Goal, Rollout};
 
 /// How long a list may take to reach all connected nodes.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,43 +34,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: u32 = 2;
 /// The number of nodes that are asked at the same time. The answers are short.
 const PARALLEL_QUERIES: u32 = 500;
-/// The most nodes that the text names. The JSON has all.
-const MAX_NAMED: usize = 50;
-
-/// What a command waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Goal {
-    /// A node has the list, and so admits only its members.
-    Known,
-    /// A node also works with the list's settings and policies.
-    Applied,
-}
-
-/// How far a node is. The worst state is first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(tag = "state", content = "reason", rename_all = "lowercase")]
-enum NodeState {
-    Failed(String),
-    Pending(String),
-    Offline,
-    Done,
-}
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct NodeProgress {
-    #[serde(flatten)]
-    state: NodeState,
-    name: String,
-    peer: PeerName,
-}
-
-/// How far a change has come on each member.
-#[derive(Debug, Serialize)]
-pub(crate) struct Rollout {
-    #[serde(skip)]
-    goal: Goal,
-    nodes: Vec<NodeProgress>,
-}
 
 /// Asks the members until they have caught up with this node's list, or `limit` is over.
 ///
@@ -98,7 +62,7 @@ pub(crate) fn wait_for_nodes(
         terminal.progress(&format!("waiting for {} of {} nodes", tracker.waiting.len(), names.len()));
         sleep(POLL_INTERVAL);
     }
-    terminal.progress("");
+    terminal.clear_progress();
     Ok(tracker.finish(names))
 }
 
@@ -241,62 +205,13 @@ fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -
     }
 }
 
-impl Rollout {
-    pub(super) fn is_complete(&self) -> bool {
-        self.nodes.iter().all(|node| node.state == NodeState::Done)
-    }
-
-    /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by
-    /// themselves.
-    pub(crate) fn result(&self) -> CommandResult {
-        match self.nodes.iter().map(|node| &node.state).min() {
-            Some(NodeState::Failed(_)) => Err(CommandError::Printed(Exit::Failed)),
-            Some(NodeState::Pending(_)) => Err(CommandError::Printed(Exit::NotReady)),
-            Some(NodeState::Offline | NodeState::Done) | None => Ok(()),
-        }
-    }
-}
-
-impl NodeProgress {
-    /// Returns the line that explains the node's state. `None` if the node is done.
-    fn explanation(&self) -> Option<String> {
-        let name = &self.name;
-        let line = match &self.state {
-            NodeState::Done => return None,
-            NodeState::Offline => {
-                format!("{name}: offline; it learns the change from any peer when it returns")
-            }
-            NodeState::Pending(reason) => format!("{name}: {reason}"),
-            NodeState::Failed(reason) => format!("{name}: failed: {reason}"),
-        };
-        Some(clean_lines(&line.replace('\n', " ")))
-    }
-}
-
-impl fmt::Display for Rollout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (singular, plural) = match self.goal {
-            Goal::Known => ("knows", "know"),
-            Goal::Applied => ("has applied", "have applied"),
-        };
-        let late: Vec<_> = self.nodes.iter().filter_map(NodeProgress::explanation).collect();
-        match (self.nodes.len(), late.len()) {
-            (1, 0) => writeln!(f, "This node {singular} the change."),
-            (all, 0) => writeln!(f, "All {all} nodes {plural} the change."),
-            (all, count) => {
-                writeln!(f, "{} of {all} nodes {plural} the change. Not yet:", all - count)?;
-                writeln!(f, "  {}", abridged_with("\n  ", late, MAX_NAMED))
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use weave_proto::PeerKey;
     use weave_proto::peer::members::SeenStamps;
 
     use super::*;
+    use crate::error::Exit;
     use weave_status::samples::peer;
 
     fn progress(key: u8, writer: u64, number: u64) -> ListProgress {
