@@ -106,6 +106,28 @@ pub enum DecodeError {
     TooMany { kind: Kind, what: &'static str, count: usize, max: usize },
 }
 
+/// The first [`HEADER_LEN`] bytes of a frame.
+#[derive(Debug, Clone, Copy)]
+struct Header {
+    /// The length of the payload in bytes.
+    len: usize,
+    /// The number of the payload's kind, which may be unknown to this version.
+    kind: u16,
+}
+
+impl Header {
+    fn from_bytes([l0, l1, l2, l3, k0, k1]: [u8; HEADER_LEN]) -> Self {
+        let len = usize::try_from(u32::from_be_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
+        Self { len, kind: u16::from_be_bytes([k0, k1]) }
+    }
+
+    fn to_bytes(self) -> [u8; HEADER_LEN] {
+        let [l0, l1, l2, l3] = u32::try_from(self.len).unwrap_or(u32::MAX).to_be_bytes();
+        let [k0, k1] = self.kind.to_be_bytes();
+        [l0, l1, l2, l3, k0, k1]
+    }
+}
+
 /// Returns the highest version in both ranges (lowest, highest). `None` if they do not overlap.
 pub fn negotiate(
     ours: (WireVersion, WireVersion),
@@ -136,7 +158,7 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
     if len > kind.max_payload() {
         return Err(EncodeError::TooLong { kind, len });
     }
-    frame[..HEADER_LEN].copy_from_slice(&header(len, kind.number()));
+    frame[..HEADER_LEN].copy_from_slice(&Header { len, kind: kind.number() }.to_bytes());
     Ok(frame)
 }
 
@@ -165,25 +187,12 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
 /// Returns an error unless the bytes are one frame with one valid message.
 pub fn decode_frame(version: WireVersion, frame: &[u8]) -> Result<Option<Message>, DecodeError> {
     let (head, payload) = frame.split_first_chunk::<HEADER_LEN>().ok_or(DecodeError::NoFrame)?;
-    let (len, number) = read_header(*head);
-    if len != payload.len() {
+    let header = Header::from_bytes(*head);
+    if header.len != payload.len() {
         return Err(DecodeError::NoFrame);
     }
-    let Some(kind) = Kind::from_number(number) else { return Ok(None) };
+    let Some(kind) = Kind::from_number(header.kind) else { return Ok(None) };
     decode(kind, version, payload).map(Some)
-}
-
-/// Returns the header of a frame with this length of its payload and this number of its kind.
-fn header(len: usize, kind: u16) -> [u8; HEADER_LEN] {
-    let [l0, l1, l2, l3] = u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes();
-    let [k0, k1] = kind.to_be_bytes();
-    [l0, l1, l2, l3, k0, k1]
-}
-
-/// Reverses [`header`].
-fn read_header([l0, l1, l2, l3, k0, k1]: [u8; HEADER_LEN]) -> (usize, u16) {
-    let len = usize::try_from(u32::from_be_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
-    (len, u16::from_be_bytes([k0, k1]))
 }
 
 fn is_supported(version: WireVersion) -> bool {

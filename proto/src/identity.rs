@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ipv6::to_ipv4;
 use crate::peer::directory::Listing;
-use crate::peer::labels::{LabelledContainer, NodeLabels};
+use crate::peer::labels::{ContainerLabels, LabelledContainer, NodeLabels};
 use crate::{Ipv6Range, PeerName};
 
 /// The namespace of a container that names none.
@@ -39,23 +39,59 @@ pub struct ContainerIdentity {
     pub name: String,
 }
 
-impl LabelledContainer {
-    /// Returns the name and the kind of the container's workload.
-    pub fn workload(&self) -> (String, &'static str) {
-        if let Some(service) = self.labels.get(COMPOSE_SERVICE) {
-            return (service.clone(), "Compose");
+/// The group of replicas to which a container belongs, according to its labels.
+#[derive(Debug, Clone, Copy)]
+enum Workload<'a> {
+    Compose {
+        service: &'a str,
+    },
+    Nomad {
+        job: &'a str,
+        group: &'a str,
+    },
+    /// The container has no replicas, and is its own workload.
+    Container,
+}
+
+impl<'a> From<&'a ContainerLabels> for Workload<'a> {
+    fn from(labels: &'a ContainerLabels) -> Self {
+        if let Some(service) = labels.get(COMPOSE_SERVICE) {
+            return Self::Compose { service };
         }
-        match (self.labels.get(NOMAD_JOB), self.labels.get(NOMAD_GROUP)) {
-            (Some(job), Some(group)) => (nomad_workload(job, group), "Nomad"),
-            _ => (self.name.clone(), "Container"),
+        match (labels.get(NOMAD_JOB), labels.get(NOMAD_GROUP)) {
+            (Some(job), Some(group)) => Self::Nomad { job, group },
+            _ => Self::Container,
+        }
+    }
+}
+
+impl LabelledContainer {
+    /// Returns the name of the container's workload: see [`ContainerIdentity::workload`].
+    pub fn workload_name(&self) -> String {
+        match Workload::from(&self.labels) {
+            Workload::Compose { service } => service.to_owned(),
+            Workload::Nomad { job, group } => nomad_workload(job, group),
+            Workload::Container => self.name.clone(),
+        }
+    }
+
+    /// Returns the text that is shown where a pod has the kind of its workload, such as `Deployment`.
+    pub fn workload_kind(&self) -> &'static str {
+        match Workload::from(&self.labels) {
+            Workload::Compose { .. } => "Compose",
+            Workload::Nomad { .. } => "Nomad",
+            Workload::Container => "Container",
         }
     }
 }
 
 impl From<&LabelledContainer> for ContainerIdentity {
     fn from(container: &LabelledContainer) -> Self {
-        let (workload, _kind) = container.workload();
-        Self { namespace: container.namespace.clone(), workload, name: container.name.clone() }
+        Self {
+            namespace: container.namespace.clone(),
+            workload: container.workload_name(),
+            name: container.name.clone(),
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DecodeError, EncodeError, HEADER_LEN, KIB, Kind, append, decode_exactly, encode, header};
+use super::{DecodeError, EncodeError, HEADER_LEN, Header, KIB, Kind, append, decode_exactly, encode};
 use crate::peer::{Message, WireVersion};
 
 /// The kind number in the header of a frame with a difference.
@@ -53,8 +53,9 @@ impl Encoder {
         let Message::Ipam(_) = message else { return Ok(frames) };
 
         let payload = &frames[HEADER_LEN..];
-        if frames[..HEADER_LEN] != header(payload.len(), Kind::Ipam.number()) {
-            // The state was divided into several frames.
+        let single_frame = Header { len: payload.len(), kind: Kind::Ipam.number() };
+        if frames[..HEADER_LEN] != single_frame.to_bytes() {
+            // The state was divided into several frames, so the receiver has no whole payload to start from.
             self.last = Vec::new();
             return Ok(frames);
         }
@@ -64,7 +65,8 @@ impl Encoder {
         if difference.len() >= payload.len().min(MAX_PAYLOAD) {
             return Ok(frames);
         }
-        Ok([&header(difference.len(), KIND)[..], &difference].concat())
+        let header = Header { len: difference.len(), kind: KIND };
+        Ok([&header.to_bytes()[..], &difference].concat())
     }
 }
 
@@ -177,7 +179,8 @@ mod tests {
 
     #[test]
     fn difference_cannot_read_beyond_the_last_payload_or_exceed_the_limit() {
-        let (last, part) = (vec![7; KIB * KIB], |from, len| Piece { new: Vec::new(), from, len });
+        let last = vec![7; KIB * KIB];
+        let part = |from, len| Piece { new: Vec::new(), from, len };
         for piece in [part(1, last.len()), part(usize::MAX, usize::MAX)] {
             assert!(matches!(
                 apply(Kind::Ipam, &last, &encoded(&[piece])),

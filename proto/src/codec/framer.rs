@@ -1,6 +1,9 @@
 //! Divides the byte stream of a link into messages.
+//!
+//! Frames of unknown kinds are skipped without being stored. The state of the address allocator may arrive as
+//! a [`difference`] from the last one, so the framer keeps that state and rebuilds the new one.
 
-use super::{DecodeError, HEADER_LEN, KIB, Kind, MAX_UNKNOWN_PAYLOAD, decode, difference, read_header};
+use super::{DecodeError, HEADER_LEN, Header, KIB, Kind, MAX_UNKNOWN_PAYLOAD, decode, difference};
 use crate::peer::{Message, SUPPORTED_VERSIONS, WireVersion};
 
 /// The largest capacity that an empty receive buffer keeps. Otherwise each link would keep the memory of its
@@ -107,11 +110,12 @@ impl Framer {
     /// # Errors
     /// Returns an error if the stream has an invalid or forbidden frame.
     pub fn poll(&mut self) -> Result<Option<Message>, DecodeError> {
-        while let Some((len, number)) = self.next_header() {
-            let content = FrameContent::from_number(number);
+        self.discard_skipped();
+        while let Some(Header { len, kind }) = self.next_header() {
+            let content = FrameContent::from_number(kind);
             let max = content.max_payload();
             if len > max {
-                return Err(DecodeError::TooLong { kind: number, len, max });
+                return Err(DecodeError::TooLong { kind, len, max });
             }
             let kind = match content {
                 FrameContent::Message(kind) => kind,
@@ -119,6 +123,7 @@ impl Framer {
                 FrameContent::Unknown => {
                     self.skipped += 1;
                     self.to_skip = HEADER_LEN + len;
+                    self.discard_skipped();
                     continue;
                 }
             };
@@ -152,12 +157,16 @@ impl Framer {
         }
     }
 
-    /// Returns the length and kind of the next frame. `None` if its header has not arrived.
-    fn next_header(&mut self) -> Option<(usize, u16)> {
+    /// Returns the header of the next frame. `None` if it has not arrived.
+    fn next_header(&self) -> Option<Header> {
+        self.buffer[self.consumed..].first_chunk().copied().map(Header::from_bytes)
+    }
+
+    /// Discards the bytes of an unknown frame, as far as they have arrived.
+    fn discard_skipped(&mut self) {
         let discarded = self.to_skip.min(self.buffered());
         self.to_skip -= discarded;
         self.consume(discarded);
-        self.buffer[self.consumed..].first_chunk().copied().map(read_header)
     }
 
     fn consume(&mut self, count: usize) {

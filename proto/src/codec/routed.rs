@@ -22,6 +22,9 @@ pub fn encode_routed(body: RoutedBody) -> Result<Vec<u8>, EncodeError> {
 }
 
 /// Decodes the body of a [`Message::Routed`]. Returns `None` if it is malformed or of another kind.
+///
+/// Neither is an error of the link on which the frame arrived: peers forward a body without reading it, and
+/// its sender may run a later version.
 pub fn decode_routed(frame: &[u8]) -> Option<RoutedBody> {
     match decode_frame(VERSION, frame) {
         Ok(Some(Message::Handshake(handshake))) => Some(RoutedBody::Handshake(handshake)),

@@ -8,10 +8,9 @@ use std::net::SocketAddr;
 use serde::Serialize;
 
 use super::config;
-use crate::PeerUid;
 use crate::peer::directory::Content;
 use crate::peer::members::{MemberAction, MemberList, PolicyBundle};
-use crate::peer::{Advertisement, PodAddress, VersionStamp};
+use crate::peer::{Advertisement, AnnouncementNumber, PodAddress, VersionStamp};
 
 /// Returns the text that is signed for an advertisement. `local` is the address from which the peer connects,
 /// before any NAT.
@@ -21,8 +20,8 @@ pub fn advertisement_text(advertisement: &Advertisement, local: Option<SocketAdd
     text("weave record", &(name, key, uid, version, nickname, overlay, free, features, links, local))
 }
 
-/// Returns the text that is signed for new pods. `number` is the sender's UID and its count of announcements.
-pub fn pods_text(pods: &[PodAddress], number: (PeerUid, u64)) -> Vec<u8> {
+/// Returns the text that is signed for new pods.
+pub fn pods_text(pods: &[PodAddress], number: AnnouncementNumber) -> Vec<u8> {
     text("weave pods", &(pods, number))
 }
 
@@ -46,7 +45,12 @@ pub fn policies_text(bundle: &PolicyBundle) -> Vec<u8> {
     text("weave policies", bundle)
 }
 
+#[expect(
+    clippy::expect_used,
+    reason = "bincode fails only for a writer's error or a sequence of unknown length, and neither occurs here"
+)]
 fn text(purpose: &str, content: &impl Serialize) -> Vec<u8> {
-    // Encoding these types into memory cannot fail.
-    [purpose.as_bytes(), &bincode::serde::encode_to_vec(content, config()).unwrap_or_default()].concat()
+    let mut text = purpose.as_bytes().to_vec();
+    bincode::serde::encode_into_std_write(content, &mut text, config()).expect("the content can be encoded");
+    text
 }

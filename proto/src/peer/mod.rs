@@ -42,7 +42,9 @@ pub use member_exchange::{AdmissionMessage, MembersMessage};
 pub use nat_traversal::{DualAddress, Introduction, Reachability};
 pub use pods::{PodAddress, PodAnnouncement};
 pub use query::{Query, QueryMessage, QueryStep, QueryUnicast};
-pub use signature::{AdvertisementSignature, AnnouncementSignature, BareSignature, Signer};
+pub use signature::{
+    AdvertisementSignature, AnnouncementNumber, AnnouncementSignature, BareSignature, Signer,
+};
 pub use topology::{AdvertisedLink, Advertisement, Features, GossipVersion, VersionStamp};
 pub use tunnel::{EncryptionTerms, HandshakeStep, MeshHandshake, SessionOffer, VxlanSource};
 

@@ -1,4 +1,5 @@
-//! Signatures of what one peer says and others pass on: its advertisement, and its new pods.
+//! The signatures of a peer's advertisement and of its announcements of pods. Other peers forward both, so
+//! the connection on which they arrive proves nothing.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,7 +21,8 @@ pub trait Signer: fmt::Debug + Send + Sync {
     fn name_of(&self, key: &PeerKey) -> PeerName;
 }
 
-/// A [`Signature`] without its key. The receiver takes the key from the signer's advertisement.
+/// The halves `r` and `s` of a [`Signature`], without its key. The receiver takes the key from the signer's
+/// advertisement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BareSignature([u8; 32], [u8; 32]);
 
@@ -46,12 +48,20 @@ pub struct AdvertisementSignature {
     pub value: BareSignature,
 }
 
+/// Orders the announcements of one peer. A later announcement has a greater number, also after a restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AnnouncementNumber {
+    /// The number of the sender's start.
+    pub uid: PeerUid,
+    /// Counts the announcements since that start, from 1.
+    pub count: u64,
+}
+
 /// The signature of a [`PodAnnouncement`](super::PodAnnouncement).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnnouncementSignature {
-    /// The number of the sender's start, and the number of the announcement since then. They prevent the
-    /// replay of an old one.
-    pub number: (PeerUid, u64),
+    /// Prevents the replay of an old announcement.
+    pub number: AnnouncementNumber,
     /// Signs [`pods_text`](crate::codec::pods_text).
     pub value: BareSignature,
 }

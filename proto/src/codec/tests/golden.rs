@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::samples::{labels, listing, pinned};
 use super::*;
+use crate::peer::AnnouncementNumber;
 
 #[test]
 fn messages_match_their_golden_files() {
@@ -98,7 +99,7 @@ fn labels_are_accepted_up_to_their_limits() {
 fn signed_texts() -> Vec<u8> {
     [
         advertisement_text(&advertisement(2), Some(([192, 168, 0, 1], 6783).into())),
-        pods_text(&pods().pods, (PeerUid(3), 700)),
+        pods_text(&pods().pods, AnnouncementNumber { uid: PeerUid(3), count: 700 }),
     ]
     .concat()
 }

@@ -21,11 +21,11 @@ use crate::peer::query::MAX_ANSWER;
 use crate::peer::settings::ListedSettings;
 use crate::peer::topology::GossipVersion;
 use crate::peer::{
-    AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementSignature, BareSignature, Digest,
-    DualAddress, EncryptionTerms, Features, FrameUnicast, HandshakeStep, Hello, Introduction, IpamState,
-    IpamUnicast, MeshHandshake, Message, PodAddress, PodAnnouncement, QueryMessage, QueryStep, QueryUnicast,
-    Reachability, Refusal, RefusalCode, RosterCheck, SessionOffer, SpaceMessage, Summary, UniverseId,
-    VersionStamp, VxlanSource, WireVersion,
+    AdvertisedLink, Advertisement, AdvertisementSignature, AnnouncementNumber, AnnouncementSignature,
+    BareSignature, Digest, DualAddress, EncryptionTerms, Features, FrameUnicast, HandshakeStep, Hello,
+    Introduction, IpamState, IpamUnicast, MeshHandshake, Message, PodAddress, PodAnnouncement, QueryMessage,
+    QueryStep, QueryUnicast, Reachability, Refusal, RefusalCode, RosterCheck, SessionOffer, SpaceMessage,
+    Summary, UniverseId, VersionStamp, VxlanSource, WireVersion,
 };
 use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -122,7 +122,10 @@ pub(super) fn pods() -> PodAnnouncement {
         dst: vec![name(2), name(3)],
         hops_left: IpamUnicast::MAX_HOPS,
         pods: vec![pod],
-        signature: AnnouncementSignature { number: (PeerUid(3), 700), value: bare_signature() },
+        signature: AnnouncementSignature {
+            number: AnnouncementNumber { uid: PeerUid(3), count: 700 },
+            value: bare_signature(),
+        },
     }
 }
 

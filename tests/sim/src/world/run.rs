@@ -220,7 +220,8 @@ impl World {
 
     /// Returns an announcement of any pods for one receiver, with the signature of `src`.
     pub fn announcement(&self, src: NodeIndex, to: NodeIndex, pods: Vec<PodAddress>) -> PodAnnouncement {
-        let (src, number) = (self.name_of(src), (PeerUid(u64::MAX), 1));
+        let src = self.name_of(src);
+        let number = weave_proto::peer::AnnouncementNumber { uid: PeerUid(u64::MAX), count: 1 };
         let signature =
             AnnouncementSignature { number, value: Named(src).sign(&pods_text(&pods, number)).into() };
         PodAnnouncement { src, dst: vec![self.name_of(to)], hops_left: 9, pods, signature }

@@ -85,7 +85,7 @@ fn link_warnings(
 /// Returns false for the target's own names, and for `SERVICE-1` and `PROJECT-SERVICE-1`, which Compose adds
 /// to each link.
 fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
-    let (workload, _kind) = target.workload();
+    let workload = target.workload_name();
     let is_numbered = alias
         .rsplit_once(['-', '_'])
         .is_some_and(|(stem, number)| stem.ends_with(&workload) && number.parse::<u32>().is_ok());

@@ -188,7 +188,8 @@ fn is_selectable(key: &str, value: &str) -> bool {
 
 /// Returns the pod that stands for a container in policies and flows. It has no address and no node.
 pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
-    let (workload, kind) = container.workload();
+    let workload = container.workload_name();
+    let kind = container.workload_kind();
     // An image must not choose the name by which policies select its container.
     let labels = container
         .labels

@@ -52,7 +52,7 @@ fn labels_of_compose_count_unless_only_the_image_has_them() {
     let workload = |further: &[_]| {
         let service = [("com.docker.compose.project", "shop"), ("com.docker.compose.service", "web")];
         let identity = container(1, "job", &[&service, further].concat()).identity.unwrap();
-        format!("{}/{}", identity.namespace, identity.workload().0)
+        format!("{}/{}", identity.namespace, identity.workload_name())
     };
     let version = ("com.docker.compose.version", "2.26.1");
     assert_eq!(workload(&[version]), "default/job");

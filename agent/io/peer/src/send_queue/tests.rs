@@ -204,7 +204,8 @@ fn name(number: u16) -> PeerName {
 
 fn announcement_to(dst: Vec<PeerName>) -> PodAnnouncement {
     let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] }.into();
-    let signature = weave_proto::peer::AnnouncementSignature { number: (PeerUid(1), 1), value: signature };
+    let number = weave_proto::peer::AnnouncementNumber { uid: PeerUid(1), count: 1 };
+    let signature = weave_proto::peer::AnnouncementSignature { number, value: signature };
     PodAnnouncement { src: name(1), dst, hops_left: 0, pods: Vec::new(), signature }
 }
 

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weave_proto::peer::pods::{MAX_PODS, MAX_RECEIVERS};
-use weave_proto::peer::{FrameUnicast, Message, PodAddress, PodAnnouncement};
-use weave_proto::{PeerName, RateLimit, TokenBucket};
+use weave_proto::peer::{AnnouncementNumber, FrameUnicast, Message, PodAddress, PodAnnouncement};
+use weave_proto::{PeerName, PeerUid, RateLimit, TokenBucket};
 
 use super::Topology;
 use crate::{LinkId, Output, RejectedGossip};
@@ -41,10 +41,10 @@ impl Announcements {
         Self { sent: 0, total: TokenBucket::new(TOTAL_LIMIT), neighbours: BTreeMap::new() }
     }
 
-    /// Returns the number for this peer's next announcement.
-    pub(super) const fn next_number(&mut self) -> u64 {
+    /// Returns the number for this peer's next announcement. `uid` is that of the present start.
+    pub(super) const fn next_number(&mut self, uid: PeerUid) -> AnnouncementNumber {
         self.sent += 1;
-        self.sent
+        AnnouncementNumber { uid, count: self.sent }
     }
 
     /// Counts an announcement. Returns false, and counts nothing, if it exceeds a limit.

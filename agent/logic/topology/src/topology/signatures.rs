@@ -28,7 +28,7 @@ impl Topology {
 
     /// Returns the signature for the next announcement of this peer.
     pub(super) fn sign_pods(&mut self, pods: &[PodAddress]) -> AnnouncementSignature {
-        let number = (self.own.advertisement().uid, self.announcements.next_number());
+        let number = self.announcements.next_number(self.own.advertisement().uid);
         AnnouncementSignature { number, value: self.own.signer().sign(&pods_text(pods, number)).into() }
     }
 

@@ -12,8 +12,8 @@ use proptest::prelude::*;
 use weave_proto::codec::pods_text;
 use weave_proto::local::status::ConnectionState;
 use weave_proto::peer::{
-    Advertisement, AnnouncementSignature, Features, IpamUnicast, PodAddress, PodAnnouncement,
-    SUPPORTED_VERSIONS, Signer as _, UniverseId,
+    Advertisement, AnnouncementNumber, AnnouncementSignature, Features, IpamUnicast, PodAddress,
+    PodAnnouncement, SUPPORTED_VERSIONS, Signer as _, UniverseId,
 };
 use weave_proto::{Nickname, PeerUid};
 
@@ -573,7 +573,8 @@ fn add_link(topology: &mut Topology, other: u8, now: Instant) {
 fn announcement(src: u8, dst: &[u8], pods: usize) -> PodAnnouncement {
     let (namespace, name_of_pod) = ("shop".to_owned(), "web-0".to_owned());
     let pod = PodAddress { namespace, name: name_of_pod, address: [10, 32, 0, 5].into() };
-    let (pods, number) = (vec![pod; pods], (PeerUid(1), 1));
+    let pods = vec![pod; pods];
+    let number = AnnouncementNumber { uid: PeerUid(1), count: 1 };
     let signature =
         AnnouncementSignature { number, value: Named(name(src)).sign(&pods_text(&pods, number)).into() };
     PodAnnouncement {

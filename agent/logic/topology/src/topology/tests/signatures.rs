@@ -69,8 +69,8 @@ fn announcement_of_a_peer_without_a_link_cannot_be_invented_changed_or_repeated(
     let later = now() + Duration::from_secs(2);
     let mut topology = chain(now());
     let plain = announcement(3, &[1], 1);
-    let signed = |uid, number, signer| {
-        let number = (PeerUid(uid), number);
+    let signed = |uid, count, signer| {
+        let number = AnnouncementNumber { uid: PeerUid(uid), count };
         let signature = Named(name(signer)).sign(&pods_text(&plain.pods, number)).into();
         PodAnnouncement { signature: AnnouncementSignature { number, value: signature }, ..plain.clone() }
     };
