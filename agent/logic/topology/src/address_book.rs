@@ -20,6 +20,8 @@
 //! * It is minutes or hours while the address rests (`demand.rs`).
 //! * This peer's own address is dialled again only if the operator asks for it.
 
+mod intent;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -28,6 +30,7 @@ use rand::Rng;
 use weave_proto::PeerName;
 use weave_proto::peer::RefusalCode;
 
+pub(crate) use self::intent::{AddressSource, DialIntent, DialPriority};
 use crate::backoff::Backoff;
 use crate::demand::Attempts;
 use crate::links::Link;
@@ -42,80 +45,6 @@ pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(20);
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after a peer has refused a link because of its connection limit.
 pub(crate) const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
-
-/// Whether to dial an address. The first variant is the most urgent. `Search` and `Spare` occur only in a
-/// large mesh.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum DialPriority {
-    /// The mesh may need this link to stay connected, so the connection limit does not apply.
-    Required,
-    /// The peer is unreachable. Dial whatever the connection limit is, but at a limited rate.
-    Search,
-    /// Dial if the connection limit allows it.
-    Optional,
-    /// Dial only if this peer has too few links.
-    Spare,
-    /// Do not dial. There is a link with the peer, or the address is no longer wanted and only awaits an
-    /// attempt's result.
-    Unneeded,
-}
-
-impl DialPriority {
-    /// Returns whether the connection limit applies to such a link.
-    pub(crate) const fn is_limited(self) -> bool {
-        matches!(self, Self::Optional | Self::Spare)
-    }
-}
-
-/// How this peer has learned of an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddressSource {
-    /// From a link, from other peers, or from the store.
-    Mesh,
-    /// The operator has named it.
-    Target,
-    /// It is a target in the family that no link with a hub uses. The site may lack that family.
-    SecondFamilyTarget,
-}
-
-/// Why an address may be dialled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DialIntent {
-    pub(crate) priority: DialPriority,
-    pub(crate) source: AddressSource,
-    /// The peer that others have seen at this address.
-    pub(crate) peer: Option<PeerName>,
-    /// The time to wait before the first attempt.
-    pub(crate) delay: Duration,
-    /// Each attempt must follow an introduction of `peer`.
-    pub(crate) needs_introduction: bool,
-    /// The time between two attempts after the first few. `None` if only the backoff applies.
-    pub(crate) rest: Option<Duration>,
-}
-
-impl DialIntent {
-    /// Returns the intent for an address that is no target and is dialled at once.
-    pub(crate) const fn new(priority: DialPriority, peer: Option<PeerName>) -> Self {
-        Self {
-            priority,
-            source: AddressSource::Mesh,
-            peer,
-            delay: Duration::ZERO,
-            needs_introduction: false,
-            rest: None,
-        }
-    }
-
-    /// Returns the intent for the address of a neighbour.
-    pub(crate) const fn linked(peer: PeerName) -> Self {
-        Self::new(DialPriority::Unneeded, Some(peer))
-    }
-
-    /// Returns whether the operator has named the address.
-    pub(crate) const fn is_target(&self) -> bool {
-        matches!(self.source, AddressSource::Target | AddressSource::SecondFamilyTarget)
-    }
-}
 
 /// The state of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -264,12 +193,14 @@ impl AddressEntry {
     fn fail(&mut self, reason: Reason, rng: &mut impl Rng, now: Instant) {
         use RefusalCode as Code;
         self.phase = match reason.refusal_code() {
+            // The next round of introductions delays the attempt enough.
             None if self.intent.needs_introduction => Phase::waiting(now),
             Some(Code::SelfConnection) => Phase::OwnAddress,
             Some(Code::Limit) => Phase::Waiting {
                 until: now + self.backoff.next_max(rng),
                 full_until: Some(now + FULL_PEER_BACKOFF),
             },
+            // An operator must change something first.
             Some(Code::Version | Code::NameCollision | Code::Removed | Code::NotMember)
             | Some(Code::Range | Code::Universe | Code::FounderCount) => {
                 Phase::waiting(now + self.backoff.next_max(rng))
@@ -355,9 +286,11 @@ impl AddressBook {
     /// Replaces the set of addresses. Addresses that are being dialled stay until the attempt has a result.
     pub(crate) fn set_intents(&mut self, intents: &BTreeMap<SocketAddr, DialIntent>, now: Instant) {
         self.entries.retain(|addr, entry| intents.contains_key(addr) || entry.is_dialing());
-        for (_, unwanted) in self.entries.iter_mut().filter(|(addr, _)| !intents.contains_key(addr)) {
-            unwanted.intent.priority = DialPriority::Unneeded;
-            unwanted.intent.source = AddressSource::Mesh;
+        for (addr, entry) in &mut self.entries {
+            if !intents.contains_key(addr) {
+                entry.intent.priority = DialPriority::Unneeded;
+                entry.intent.source = AddressSource::Mesh;
+            }
         }
 
         for (&addr, &intent) in intents {

@@ -1,8 +1,9 @@
 //! Decides when to dial which address, and which links to close.
 //!
 //! Addresses have three sources: the operator's targets, the addresses at which other peers see a peer, and
-//! the last known addresses of lost peers. After each change the module `intents` turns them into
-//! [`DialIntent`]s. The [`AddressBook`] keeps the state of each address.
+//! the last known addresses of lost peers. After each change the module [`intents`] turns them into
+//! [`DialIntent`]s. The [`AddressBook`] keeps the state of each address, and [`schedule`] starts the
+//! attempts.
 //!
 //! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to
 //!   last. So a second address of a neighbour is dialled once, found to be a duplicate, and not dialled again
@@ -15,9 +16,16 @@
 //! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the
 //!   others dial them in the meantime.
 //! * **Limits.** Links that keep the mesh connected are always dialled, others only below the connection
-//!   limit: [`link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
+//!   limit: [`crate::link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
 
+mod discovery;
 mod intents;
+mod introductions;
+mod limits;
+mod rests;
+mod schedule;
+mod second_family;
+mod targets;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,34 +33,29 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
+use weave_proto::PeerName;
 use weave_proto::peer::{Features, RefusalCode, is_large_mesh};
-use weave_proto::{PeerName, RateLimit, TokenBucket};
 
-pub(crate) use self::intents::needs_introduction;
-use crate::address_book::{AddressBook, AddressEntry, AddressSource, DialIntent, DialPriority};
+use self::introductions::IntroductionQueue;
+pub(crate) use self::introductions::needs_introduction;
+use crate::address_book::{AddressBook, AddressSource, DialIntent, DialPriority};
 use crate::backoff::Backoff;
 use crate::demand::is_hidden;
 use crate::families::Families;
 use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
-use crate::rounds::{QUIET_TIME, Rounds};
+use crate::rounds::Rounds;
 use crate::sparse::{self, Sparse};
 use crate::target_resolver::{LookupError, TargetResolver};
 use crate::tcp_targets::TcpTargets;
-use crate::{Config, DialId, Direction, Notice, Output, Reason, Target, link_limit};
+use crate::{Config, DialId, Direction, Notice, Output, Reason, Target};
 
-/// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many
-/// finish long before the first one times out.
-const MAX_DIALING: usize = 32;
 /// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if
 /// the network allows it.
 pub(crate) const SECOND_DIALER_DELAY: Duration = Duration::from_secs(2);
 /// After a peer was found to be full, optional dials wait this many times longer than after another failure:
 /// 5 s to 5 minutes. Otherwise peers below their limit would dial for ever where most others are full.
 const FULL_PEER_FACTOR: u32 = 10;
-/// Limits how many introductions begin, so that the limit on their steps lets all of them end.
-const INTRODUCTION_LIMIT: RateLimit = RateLimit { per_second: 2, burst: 32 };
 
 #[derive(Debug)]
 pub(crate) struct Connector {
@@ -63,11 +66,13 @@ pub(crate) struct Connector {
     /// subset to which `sparse.rs` limits its dials.
     exempt: BTreeSet<Target>,
     pub(crate) addresses: AddressBook,
+    /// Whether addresses that other peers report are dialled too.
     discovery: bool,
     /// Whether this peer is behind NAT or a firewall, or uses TCP.
     pub(crate) is_hidden: bool,
     /// The peers on this side of the NAT. Empty unless this peer is hidden.
     pub(crate) own_network: BTreeSet<PeerName>,
+    /// The operator's connection limit.
     limit: Option<NonZeroUsize>,
     pub(crate) sparse: Sparse,
     /// Makes the order of dials differ between peers.
@@ -97,51 +102,6 @@ impl FullPeerPause {
     }
 }
 
-/// The peers whose introduction is to begin.
-#[derive(Debug)]
-struct IntroductionQueue {
-    peers: BTreeSet<PeerName>,
-    limit: TokenBucket,
-}
-
-impl IntroductionQueue {
-    /// Adds a peer. Above [`INTRODUCTION_LIMIT`], returns the time to wait instead.
-    fn try_push(&mut self, peer: PeerName, now: Instant) -> Result<(), Duration> {
-        self.limit.take(1, now)?;
-        self.peers.insert(peer);
-        Ok(())
-    }
-}
-
-/// An address that waits to be dialled. Candidates are dialled in the order of these fields.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
-    priority: DialPriority,
-    has_known_peer: bool,
-    tie_breaker: u64,
-    addr: SocketAddr,
-    due: Instant,
-}
-
-/// What the limits leave for the remaining candidates of one pass.
-struct DialBudget {
-    /// The number of this peer's links.
-    links: usize,
-    /// How many more links the connection limit allows.
-    free_links: usize,
-    /// For each young attempt without a result, the time at which it stops delaying others.
-    unanswered: Vec<Instant>,
-}
-
-/// What to do about a [`Candidate`].
-enum DialDecision {
-    /// Wait for the end of an attempt or a link. That event causes another pass, so no timer is needed.
-    AwaitEvent,
-    WaitUntil(Instant),
-    Introduce(PeerName),
-    Dial,
-}
-
 impl Connector {
     pub(crate) fn new(config: &Config, salt: u64, now: Instant) -> Self {
         let mut connector = Self {
@@ -160,14 +120,11 @@ impl Connector {
             full_peer_pause: FullPeerPause { backoff: Backoff::default(), end: now },
             are_intents_stale: true,
             unreported: Vec::new(),
-            introductions: IntroductionQueue {
-                peers: BTreeSet::new(),
-                limit: TokenBucket::new(INTRODUCTION_LIMIT),
-            },
+            introductions: IntroductionQueue::new(),
             rounds: Rounds::default(),
             families: Families::default(),
         };
-        connector.connect(config.targets.clone(), false, now);
+        connector.add_targets(config.targets.clone(), now);
         connector
     }
 
@@ -191,15 +148,18 @@ impl Connector {
         self.invalidate();
     }
 
-    /// Adds targets, or replaces all. They are dialled at once, whatever failed before.
-    pub(crate) fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
-        self.invalidate();
+    /// Removes all other targets, and adds these as [`Self::add_targets`] does.
+    pub(crate) fn replace_targets(&mut self, targets: Vec<Target>, now: Instant) {
         let wanted: BTreeSet<Target> = targets.into_iter().collect();
-        if replace {
-            self.retain_targets(|target| wanted.contains(target));
-        }
+        self.retain_targets(|target| wanted.contains(target));
+        self.add_targets(wanted, now);
+    }
 
-        for target in wanted {
+    /// Adds targets. They are dialled at once, whatever failed before.
+    pub(crate) fn add_targets(&mut self, targets: impl IntoIterator<Item = Target>, now: Instant) {
+        self.invalidate();
+        let distinct: BTreeSet<Target> = targets.into_iter().collect();
+        for target in distinct {
             if target.is_tcp() {
                 self.tcp.add(target);
                 continue;
@@ -212,14 +172,14 @@ impl Connector {
     }
 
     /// Exempts targets from the sample of a large mesh, unless there are more of them than fit into a sample.
-    pub(crate) fn insist(&mut self, targets: &[Target]) {
+    pub(crate) fn exempt_from_sample(&mut self, targets: &[Target]) {
         if targets.len() <= sparse::SAMPLE_SIZE {
             self.exempt.extend(targets.iter().cloned());
         }
     }
 
     /// Removes targets. Their links stay up.
-    pub(crate) fn forget(&mut self, targets: &[Target]) {
+    pub(crate) fn remove_targets(&mut self, targets: &[Target]) {
         self.invalidate();
         self.retain_targets(|target| !targets.contains(target));
     }
@@ -390,111 +350,6 @@ impl Connector {
         Some(Output::Notify(Notice::DialFailed { addr, text, retry }))
     }
 
-    /// Returns when an address may be dialled. `None` if it will not be.
-    pub(crate) fn dial_time(&self, entry: &AddressEntry) -> Option<Instant> {
-        let mut due = entry.due()?;
-        if let Some(peer) = entry.awaited_introduction()
-            && let Some(round) = self.rounds.earliest(peer)
-        {
-            due = due.max(round);
-        }
-        if entry.intent.priority.is_limited() {
-            due = due.max(self.full_peer_pause.end);
-        }
-        Some(due)
-    }
-
-    /// Returns the addresses that wait to be dialled, the most urgent first.
-    fn candidates(&self) -> Vec<Candidate> {
-        let mut candidates = Vec::new();
-        for (addr, entry) in self.addresses.entries() {
-            let Some(due) = self.dial_time(entry) else { continue };
-            let tie_breaker = match entry.peer {
-                Some(peer) => link_limit::tie_breaker(self.salt, peer),
-                None => link_limit::address_tie_breaker(self.salt, addr),
-            };
-            let priority = entry.intent.priority;
-            let has_known_peer = entry.peer.is_some();
-            candidates.push(Candidate { priority, has_known_peer, tie_breaker, addr, due });
-        }
-        candidates.sort_unstable();
-        candidates
-    }
-
-    /// Dials the addresses that are due, as far as the limits allow, and sets the timer for the others.
-    /// `links` is the number of this peer's links.
-    fn dial_due(&mut self, links: usize, now: Instant) -> Vec<Output> {
-        let mut outputs = Vec::new();
-        let mut timers = Vec::new();
-        let period = self.sparse.unanswered_period();
-        let mut budget = DialBudget {
-            links,
-            free_links: link_limit::allowance(self.limit, links + self.addresses.dialing()),
-            unanswered: self.addresses.unanswered_until(period, now),
-        };
-
-        for candidate in self.candidates() {
-            match self.decide(&candidate, &budget, now) {
-                DialDecision::AwaitEvent => {}
-                DialDecision::WaitUntil(at) => timers.push(at),
-                DialDecision::Introduce(peer) => timers.push(now + self.begin_introduction(peer, now)),
-                DialDecision::Dial => {
-                    let Candidate { priority, addr, .. } = candidate;
-                    let Some(dial) = self.addresses.dial(addr, now) else { continue };
-                    self.sparse.pace.on_dial(priority, now);
-                    budget.free_links = budget.free_links.saturating_sub(1);
-                    budget.unanswered.push(now + period);
-                    outputs.push(Output::Dial { dial, addr });
-                }
-            }
-        }
-
-        self.next_dial = timers.into_iter().min();
-        outputs
-    }
-
-    fn decide(&self, candidate: &Candidate, budget: &DialBudget, now: Instant) -> DialDecision {
-        let Candidate { priority, addr, due, .. } = *candidate;
-        let max_unanswered = sparse::max_unanswered(priority, budget.links);
-        let has_enough_links = (priority.is_limited() && budget.free_links == 0) || max_unanswered == 0;
-        if has_enough_links || self.addresses.dialing() >= MAX_DIALING {
-            return DialDecision::AwaitEvent;
-        }
-
-        let due = self.sparse.postpone(due, priority, budget.links);
-        if due > now {
-            return DialDecision::WaitUntil(due);
-        }
-        if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction) {
-            return DialDecision::Introduce(peer);
-        }
-        match budget.unanswered.first() {
-            Some(&first_end) if budget.unanswered.len() >= max_unanswered => {
-                DialDecision::WaitUntil(first_end)
-            }
-            Some(_) | None => DialDecision::Dial,
-        }
-    }
-
-    /// Begins the introduction of a peer, if the limit allows it. Returns the time until the next try.
-    fn begin_introduction(&mut self, peer: PeerName, now: Instant) -> Duration {
-        if let Err(wait) = self.introductions.try_push(peer, now) {
-            return wait;
-        }
-        self.addresses.on_introduction_step(peer, now);
-        QUIET_TIME
-    }
-
-    /// Returns the peers whose introduction has begun since the last call.
-    pub(crate) fn take_introductions(&mut self) -> BTreeSet<PeerName> {
-        std::mem::take(&mut self.introductions.peers)
-    }
-
-    /// Returns whether this peer may dial all of so many peers.
-    pub(crate) fn dials_all(&self, peers: usize) -> bool {
-        self.discovery && self.limit.is_none_or(|limit| peers <= limit.get())
-    }
-
     /// Returns whether pods have traffic with a peer behind an obstacle, and there is no link with it by UDP.
     pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
         self.sparse.busy.iter().any(|peer| !view.links.has_udp(peer))
@@ -513,37 +368,5 @@ impl Connector {
     /// can be a target.
     pub(crate) fn is_named_hub(&self, link: &Link) -> bool {
         self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.targets))
-    }
-
-    /// Returns the peers whose links to close, because there are too many. Spare links of a large mesh are
-    /// closed first.
-    pub(crate) fn links_to_close(&self, view: MeshView<'_>, now: Instant) -> Vec<PeerName> {
-        let spare = self.sparse.links_to_close(view, self.salt, now);
-        match self.limit {
-            Some(limit) if spare.is_empty() => {
-                let tie_breaker = |peer| Some(link_limit::tie_breaker(self.salt, peer));
-                link_limit::links_to_close(self.me, limit, view, tie_breaker, now)
-            }
-            Some(_) | None => spare,
-        }
-    }
-
-    /// Returns whether [`Self::links_to_close`] may return a peer.
-    pub(crate) fn is_above_limit(&self, links: usize) -> bool {
-        // The limit of a large mesh is lowest if no link is needed.
-        let limits = [self.limit, self.sparse.limit(0)];
-        limits.into_iter().flatten().any(|limit| links > limit.get())
-    }
-
-    /// Returns whether to refuse an inbound link because of the number of links.
-    pub(crate) fn is_full_for(&self, peer: PeerName, view: MeshView<'_>) -> bool {
-        if view.links.has(peer) {
-            return false;
-        }
-        let links = view.links.count();
-        let is_at_limit = self.limit.is_some_and(|limit| links >= limit.get());
-        // Even a needed link is refused if the advertisement has no room for it, because the mesh would not
-        // know of it.
-        links >= MAX_ADVERTISED_LINKS || (is_at_limit && !link_limit::is_needed(self.me, peer, view.snapshot))
     }
 }

@@ -2,6 +2,10 @@
 //!
 //! Many such dials can never succeed, and each costs several kilobytes. So an address *rests* (is not
 //! dialled) after a few attempts, unless its peer is *busy*: pods have recently sent packets to it.
+//! `connector/rests.rs` chooses the length of each rest.
+//!
+//! A *hub* is a target of the operator through which a peer behind NAT joins the mesh. An *introduction* is
+//! the hole punching before a dial (`topology/introductions.rs`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,8 +17,8 @@ use weave_proto::peer::Features;
 pub(crate) const BUSY_PERIOD: Duration = Duration::from_secs(120);
 /// The rest of a hub's address, and of a lost peer's.
 pub(crate) const SHORT_REST: Duration = Duration::from_secs(600);
-/// The rest of a private address at which a site has never found a peer, such as that of a Kubernetes Node
-/// that is switched off.
+/// The rest of a private address at which a peer behind NAT has never found another, such as that of a
+/// Kubernetes Node that is switched off.
 pub(crate) const UNKNOWN_REST: Duration = Duration::from_secs(300);
 /// The rest of all other addresses. Introductions of 32 peers then cost about 2 MB a day.
 pub(crate) const LONG_REST: Duration = Duration::from_secs(6 * 3600);

@@ -1,9 +1,10 @@
-//! Keeps the addresses of peers that have both IPv4 and IPv6, so that two sites can use any family that they
-//! share.
+//! Keeps the addresses of peers that have both IPv4 and IPv6, so that two peers behind NAT or firewalls can
+//! use any family that they share.
 //!
-//! An advertisement has one address per link, so the mesh knows a site only in the family of its link with
-//! the hub. The site therefore also dials the hub in the other family. While that duplicate link exists, the
-//! hub sees both addresses, and reports them to the site. The site passes them on before each introduction.
+//! Such a peer joins the mesh by dialling a *hub*, a target of the operator. An advertisement has one address
+//! per link, so the mesh knows the peer only in the family of that link. The peer therefore also dials the
+//! hub in the *second family*. While that duplicate link exists, the hub sees both addresses, and reports
+//! them to the peer. The peer passes them on to each peer with which it begins hole punching.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +44,7 @@ impl Families {
     }
 
     /// Notes a peer's addresses. Any member can claim them, and each new one is dialled. So they change only
-    /// once per round.
+    /// once per [`QUIET_TIME`], the least interval between two attempts at hole punching.
     pub(crate) fn insert(&mut self, peer: PeerName, addresses: DualAddress, now: Instant) {
         if self.peers.get(&peer).is_none_or(|known| known.since + QUIET_TIME <= now) {
             self.peers.insert(peer, ReportedAddresses { addresses, since: now });

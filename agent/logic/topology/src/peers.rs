@@ -15,21 +15,25 @@
 //!   disappear.
 //! * If a network partition ends, a peer that has not changed in the meantime sends no new advertisement.
 //!
-//! A neighbour may invent peers. So the number of peers that it reports is limited
-//! ([`MAX_REPORTED_PER_NEIGHBOUR`], [`MAX_REPORTED`]), and advertisements of peers that have never been
-//! reachable are dropped soon.
-//!
-//! Advertisements of one peer are ordered by their *stamp*: first the UID, which grows with each start, then
-//! the version.
+//! A neighbour may invent peers. So the number of peers that it reports is limited ([`report_limits`]), and
+//! advertisements of peers that have never been reachable are dropped soon. [`ordering`] decides which
+//! advertisement of a peer is kept.
+
+mod ordering;
+mod report_limits;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{AdvertisedLink, Advertisement, MAX_PEERS};
-use weave_proto::{PeerKey, PeerName, PeerUid};
+use weave_proto::peer::{AdvertisedLink, Advertisement, AnnouncementNumber};
+use weave_proto::{PeerName, PeerUid};
 
+use self::ordering::compare;
+pub(crate) use self::ordering::{MergeOutcome, is_invented, outranks};
+pub(crate) use self::report_limits::MAX_REPORTED;
+use self::report_limits::ReportedWeights;
 use crate::saved_peers::SavedPeers;
 use crate::{AdvertisementDefect, PeerView, SavedPeer};
 
@@ -46,66 +50,8 @@ pub(crate) const UNSEEN_LIFETIME: Duration = Duration::from_secs(10);
 /// disappear.
 const UNSEEN_OFFERED: Duration = Duration::from_secs(1);
 
-/// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole
-/// mesh through it, and of the peers that were just replaced. An advertisement with many links counts several
-/// times: [`weight`].
-pub(crate) const MAX_REPORTED_PER_NEIGHBOUR: usize = MAX_PEERS + MAX_PEERS / 4;
-/// The maximum number of peers that all neighbours may report: a whole mesh, and all that one neighbour
-/// invents.
-pub(crate) const MAX_REPORTED: usize = 2 * MAX_REPORTED_PER_NEIGHBOUR;
-
-/// So many links in an advertisement count as one more peer against these limits.
-const LINKS_PER_WEIGHT: usize = MAX_ADVERTISED_LINKS / 5;
-
-/// An advertisement may be at most this many starts newer than the known one. A peer that starts every second
-/// needs a century for that, so a larger UID is an invention. Otherwise an invented UID could be so large
-/// that the real peer cannot exceed it.
-const MAX_STARTS_MISSED: u64 = 1 << 32;
-/// By how many versions a forwarded advertisement may be ahead of the last one that its peer has sent
-/// directly. A peer makes at most twenty versions per second, and each arrives in less than a second.
-const MAX_VERSIONS_UNDER_WAY: u64 = 20;
-
-/// What was done with an advertisement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergeOutcome {
-    /// It is newer than the known one, and was taken.
-    Newer,
-    Same,
-    /// The known one is newer.
-    Stale,
-    /// The name belongs to this other key.
-    Collision(PeerKey),
-    /// Too many peers are reported by that neighbour, or by all.
-    Crowded,
-}
-
-/// Compares a `received` advertisement with the `known` one of the same name. If only newer ones are taken,
-/// the newest stays, whatever their order is.
-fn compare(known: Option<&Advertisement>, received: &Advertisement, from: PeerName) -> MergeOutcome {
-    let Some(known) = known else { return MergeOutcome::Newer };
-    let replaces_invention = from == received.name && is_invented(known, received);
-    if known.key != received.key {
-        MergeOutcome::Collision(known.key)
-    } else if outranks(received, known) || replaces_invention {
-        MergeOutcome::Newer
-    } else if received.stamp() == known.stamp() {
-        MergeOutcome::Same
-    } else {
-        MergeOutcome::Stale
-    }
-}
-
-/// Returns whether an advertisement is newer than the known one, but not by more than [`MAX_STARTS_MISSED`].
-pub(crate) fn outranks(received: &Advertisement, known: &Advertisement) -> bool {
-    received.stamp() > known.stamp() && received.uid.0.saturating_sub(known.uid.0) <= MAX_STARTS_MISSED
-}
-
-/// Returns whether a `reported` advertisement is newer than any that the peer can have published. `own` is
-/// the last one that the peer has sent itself.
-pub(crate) fn is_invented(reported: &Advertisement, own: &Advertisement) -> bool {
-    let max_version = own.version.0.saturating_add(MAX_VERSIONS_UNDER_WAY);
-    reported.uid > own.uid || (reported.uid == own.uid && reported.version.0 > max_version)
-}
+/// Less than the number of any announcement of pods, because their count begins with 1.
+const BEFORE_FIRST_ANNOUNCEMENT: AnnouncementNumber = AnnouncementNumber { uid: PeerUid(0), count: 0 };
 
 /// Returns what is wrong with the links of an advertisement. `None` if they are valid.
 pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<AdvertisementDefect> {
@@ -118,12 +64,6 @@ pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<Advertise
     } else {
         None
     }
-}
-
-/// Returns how many peers an advertisement counts for: six if it has the most links. So the limits also bound
-/// the memory for links.
-const fn weight(advertisement: &Advertisement) -> usize {
-    1 + advertisement.links.len() / LINKS_PER_WEIGHT
 }
 
 /// Returns the advertisement's link with `peer`. Its links must be sorted: see [`defect_of_links`].
@@ -146,8 +86,8 @@ struct Entry {
     /// The neighbour that has reported the peer first, or the peer itself if it has sent its advertisement.
     reporter: PeerName,
     reachability: Reachability,
-    /// The UID and the number of its last accepted announcement of pods. Numbers begin with 1.
-    last_announcement: (PeerUid, u64),
+    /// The greatest number among its announcements of pods.
+    last_announcement: AnnouncementNumber,
 }
 
 impl Entry {
@@ -186,42 +126,6 @@ impl Entry {
     }
 }
 
-/// The limit that a reported advertisement would exceed.
-#[derive(Debug, Clone, Copy)]
-enum ReportLimit {
-    /// [`MAX_REPORTED_PER_NEIGHBOUR`].
-    Neighbour,
-    /// [`MAX_REPORTED`].
-    Total,
-}
-
-/// The summed [`weight`] of the other peers that each neighbour has reported.
-#[derive(Debug)]
-struct ReportedWeights(BTreeMap<PeerName, usize>);
-
-impl ReportedWeights {
-    fn count(entries: &BTreeMap<PeerName, Box<Entry>>) -> Self {
-        let mut weights = BTreeMap::new();
-        for (&name, entry) in entries {
-            if entry.reporter != name {
-                *weights.entry(entry.reporter).or_default() += weight(&entry.advertisement);
-            }
-        }
-        Self(weights)
-    }
-
-    fn try_add(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
-        if self.0.get(&reporter).is_some_and(|&sum| sum + more > MAX_REPORTED_PER_NEIGHBOUR) {
-            return Err(ReportLimit::Neighbour);
-        }
-        if self.0.values().sum::<usize>() + more > MAX_REPORTED {
-            return Err(ReportLimit::Total);
-        }
-        *self.0.entry(reporter).or_default() += more;
-        Ok(())
-    }
-}
-
 /// The other peers. This one is not among them.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
@@ -255,9 +159,8 @@ impl Peers {
         }
 
         let has_other_links = known.is_none_or(|known| known.links != received.links);
-        match self.count_weight(&received, from) {
-            Ok(()) => {}
-            Err(ReportLimit::Neighbour | ReportLimit::Total) => return MergeOutcome::Crowded,
+        if self.count_weight(&received, from).is_err() {
+            return MergeOutcome::Crowded;
         }
 
         if has_other_links {
@@ -265,26 +168,6 @@ impl Peers {
         }
         self.store(received, from, now);
         MergeOutcome::Newer
-    }
-
-    /// Counts a newer advertisement against the limits of its reporter.
-    fn count_weight(&mut self, received: &Advertisement, from: PeerName) -> Result<(), ReportLimit> {
-        let name = received.name;
-        let known = self.entries.get(&name);
-        let reporter = known.map_or(from, |entry| entry.reporter);
-        let old_weight = known.map(|entry| weight(&entry.advertisement));
-        let new_weight = weight(received);
-
-        // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
-        let is_hearsay = from != name && reporter != name;
-        let growth = new_weight.saturating_sub(old_weight.unwrap_or(0));
-        if is_hearsay && growth > 0 {
-            self.make_room(reporter, growth)?;
-        }
-        if old_weight.is_some_and(|old| old != new_weight) {
-            self.reported_weights = None;
-        }
-        Ok(())
     }
 
     /// Stores a newer advertisement that has passed the limits.
@@ -296,7 +179,7 @@ impl Peers {
                 advertisement: received,
                 reporter: from,
                 reachability: Reachability::Unseen { since: now },
-                last_announcement: (PeerUid(0), 0),
+                last_announcement: BEFORE_FIRST_ANNOUNCEMENT,
             })),
             btree_map::Entry::Occupied(occupied) => {
                 let entry = occupied.into_mut();
@@ -315,35 +198,10 @@ impl Peers {
         }
     }
 
-    /// Adds the weight `more` to what a neighbour has reported. If all neighbours together report too many,
-    /// first drops the peers that have been unreachable for the longest time.
-    fn make_room(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
-        loop {
-            let weights = self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries));
-            match weights.try_add(reporter, more) {
-                Err(ReportLimit::Total) => {
-                    let name = self.longest_unreachable().ok_or(ReportLimit::Total)?;
-                    self.remove_entry(name);
-                    self.given_up.push(name);
-                }
-                result @ (Ok(()) | Err(ReportLimit::Neighbour)) => return result,
-            }
-        }
-    }
-
     fn remove_entry(&mut self, name: PeerName) {
         self.entries.remove(&name);
         self.relinked.insert(name);
         self.reported_weights = None;
-    }
-
-    /// Returns the peer that has been unreachable for the longest time, among those that only others have
-    /// reported.
-    fn longest_unreachable(&self) -> Option<PeerName> {
-        let reported = self.entries.iter().filter(|(name, entry)| entry.reporter != **name);
-        let (_, name) =
-            reported.filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min()?;
-        Some(name)
     }
 
     /// Returns the peers whose links the graph must read again.
@@ -457,10 +315,9 @@ impl Peers {
 
     /// Notes the number of a peer's announcement of pods. Returns whether it is later than all before, and
     /// from the present start.
-    pub(crate) fn note_announcement(&mut self, name: PeerName, number: (PeerUid, u64)) -> bool {
+    pub(crate) fn note_announcement(&mut self, name: PeerName, number: AnnouncementNumber) -> bool {
         let Some(entry) = self.entries.get_mut(&name) else { return false };
-        let (uid, _) = number;
-        let is_new = number > entry.last_announcement && uid >= entry.advertisement.uid;
+        let is_new = number > entry.last_announcement && number.uid >= entry.advertisement.uid;
         entry.last_announcement = entry.last_announcement.max(number);
         is_new
     }

@@ -105,8 +105,8 @@ impl Graph {
             difference(reported.iter().copied(), self.neighbours(peer)).filter(confirms).collect();
         changed.extend(difference(self.neighbours(peer), reported.iter().copied()));
         for &other in &changed {
-            let here = self.position(peer);
-            let there = self.position(other);
+            let here = self.position_or_insert(peer);
+            let there = self.position_or_insert(other);
             self.toggle_link(here, there);
             self.toggle_link(there, here);
         }
@@ -114,15 +114,20 @@ impl Graph {
     }
 
     /// Returns the position of a peer. Adds the peer if it has none.
-    fn position(&mut self, name: PeerName) -> usize {
-        *self.positions.entry(name).or_insert_with(|| {
-            if let Some(at) = self.vacant.pop() {
-                self.nodes[at].name = name;
-                return at;
-            }
+    fn position_or_insert(&mut self, name: PeerName) -> usize {
+        if let Some(&at) = self.positions.get(&name) {
+            return at;
+        }
+
+        let at = if let Some(vacant) = self.vacant.pop() {
+            self.nodes[vacant].name = name;
+            vacant
+        } else {
             self.nodes.push(Node { name, links: Vec::new(), hop: None });
             self.nodes.len() - 1
-        })
+        };
+        self.positions.insert(name, at);
+        at
     }
 
     /// Removes a link from the list of the node `from`, or adds it if it is missing.
@@ -165,10 +170,11 @@ impl Graph {
             match (node.hop, hop) {
                 (Some(old), Some(new)) if old.via != new.via => changes.rerouted.push(node.name),
                 (Some(_), None) | (None, Some(_)) => changes.reachability.push(node.name),
-                _ => {}
+                (Some(_), Some(_)) | (None, None) => {}
             }
             node.hop = hop;
 
+            // A vacant node has no links either. It keeps its old name, which may have another position now.
             if node.links.is_empty() && self.positions.get(&node.name) == Some(&at) {
                 self.positions.remove(&node.name);
                 self.vacant.push(at);

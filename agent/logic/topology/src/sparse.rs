@@ -15,14 +15,15 @@
 //!   those that others dial. Above [`MAX_SPARE_LINKS`], it closes some.
 //!
 //! Across a NAT, a link is needed while pods have traffic, and only such a link gets an introduction.
-//! `topology/quiet.rs` closes it afterwards. None of these rules applies to an agent of 0.2.0 if it or this
-//! peer has [`Features::KEEPS_LINKS`].
+//! `topology/idle_links.rs` closes it afterwards. None of these rules applies to an agent of 0.2.0 if it or
+//! this peer has [`Features::KEEPS_LINKS`].
 //!
 //! Each peer dials only its own random *sample* of the peers, and of the targets. So a peer that is lost or
 //! starts is dialled by about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable
 //! peer is a *search*.
 
 mod pace;
+mod sample;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,9 +34,10 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Features, MAX_OTHERS_IN_SMALL_MESH, is_large_mesh};
 
 use self::pace::{DialPace, SEARCH_INTERVAL};
+use self::sample::Sample;
 use crate::address_book::DialPriority;
 use crate::demand::BusyPeers;
-use crate::link_limit::{self, address_tie_breaker, tie_breaker};
+use crate::link_limit::{self, tie_breaker};
 use crate::mesh_snapshot::MeshView;
 use crate::routes::MAX_RELAYS;
 
@@ -60,34 +62,6 @@ pub(crate) const ENTRY_LINKS: usize = 2;
 /// The delay of a link with a reachable peer. In this time, a restarted agent replies to probes, and a new
 /// peer gets its addresses.
 const DIAL_DELAY: Duration = Duration::from_secs(1);
-/// How long a peer keeps its sample while it reaches less than half of the mesh.
-const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
-
-/// This peer's random subset of the peers and of the targets.
-#[derive(Debug)]
-struct Sample {
-    salt: u64,
-    taken_at: Instant,
-}
-
-impl Sample {
-    /// Takes another sample if this one is older than [`SAMPLE_LIFETIME`].
-    fn renew_if_old(&mut self, me: PeerName, now: Instant) {
-        if self.taken_at + SAMPLE_LIFETIME <= now {
-            *self = Self { salt: tie_breaker(self.salt, me), taken_at: now };
-        }
-    }
-
-    /// Returns whether it has this one of so many peers.
-    fn has_peer(&self, peer: PeerName, peers: usize) -> bool {
-        is_sampled(tie_breaker(self.salt, peer), peers)
-    }
-
-    /// Returns whether it has this one of so many addresses.
-    fn has_address(&self, addr: SocketAddr, addresses: usize) -> bool {
-        is_sampled(address_tie_breaker(self.salt, addr), addresses)
-    }
-}
 
 /// The size of the mesh, and the links that this peer needs in a large one.
 #[derive(Debug)]
@@ -121,7 +95,7 @@ impl Sparse {
             keeps_links: false,
             sparse_peers: 0,
             targets: 0,
-            sample: Sample { salt, taken_at: now },
+            sample: Sample::new(salt, now),
             needed: BTreeSet::new(),
             busy: BusyPeers::default(),
             relays: BTreeSet::new(),
@@ -161,17 +135,21 @@ impl Sparse {
     }
 
     /// Chooses relays to the needed peers whose last attempt has `failed`.
-    fn choose_relays(&mut self, MeshView { links, snapshot, .. }: MeshView<'_>, failed: &BTreeSet<PeerName>) {
+    fn choose_relays(&mut self, view: MeshView<'_>, failed: &BTreeSet<PeerName>) {
+        let graph = view.snapshot.graph();
         for &peer in self.needed.intersection(failed) {
-            if snapshot.graph().is_reachable(peer) && !links.has(peer) {
-                let mut relays: Vec<_> =
-                    snapshot.graph().neighbours(peer).filter(|&relay| relay != self.me).collect();
-                // Neighbours of this peer come first, and peers that cannot be dialled last.
-                relays.sort_by_key(|&relay| {
-                    (!links.has(relay), failed.contains(&relay), tie_breaker(self.sample.salt, relay))
-                });
-                self.relays.extend(relays.iter().take(MAX_RELAYS));
+            if !graph.is_reachable(peer) || view.links.has(peer) {
+                continue;
             }
+
+            let mut relays: Vec<PeerName> =
+                graph.neighbours(peer).filter(|&relay| relay != self.me).collect();
+            // Neighbours of this peer come first, and peers that cannot be dialled last.
+            relays.sort_by_key(|&relay| {
+                let needs_dial = !view.links.has(relay);
+                (needs_dial, failed.contains(&relay), self.sample.rank(relay))
+            });
+            self.relays.extend(relays.iter().take(MAX_RELAYS));
         }
     }
 
@@ -267,8 +245,10 @@ impl Sparse {
     /// Returns why to dial a peer without a link. `peer` is `None` for a target whose peer is not known yet.
     pub(crate) fn priority(&self, peer: Option<PeerName>, view: MeshView<'_>) -> DialPriority {
         let MeshView { peers, snapshot, .. } = view;
-        let Some(peer) = peer.filter(|&peer| snapshot.graph().is_reachable(peer)) else {
-            return if self.is_large() { DialPriority::Search } else { DialPriority::Required };
+        let peer = match peer {
+            Some(peer) if snapshot.graph().is_reachable(peer) => peer,
+            Some(_) | None if self.is_large() => return DialPriority::Search,
+            Some(_) | None => return DialPriority::Required,
         };
         if link_limit::is_needed(self.me, peer, snapshot) || self.relays.contains(&peer) {
             DialPriority::Required
@@ -319,11 +299,4 @@ pub(crate) const fn max_unanswered(priority: DialPriority, links: usize) -> usiz
             MAX_UNANSWERED_DIALS
         }
     }
-}
-
-/// Returns whether an item is in the sample. `random` is scaled to `0..items`, and the first `SAMPLE_SIZE`
-/// positions are in it.
-fn is_sampled(random: u64, items: usize) -> bool {
-    let position = (u128::from(random) * items as u128) >> u64::BITS;
-    position < SAMPLE_SIZE as u128
 }

@@ -6,12 +6,15 @@
 
 mod advertisements;
 mod contenders;
+mod idle_links;
 mod introductions;
 mod keys;
 mod link_events;
 mod members;
 mod messages;
+mod nat_status;
 mod obstacles;
+mod own_obstacles;
 mod pods;
 mod quiet;
 mod reachability;
@@ -62,6 +65,7 @@ pub struct Topology {
     pub(crate) rejections: Rejections,
     gossip: Gossip,
     comparisons: ComparisonPace,
+    /// See [`Self::maybe_cut_off_until`].
     maybe_cut_off_until: Option<Instant>,
     return_links: ReturnLinks,
     ipam_digest: u64,
@@ -321,7 +325,11 @@ impl Topology {
 
     /// Adds targets, or replaces all.
     pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
-        self.connector.connect(targets, replace, now);
+        if replace {
+            self.connector.replace_targets(targets, now);
+        } else {
+            self.connector.add_targets(targets, now);
+        }
         self.outputs.push_back(Output::PersistTargets(self.targets()));
         self.finish_update(now);
     }
@@ -337,12 +345,12 @@ impl Topology {
     /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for
     /// targets that only this peer gets.
     pub fn insist(&mut self, targets: &[Target]) {
-        self.connector.insist(targets);
+        self.connector.exempt_from_sample(targets);
     }
 
     /// Removes targets. Their links stay up.
     pub fn forget(&mut self, targets: &[Target], now: Instant) {
-        self.connector.forget(targets);
+        self.connector.remove_targets(targets);
         self.outputs.push_back(Output::PersistTargets(self.targets()));
         self.finish_update(now);
     }

@@ -1,5 +1,6 @@
 use proptest::prelude::*;
 
+use super::report_limits::MAX_REPORTED_PER_NEIGHBOUR;
 use super::*;
 use crate::testing::{advertisement, key, name, now};
 

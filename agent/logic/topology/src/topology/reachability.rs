@@ -2,13 +2,13 @@
 //! both families.
 //!
 //! A firewall without NAT changes no address. So each end of a link between two subnets makes a *port test*:
-//! it asks the other end's port for an answer, from a port that no firewall has seen before. `obstacles.rs`
-//! draws the conclusions.
+//! it asks the other end's port for an answer, from a port that no firewall has seen before.
+//! `own_obstacles.rs` draws the conclusions.
 
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Features, Reachability, RoutedBody};
+use weave_proto::peer::{DualAddress, Features, Reachability, RoutedBody};
 
 use super::Topology;
 use crate::{LinkId, Output, PortState, Watch};
@@ -49,34 +49,51 @@ impl Topology {
         }
     }
 
-    /// Handles a message that has arrived on the link `id`. A statement about this peer counts only if that
-    /// neighbour has made it.
-    pub(super) fn on_reachability(
-        &mut self,
-        id: LinkId,
-        from: PeerName,
-        message: Reachability,
-        now: Instant,
-    ) {
-        let link = self.links.by_id_mut(id).filter(|link| link.peer() == from && link.leaves_subnet());
-        match (message, link) {
-            (Reachability::SenderAt(addresses), _) if self.peers.is_reachable(from) => {
+    /// Handles a report of the peer `from` that has arrived on the link `id`.
+    pub(super) fn on_reachability(&mut self, id: LinkId, from: PeerName, report: Reachability, now: Instant) {
+        if !self.is_credible(report, id, from) {
+            tracing::debug!(peer = %from, ?report, "ignoring a report about reachability");
+            return;
+        }
+        match report {
+            Reachability::SenderAt(addresses) => {
                 self.connector.families.insert(from, addresses, now);
                 self.connector.invalidate();
             }
-            (Reachability::PortClosed | Reachability::PortOpen, Some(link)) => {
-                link.is_own_port_closed = message == Reachability::PortClosed;
-                self.on_ports_changed(from);
-            }
-            (Reachability::ReceiverAt(addresses), Some(link)) if self.connector.leads_to_target(link) => {
-                let old = self.connector.families.own.replace(addresses);
-                if old != Some(addresses) {
-                    self.connector.addresses.end_rests();
-                    self.connector.invalidate();
-                }
-            }
-            _ => tracing::debug!(peer = %from, report = ?message, "ignoring a report about reachability"),
+            Reachability::ReceiverAt(addresses) => self.set_own_addresses(addresses),
+            Reachability::PortOpen => self.set_own_port(id, PortState::Open),
+            Reachability::PortClosed => self.set_own_port(id, PortState::Closed),
         }
+    }
+
+    /// Returns whether `from` can know what it reports. A report about this peer must come from a neighbour
+    /// in another subnet, on that neighbour's own link. This peer's addresses must come from a target.
+    fn is_credible(&self, report: Reachability, id: LinkId, from: PeerName) -> bool {
+        let outside_link = self.links.by_id(id).filter(|link| link.peer() == from && link.leaves_subnet());
+        match report {
+            Reachability::SenderAt(_) => self.peers.is_reachable(from),
+            Reachability::ReceiverAt(_) => {
+                outside_link.is_some_and(|link| self.connector.leads_to_target(link))
+            }
+            Reachability::PortOpen | Reachability::PortClosed => outside_link.is_some(),
+        }
+    }
+
+    /// Notes where a target sees this peer. From new addresses, dials may succeed that have failed so far.
+    fn set_own_addresses(&mut self, addresses: DualAddress) {
+        let old = self.connector.families.own.replace(addresses);
+        if old != Some(addresses) {
+            self.connector.addresses.end_rests();
+            self.connector.invalidate();
+        }
+    }
+
+    /// Notes the result of the port test that the other end of a link has made.
+    fn set_own_port(&mut self, id: LinkId, state: PortState) {
+        let Some(link) = self.links.by_id_mut(id) else { return };
+        link.is_own_port_closed = state == PortState::Closed;
+        let peer = link.peer();
+        self.on_ports_changed(peer);
     }
 
     fn on_ports_changed(&mut self, peer: PeerName) {

@@ -58,33 +58,32 @@ impl Topology {
 
     /// Sends a message to another peer through the mesh. It is lost if there is no route.
     pub fn send_routed(&mut self, to: PeerName, body: RoutedBody) {
-        match codec::encode_routed(body) {
-            Ok(body) => {
-                let message =
-                    FrameUnicast { src: self.me(), dst: to, hops_left: FrameUnicast::MAX_HOPS, body };
-                let _ = self.send_unicast(message, Message::Routed);
+        let body = match codec::encode_routed(body) {
+            Ok(frame) => frame,
+            Err(error) => {
+                tracing::error!(%error, "cannot encode a routed message");
+                return;
             }
-            Err(error) => tracing::error!(%error, "cannot encode a routed message"),
-        }
+        };
+
+        let unicast = FrameUnicast { src: self.me(), dst: to, hops_left: FrameUnicast::MAX_HOPS, body };
+        // A later hop can lack a route as well, and does not report that. So each sender has to cope with a
+        // lost message anyway.
+        let _ = self.send_unicast(unicast, Message::Routed);
     }
 
     /// Decodes a frame that the mesh has brought to this peer, and passes it to its module.
     pub(super) fn on_routed(&mut self, link: LinkId, from: PeerName, frame: &[u8], now: Instant) {
-        match codec::decode_routed(frame) {
-            Some(RoutedBody::Introduction(introduction)) => {
-                self.on_introduction(from, introduction.step, now)
-            }
-            Some(RoutedBody::Reachability(message)) => self.on_reachability(link, from, message, now),
-            Some(RoutedBody::Handshake(message)) => {
-                self.outputs.push_back(Output::Handshake { from, message })
-            }
-            Some(RoutedBody::RosterCheck(check)) => {
-                self.outputs.push_back(Output::RosterCheck { from, check })
-            }
-            Some(RoutedBody::Admission(message)) => {
-                self.outputs.push_back(Output::Admission { from, message })
-            }
-            None => tracing::debug!(peer = %from, "ignoring an invalid message through the mesh"),
+        let Some(body) = codec::decode_routed(frame) else {
+            tracing::debug!(peer = %from, "ignoring an invalid message through the mesh");
+            return;
+        };
+        match body {
+            RoutedBody::Introduction(introduction) => self.on_introduction(from, introduction.step, now),
+            RoutedBody::Reachability(message) => self.on_reachability(link, from, message, now),
+            RoutedBody::Handshake(message) => self.outputs.push_back(Output::Handshake { from, message }),
+            RoutedBody::RosterCheck(check) => self.outputs.push_back(Output::RosterCheck { from, check }),
+            RoutedBody::Admission(message) => self.outputs.push_back(Output::Admission { from, message }),
         }
     }
 }

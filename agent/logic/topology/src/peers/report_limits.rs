@@ -1,0 +1,116 @@
+//! Limits the advertisements that neighbours report about other peers, because a neighbour may invent peers.
+//!
+//! Each advertisement counts against the limit of its *reporter*: the neighbour that has sent it first. An
+//! advertisement that its own peer has sent counts against no limit.
+
+use std::collections::BTreeMap;
+
+use weave_proto::PeerName;
+use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
+use weave_proto::peer::{Advertisement, MAX_PEERS};
+
+use super::{Entry, Peers};
+
+/// The maximum number of peers that one neighbour may report. A new peer with one link learns of the whole
+/// mesh through it, and of the peers that were just replaced. An advertisement with many links counts several
+/// times: [`weight`].
+pub(super) const MAX_REPORTED_PER_NEIGHBOUR: usize = MAX_PEERS + MAX_PEERS / 4;
+/// The maximum number of peers that all neighbours may report: a whole mesh, and all that one neighbour
+/// invents.
+pub(crate) const MAX_REPORTED: usize = 2 * MAX_REPORTED_PER_NEIGHBOUR;
+
+/// So many links in an advertisement count as one more peer against these limits.
+const LINKS_PER_WEIGHT: usize = MAX_ADVERTISED_LINKS / 5;
+
+/// Returns how many peers an advertisement counts for: six if it has the most links. So the limits also bound
+/// the memory for links.
+const fn weight(advertisement: &Advertisement) -> usize {
+    1 + advertisement.links.len() / LINKS_PER_WEIGHT
+}
+
+/// The limit that a reported advertisement would exceed.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ReportLimit {
+    /// [`MAX_REPORTED_PER_NEIGHBOUR`].
+    Neighbour,
+    /// [`MAX_REPORTED`].
+    Total,
+}
+
+/// The summed [`weight`] of the other peers that each neighbour has reported.
+#[derive(Debug)]
+pub(super) struct ReportedWeights(BTreeMap<PeerName, usize>);
+
+impl ReportedWeights {
+    fn count(entries: &BTreeMap<PeerName, Box<Entry>>) -> Self {
+        let mut weights = BTreeMap::new();
+        for (&name, entry) in entries {
+            if entry.reporter != name {
+                *weights.entry(entry.reporter).or_default() += weight(&entry.advertisement);
+            }
+        }
+        Self(weights)
+    }
+
+    fn try_add(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
+        if self.0.get(&reporter).is_some_and(|&sum| sum + more > MAX_REPORTED_PER_NEIGHBOUR) {
+            return Err(ReportLimit::Neighbour);
+        }
+        if self.0.values().sum::<usize>() + more > MAX_REPORTED {
+            return Err(ReportLimit::Total);
+        }
+        *self.0.entry(reporter).or_default() += more;
+        Ok(())
+    }
+}
+
+impl Peers {
+    /// Counts a newer advertisement against the limits of its reporter.
+    pub(super) fn count_weight(
+        &mut self,
+        received: &Advertisement,
+        from: PeerName,
+    ) -> Result<(), ReportLimit> {
+        let name = received.name;
+        let known = self.entries.get(&name);
+        let reporter = known.map_or(from, |entry| entry.reporter);
+        let old_weight = known.map(|entry| weight(&entry.advertisement));
+        let new_weight = weight(received);
+
+        // A peer that has ever sent its advertisement itself is no invention, so it counts against no limit.
+        let is_hearsay = from != name && reporter != name;
+        let growth = new_weight.saturating_sub(old_weight.unwrap_or(0));
+        if is_hearsay && growth > 0 {
+            self.make_room(reporter, growth)?;
+        }
+        if old_weight.is_some_and(|old| old != new_weight) {
+            self.reported_weights = None;
+        }
+        Ok(())
+    }
+
+    /// Adds the weight `more` to what a neighbour has reported. If all neighbours together report too many,
+    /// first drops the peers that have been unreachable for the longest time.
+    fn make_room(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
+        loop {
+            let weights = self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries));
+            match weights.try_add(reporter, more) {
+                Err(ReportLimit::Total) => {
+                    let name = self.longest_unreachable().ok_or(ReportLimit::Total)?;
+                    self.remove_entry(name);
+                    self.given_up.push(name);
+                }
+                result @ (Ok(()) | Err(ReportLimit::Neighbour)) => return result,
+            }
+        }
+    }
+
+    /// Returns the peer that has been unreachable for the longest time, among those that only others have
+    /// reported.
+    fn longest_unreachable(&self) -> Option<PeerName> {
+        let reported = self.entries.iter().filter(|(name, entry)| entry.reporter != **name);
+        let (_, name) =
+            reported.filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min()?;
+        Some(name)
+    }
+}

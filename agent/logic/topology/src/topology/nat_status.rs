@@ -1,0 +1,46 @@
+//! Describes the NAT in front of a peer for `weave status`: its public address, and how it maps ports.
+
+use std::net::SocketAddr;
+
+use weave_proto::PeerName;
+use weave_proto::local::status::{NatKind, NatStatus};
+use weave_proto::peer::Features;
+
+use super::Topology;
+use crate::links::Link;
+
+impl Topology {
+    /// Returns the NAT that a peer, or this one, is behind. `None` if there is none, or if no neighbour has
+    /// reported its address.
+    pub fn nat(&self, peer: PeerName) -> Option<NatStatus> {
+        if !self.has_feature(peer, Features::BEHIND_NAT) {
+            return None;
+        }
+
+        let local = self.advertisement(peer)?.signature?.local;
+        let mut seen = self.snapshot.read_addresses(peer, &self.peers);
+        seen.extend(self.links.to(peer).and_then(Link::udp_addr));
+        seen.retain(|&addr| Some(addr) != local);
+        // Of two families, IPv4 is the translated one.
+        if seen.iter().any(SocketAddr::is_ipv4) {
+            seen.retain(SocketAddr::is_ipv4);
+        }
+
+        let address = *seen.first()?;
+        Some(NatStatus { kind: nat_kind(local, &seen), address })
+    }
+}
+
+/// Classifies a NAT by the addresses at which neighbours have `seen` a peer that sends from `local`.
+fn nat_kind(local: Option<SocketAddr>, seen: &[SocketAddr]) -> NatKind {
+    // One match is enough: a router that keeps ports gives another one to a flow whose port is taken.
+    let may_keep_port = seen.iter().any(|addr| local.is_none_or(|local| local.port() == addr.port()));
+    let has_one_public_port = seen.windows(2).all(|pair| pair[0].port() == pair[1].port());
+    if may_keep_port {
+        NatKind::KeepsPorts
+    } else if has_one_public_port {
+        NatKind::ChangesPorts
+    } else {
+        NatKind::RandomPorts
+    }
+}
