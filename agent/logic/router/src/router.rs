@@ -6,6 +6,7 @@
 //! peer waits until `poll_output`. That method *publishes* the changes: it passes them to the overlay, and
 //! outputs the state that the kernel must have.
 
+mod data_plane;
 mod directories;
 mod directory;
 mod features;
@@ -25,8 +26,10 @@ mod reachable;
 mod rejections;
 mod removals;
 mod replicated;
+mod requests;
 mod roster_checks;
 mod settings;
+mod snapshot;
 mod status;
 mod timers;
 mod topology_outputs;
@@ -37,13 +40,12 @@ mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Instant;
 
-use weave_ipam::{Ipam, Mode, ReachablePeer, Request, RequestError, RequestId};
+use weave_ipam::{Ipam, Mode, ReachablePeer, RequestId};
 use weave_members::{ConnectionId, Gate};
-use weave_paths::{Method, Overlay, ProbeReply, TransportEvent};
-use weave_proto::local::cni::AttachmentKey;
+use weave_paths::Overlay;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::{Message, PodAddress, Refusal, RefusalCode, RoutedBody};
 use weave_proto::{Cidr, PeerName};
@@ -65,9 +67,6 @@ use self::unstored::Unstored;
 use crate::api::{Config, Output, StoreOp};
 use crate::node::UnlinkedPeer;
 
-/// The id of the router's own request for the node's address. Callers use ids from 1.
-const EXPOSE_REQUEST: RequestId = RequestId(0);
-
 /// Topology, allocator and overlay joined. After every call with a time, take outputs from
 /// [`Self::poll_output`] until there are none. Call [`Self::handle_timeout`] at the time that
 /// [`Self::poll_timeout`] returns.
@@ -77,9 +76,12 @@ pub struct Router {
     range: Cidr,
     /// The configured list of founders, or empty.
     seeds: BTreeSet<PeerName>,
+    /// Knows the peers and their links, and decides which to dial.
     topology: Topology,
     ipam: Ipam,
+    /// Selects the path of the pods' packets to each peer.
     overlay: Overlay,
+    /// Keeps the member list of a locked mesh, and decides which connections it admits.
     gate: Gate,
     queries: Queries,
     own_addresses: OwnAddresses,
@@ -105,7 +107,6 @@ pub struct Router {
     terminations: u64,
 }
 
-#[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
     /// Creates a router from its configuration and stored state.
     ///
@@ -176,6 +177,7 @@ impl Router {
         self.run_until_idle(now);
     }
 
+    /// Handles the end of a link, or of a connection that waited to become one.
     pub fn handle_link_down(&mut self, link: LinkId, reason: Reason, now: Instant) {
         if let Some(peer) = self.topology.peer_of(link) {
             self.terminations += 1;
@@ -220,60 +222,6 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Handles a transport that is up or down.
-    pub fn handle_transport(&mut self, event: TransportEvent, now: Instant) {
-        self.overlay_for_event(now).handle_transport(event, now);
-    }
-
-    pub fn handle_probe_reply(&mut self, reply: ProbeReply, now: Instant) {
-        self.overlay_for_event(now).handle_reply(reply, now);
-    }
-
-    /// Handles the source address of the VXLAN packets that a peer without a link sends to this node.
-    pub fn handle_vxlan_source(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
-        // A handshake through the mesh can end after a link has come up. Its source may be for another
-        // address of this node.
-        if self.topology.link_to(peer).is_none() {
-            self.overlay_for_event(now).handle_vxlan_source(peer, addr, now);
-        }
-    }
-
-    /// Handles the new address from which a peer's encrypted packets come.
-    pub fn handle_roamed(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
-        self.topology.handle_roamed(peer, addr, now);
-        self.run_until_idle(now);
-    }
-
-    /// Handles the list of peers to which pods have sent packets since the last call.
-    pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) {
-        self.overlay_for_event(now).handle_traffic(peers, now);
-        let has_outputs = self.topology.handle_traffic(peers, now);
-        if has_outputs {
-            self.run_until_idle(now);
-        }
-    }
-
-    /// Handles a probe that the peer has marked as urgent, because its packets to this node may be lost.
-    pub fn handle_urgent_probe(&mut self, peer: PeerName, now: Instant) {
-        self.overlay_for_event(now).handle_urgent_probe(peer, now);
-    }
-
-    /// Handles a probe or a key confirmation that a peer has sent directly, across a NAT or by TCP.
-    pub fn handle_contact(&mut self, peer: PeerName, method: Method, now: Instant) {
-        self.overlay_for_event(now).handle_contact(peer, method, now);
-    }
-
-    /// Handles the list of peers to which this node has relayed packets since the last call.
-    pub fn handle_relay_traffic(&mut self, peers: &[PeerName], now: Instant) {
-        self.overlay_for_event(now).handle_relay_traffic(peers, now);
-    }
-
-    /// Returns the overlay to handle an event. [`Self::poll_output`] publishes the effects.
-    const fn overlay_for_event(&mut self, now: Instant) -> &mut Overlay {
-        self.unpublished.note_event(now);
-        &mut self.overlay
-    }
-
     /// Sends a message of the data plane on a link: a [`SessionOffer`](weave_proto::peer::SessionOffer) or a
     /// [`VxlanSource`](weave_proto::peer::VxlanSource).
     pub fn send_on_link(&mut self, link: LinkId, message: Message) {
@@ -304,27 +252,6 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
-        let gives_addresses =
-            matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave);
-        if gives_addresses {
-            self.address_requests.insert(id);
-        }
-        if gives_addresses && self.topology.duplicate_identity(now).is_some() {
-            self.refuse_address_requests(now);
-        } else {
-            self.ipam.handle_request(id, request, now);
-        }
-        self.run_until_idle(now);
-    }
-
-    /// Cancels a request whose caller has gone.
-    pub fn handle_cancel(&mut self, id: RequestId, now: Instant) {
-        self.address_requests.remove(&id);
-        self.ipam.handle_cancel(id, now);
-        self.run_until_idle(now);
-    }
-
     /// Adds targets. With `replace`, removes all others.
     pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
         self.topology.connect(targets, replace, now);
@@ -336,6 +263,7 @@ impl Router {
         self.topology.insist(targets);
     }
 
+    /// Removes targets. Their links stay up.
     pub fn forget(&mut self, targets: &[Target], now: Instant) {
         self.topology.forget(targets, now);
         self.run_until_idle(now);
@@ -375,27 +303,6 @@ impl Router {
 
     fn is_owner(&self, peer: PeerName, pod: &PodAddress) -> bool {
         self.ipam.owner_of(pod.address.into()) == Some(peer)
-    }
-
-    fn request_own_address(&mut self, now: Instant) {
-        if self.topology.duplicate_identity(now).is_some() {
-            self.own_addresses.on_refused(now);
-            return;
-        }
-        self.own_addresses.on_requested();
-        let request = Request::Allocate { key: AttachmentKey::expose(), port: None };
-        self.ipam.handle_request(EXPOSE_REQUEST, request, now);
-    }
-
-    /// Refuses all open requests that give addresses away if another agent has this identity, because it owns
-    /// the same ranges.
-    fn refuse_address_requests(&mut self, now: Instant) {
-        let Some(other) = self.topology.duplicate_identity(now) else { return };
-        for request in std::mem::take(&mut self.address_requests) {
-            self.ipam.handle_cancel(request, now);
-            let result = Err(RequestError::DuplicateIdentity(other.to_owned()));
-            self.outputs.push_back(Output::Reply { request, result });
-        }
     }
 
     /// Counts a message if the result says that it was rejected.
@@ -444,17 +351,6 @@ impl Router {
         self.rejoin_if_removed();
     }
 
-    /// Outputs [`Output::Rejoin`] once, after this peer was removed for good.
-    fn rejoin_if_removed(&mut self) {
-        if self.ipam.removed().is_none() {
-            return;
-        }
-        let is_new = self.removals.note_own();
-        if is_new {
-            self.outputs.push_back(Output::Rejoin);
-        }
-    }
-
     /// Informs the topology of changes in the allocator. Returns whether there were any.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
@@ -482,12 +378,7 @@ impl Router {
     fn update_ipam_peers(&mut self, now: Instant) {
         let mut has_changed = false;
         for name in self.reachable.take_outdated() {
-            let reachable = match self.topology.peer(name) {
-                Some(peer) if peer.reachable && name != self.me => {
-                    Some(ReachablePeer { free: peer.advertisement.free })
-                }
-                Some(_) | None => None,
-            };
+            let reachable = self.reachable_peer(name);
             has_changed |= self.reachable.update(name, reachable);
 
             self.unpublished.note_peer(name);
@@ -507,25 +398,13 @@ impl Router {
         }
     }
 
-    /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its
-    /// removal and leaves. Returns whether a peer was forgotten.
-    fn apply_removals(&mut self, now: Instant) -> bool {
-        let new = self.removals.take_new(self.ipam.digest(), || {
-            let mut removed = self.ipam.removed_peers();
-            // This peer itself always counts as reachable.
-            removed.retain(|&peer| !self.topology.is_reachable(peer));
-            removed
-        });
-        if new.is_empty() {
-            return false;
+    /// Returns what the allocator must know of another peer. `None` unless links lead to it.
+    fn reachable_peer(&self, name: PeerName) -> Option<ReachablePeer> {
+        let peer = self.topology.peer(name)?;
+        if name == self.me || !peer.reachable {
+            return None;
         }
-
-        for &peer in &new {
-            self.topology.remove_peer(peer, "this peer was removed from the mesh for good", now);
-        }
-        self.persist(StoreOp::ForgetPeers(new));
-        self.unpublished.note_other();
-        true
+        Some(ReachablePeer { free: peer.advertisement.free })
     }
 
     fn persist(&mut self, op: StoreOp) {

@@ -7,16 +7,15 @@ use weave_proto::peer::Features;
 
 use crate::Config;
 
-/// Returns whether the last run seems to have dialled TCP, which carries only the method `quic`.
+/// Returns whether the last run seems to have dialled TCP. That is not stored, but a link by TCP carries only
+/// the method `quic`, and the paths are stored.
 pub(super) fn has_needed_tcp(config: &Config) -> bool {
     let by_quic = config.paths.iter().filter(|saved| saved.path == Some(Path::direct(Method::Quic)));
-    let peers: BTreeSet<_> = by_quic.map(|saved| saved.peer).collect();
-    // A hub has such paths, too, but to peers that use TCP themselves.
-    config
-        .topology
-        .known
-        .iter()
-        .any(|peer| peers.contains(&peer.name) && !peer.features.has(Features::USES_TCP))
+    let reached_by_quic: BTreeSet<_> = by_quic.map(|saved| saved.peer).collect();
+
+    // If the other peer has `USES_TCP`, then it has dialled the link, not this one.
+    let mut not_dialling = config.topology.known.iter().filter(|peer| !peer.features.has(Features::USES_TCP));
+    not_dialling.any(|peer| reached_by_quic.contains(&peer.name))
 }
 
 /// Returns the features of the data plane, and those that follow from the configuration.

@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use weave_ipam::Answer;
+use weave_ipam::{Answer, RequestError, RequestId};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::{IpamUnicast, Message};
 
-use super::{EXPOSE_REQUEST, Router};
+use super::Router;
+use super::requests::EXPOSE_REQUEST;
 use crate::{Notice, Output, StoreOp};
 
 impl Router {
@@ -24,21 +25,9 @@ impl Router {
                 let _ = self.topology.send_unicast(message, Message::Directed);
             }
             Event::Reply { request: EXPOSE_REQUEST, result } => {
-                match result {
-                    Ok(Answer::Allocated { allocation, .. }) => {
-                        self.own_addresses.on_assigned(allocation.address)
-                    }
-                    Ok(_) | Err(_) => self.own_addresses.on_refused(now),
-                }
-                self.unpublished.note_other();
+                self.on_own_address_reply(result, now);
             }
-            Event::Reply { request, result } => {
-                self.address_requests.remove(&request);
-                if result.as_ref().is_ok_and(changes_node_addresses) {
-                    self.unpublished.note_other();
-                }
-                self.outputs.push_back(Output::Reply { request, result });
-            }
+            Event::Reply { request, result } => self.on_reply(request, result),
             Event::RangesChanged => {
                 self.unpublished.note_ranges();
                 // Labels count only for the addresses of the peer that lists them.
@@ -60,6 +49,26 @@ impl Router {
                 self.outputs.push_back(Output::Notify(Notice::Ipam(notice)));
             }
         }
+    }
+
+    /// Handles the reply to the router's own request for the node's address. No caller waits for an error, so
+    /// the request is repeated later, whatever has prevented it.
+    fn on_own_address_reply(&mut self, result: Result<Answer, RequestError>, now: Instant) {
+        if let Ok(Answer::Allocated { allocation, .. }) = result {
+            self.own_addresses.on_assigned(allocation.address);
+        } else {
+            self.own_addresses.on_refused(now);
+        }
+        self.unpublished.note_other();
+    }
+
+    /// Passes a reply on to the caller that has made the request.
+    fn on_reply(&mut self, request: RequestId, result: Result<Answer, RequestError>) {
+        self.address_requests.remove(&request);
+        if result.as_ref().is_ok_and(changes_node_addresses) {
+            self.unpublished.note_other();
+        }
+        self.outputs.push_back(Output::Reply { request, result });
     }
 }
 

@@ -12,6 +12,7 @@ use weave_topology::LinkId;
 
 use super::Router;
 use super::directory::Mesh;
+use super::settings::SettingValue;
 use crate::Output;
 
 /// The setting of this peer, and what it has exchanged with its neighbours.
@@ -45,23 +46,30 @@ impl Router {
     /// Lists the range once it is known. With [`Ipv6Prefix::Auto`], that is after the first split.
     pub(super) fn list_ipv6_range(&mut self) {
         let ipv6_range = self.ipv6_range();
-        if self.directories.settings.own().is_none_or(|own| own.ipv6_range != ipv6_range) {
-            let own =
-                ListedSettings { ipv6_range, ..self.directories.settings.own().cloned().unwrap_or_default() };
-            self.directories.settings.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), own);
-        }
+        let dns_domain = match self.directories.settings.own() {
+            Some(listed) if listed.ipv6_range == ipv6_range => return,
+            Some(listed) => listed.dns_domain.clone(),
+            None => None,
+        };
+        let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+        self.directories.settings.set_own(mesh, ListedSettings { dns_domain, ipv6_range });
     }
 
     /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may
     /// still run.
     pub(super) fn other_ipv6_ranges(&self) -> BTreeSet<Cidr> {
+        let listings = self.directories.settings.listings().values();
+        let listed = listings.filter_map(|peer| peer.listing.entries.ipv6_range);
+        let received = self.ipv6.last_received.values().copied();
+
         let own = self.ipv6_range();
-        let listed =
-            self.directories.settings.listings().values().filter_map(|peer| peer.listing.entries.ipv6_range);
-        let all = listed.chain(self.ipv6.last_received.values().copied());
-        // A member must not name any other addresses than the twins of the mesh's range, because the node
-        // blocks them.
-        all.filter(|&range| Some(range) != own).filter_map(|range| range.part(self.range)).collect()
+        let mut others = BTreeSet::new();
+        for range in listed.chain(received).filter(|&range| Some(range) != own) {
+            // The node blocks these addresses. So only the part that corresponds to the mesh's IPv4 range
+            // counts, whatever a member names.
+            others.extend(range.part(self.range));
+        }
+        others
     }
 
     /// Sends the range on each new link, and forgets former neighbours.
@@ -76,17 +84,17 @@ impl Router {
         }
     }
 
-    /// Describes the range of a peer. `None` if it is not known, and may be that of this peer.
-    pub(super) fn describe_ipv6_range(&self, peer: &Advertisement) -> Option<String> {
+    /// Returns the range of a peer. `None` if it is not known, and may be that of this peer.
+    pub(super) fn ipv6_setting(&self, peer: &Advertisement) -> Option<SettingValue<'static>> {
         if !peer.features.has(Features::IPV6) {
-            return Some("none".to_owned());
+            return Some(SettingValue::Unset);
         }
-        if let Some(range) = self.ipv6.last_received.get(&peer.name) {
-            return Some(range.to_string());
+        if let Some(&range) = self.ipv6.last_received.get(&peer.name) {
+            return Some(SettingValue::Ipv6Range(range));
         }
         match self.listed_settings(peer).and_then(|listed| listed.ipv6_range) {
-            Some(range) => Some(range.to_string()),
-            None if self.ipv6.prefix.is_none() => Some("a prefix".to_owned()),
+            Some(range) => Some(SettingValue::Ipv6Range(range)),
+            None if self.ipv6.prefix.is_none() => Some(SettingValue::UnknownIpv6Prefix),
             None => None,
         }
     }

@@ -1,5 +1,8 @@
 //! Connects the member list of a locked mesh with the topology, the allocator and the store.
 //!
+//! The *gate* of the crate `weave-members` keeps the list, and decides about the connections of unlisted
+//! keys. Its *view* is the list with this node's standing in it.
+//!
 //! The topology forgets a peer that the list no longer admits. Paths, sessions, names, groups and labels
 //! exist only for peers that the topology knows, so they end with it.
 
@@ -49,6 +52,30 @@ const fn exclusion(dismissal: Dismissal) -> Exclusion {
     match dismissal {
         Dismissal::Denied(denial) => Exclusion::Denied(denial),
         Dismissal::Undecided(text) => Exclusion::Undecided(text),
+    }
+}
+
+/// Returns the keys with which the topology may have links.
+fn admitted_keys(view: &MembersView) -> AdmittedKeys {
+    match &view.list {
+        Some(list) if list.locked.value => AdmittedKeys::Listed(Arc::clone(list)),
+        // This node trusts an admin key, and waits for its first list.
+        None if view.admin_key.is_some() => AdmittedKeys::None,
+        Some(_) | None => AdmittedKeys::All,
+    }
+}
+
+/// Returns what the allocator must know about the members. It is empty unless the mesh is locked.
+fn membership(view: &MembersView) -> Membership {
+    match &view.list {
+        Some(list) if list.locked.value => Membership {
+            members: list.members.iter().map(|member| member.name).collect(),
+            revoked: list.revoked.iter().map(|peer| peer.name).collect(),
+            // A restored list may lack members, whose addresses a removal would take.
+            is_admin: view.is_admin && !view.is_restored,
+            is_restored: view.is_restored,
+        },
+        Some(_) | None => Membership::default(),
     }
 }
 
@@ -131,27 +158,13 @@ impl Router {
 
     /// Passes a new view to the topology and the allocator, and outputs it.
     fn enforce(&mut self, view: MembersView, now: Instant) {
-        let locked = view.list.as_ref().filter(|list| list.locked.value);
-        let admitted = match locked {
-            Some(list) => AdmittedKeys::Listed(Arc::clone(list)),
-            None if view.list.is_none() && view.admin_key.is_some() => AdmittedKeys::None,
-            None => AdmittedKeys::All,
-        };
-
-        let unlisted = self.topology.set_admitted(admitted, now);
+        let unlisted = self.topology.set_admitted(admitted_keys(&view), now);
         if !unlisted.is_empty() {
             self.persist(StoreOp::ForgetPeers(unlisted));
             self.unpublished.note_urgent();
         }
 
-        let membership = locked.map(|list| Membership {
-            members: list.members.iter().map(|member| member.name).collect(),
-            revoked: list.revoked.iter().map(|peer| peer.name).collect(),
-            // A restored list may lack members, whose addresses a removal would take.
-            is_admin: view.is_admin && !view.is_restored,
-            is_restored: view.is_restored,
-        });
-        self.ipam.handle_membership(membership.unwrap_or_default(), now);
+        self.ipam.handle_membership(membership(&view), now);
         self.outputs.push_back(Output::Members(view));
     }
 }

@@ -8,13 +8,11 @@
 //!   neighbour.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use weave_paths::{ForwardingTable, PeerInfo};
-use weave_proto::local::cni::AttachmentKey;
+use weave_paths::PeerInfo;
 use weave_proto::peer::{EncryptionTerms, Message};
-use weave_proto::{AddressRange, Cidr, Ipv6Range, PeerName};
+use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::{LinkId, Watch};
 
 use super::Router;
@@ -27,7 +25,7 @@ use crate::{Notice, Output, StoreOp};
 pub(super) struct Published {
     /// The addresses of each owner.
     ranges: BTreeMap<PeerName, Vec<AddressRange>>,
-    snapshot: Option<NodeSnapshot>,
+    pub(super) snapshot: Option<NodeSnapshot>,
     /// The terms that each neighbour got, and on which link.
     terms: BTreeMap<PeerName, (LinkId, EncryptionTerms)>,
 }
@@ -36,27 +34,6 @@ impl Published {
     /// Returns the number of peers that own addresses.
     pub(super) fn owners(&self) -> usize {
         self.ranges.len()
-    }
-}
-
-/// The addresses in a snapshot. They are cheap to compute, unlike its table and its pods.
-struct NodeAddresses {
-    address: Option<IpAddr>,
-    extra_addresses: Vec<IpAddr>,
-    own_ranges: Vec<Cidr>,
-    ipv6: Option<Ipv6Range>,
-    other_ipv6: BTreeSet<Cidr>,
-    tcp_listeners: BTreeSet<SocketAddr>,
-}
-
-impl NodeAddresses {
-    fn are_those_of(&self, snapshot: &NodeSnapshot) -> bool {
-        self.address == snapshot.address
-            && self.extra_addresses == snapshot.extra_addresses
-            && self.own_ranges == snapshot.own_ranges
-            && self.ipv6 == snapshot.ipv6
-            && self.other_ipv6 == snapshot.other_ipv6
-            && self.tcp_listeners == snapshot.tcp_listeners
     }
 }
 
@@ -71,13 +48,13 @@ impl Router {
 
     /// Passes the changes to the overlay, and outputs what follows for the data plane and the kernel.
     fn publish_changes(&mut self, changes: Changes, now: Instant) {
-        let Changes { mut peers, ranges: has_ranges, listings: has_listings, other: has_other } = changes;
-        if has_ranges {
-            self.update_ranges(&mut peers);
+        let mut peers = changes.peers;
+        if changes.ranges {
+            peers.append(&mut self.update_ranges());
         }
+        let have_peers_changed = !peers.is_empty();
 
-        let has_peers = !peers.is_empty();
-        let concerns_overlay = has_other || has_ranges || has_peers;
+        let concerns_overlay = have_peers_changed || changes.ranges || changes.other;
         if concerns_overlay {
             self.update_overlay(&peers, now);
             self.send_terms();
@@ -87,16 +64,18 @@ impl Router {
         peers.extend(self.overlay.take_changed_sessions());
         self.publish_unlinked_peers(&peers);
         self.forward_overlay_outputs();
-        let table_changed = self.overlay.take_changed();
-        // Only the snapshots that other peers cause are limited.
-        let is_caused_by_peers = (table_changed && has_peers) || has_listings;
+
+        let has_table_changed = self.overlay.take_changed();
+        if has_table_changed {
+            self.publish_snapshot(Some(self.overlay.table()));
+        } else if concerns_overlay || changes.listings {
+            self.publish_snapshot(None);
+        }
+
+        // Only the snapshots that other peers cause count against the limit of a large mesh.
+        let is_caused_by_peers = (has_table_changed && have_peers_changed) || changes.listings;
         if is_caused_by_peers {
             self.unpublished.count_snapshot(now);
-        }
-        if table_changed {
-            self.publish_snapshot(Some(self.overlay.table()));
-        } else if concerns_overlay || has_listings {
-            self.publish_snapshot(None);
         }
     }
 
@@ -120,9 +99,10 @@ impl Router {
         }
     }
 
-    /// Reads the ranges of all owners, and adds those that this concerns to `peers`.
-    fn update_ranges(&mut self, peers: &mut BTreeSet<PeerName>) {
+    /// Reads the ranges of all owners, and returns the peers that this concerns.
+    fn update_ranges(&mut self) -> BTreeSet<PeerName> {
         let old = std::mem::replace(&mut self.published.ranges, self.ipam.ranges());
+        let mut peers = BTreeSet::new();
         if old.is_empty() {
             peers.extend(self.topology.known_peers().map(|peer| peer.name));
         }
@@ -133,6 +113,7 @@ impl Router {
                 peers.insert(*peer);
             }
         }
+        peers
     }
 
     /// Returns what is known about another peer. `None` if it must have no path.
@@ -141,13 +122,12 @@ impl Router {
             return None;
         }
         let peer = self.topology.known_peer(name)?;
+        // The address of a removed peer may be another node's or a pod's by now.
+        let is_still_its_own = |address| self.ipam.owner_of(address).is_none_or(|owner| owner == name);
         Some(PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
-            // The address of a removed peer may be another node's or a pod's by now.
-            overlay: peer
-                .overlay
-                .filter(|&address| self.ipam.owner_of(address).is_none_or(|owner| owner == name)),
+            overlay: peer.overlay.filter(|&address| is_still_its_own(address)),
             ranges: self.ranges_of(name).into(),
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_sparse(peer),
@@ -157,7 +137,7 @@ impl Router {
         })
     }
 
-    fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
+    pub(super) fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
         let Some(ranges) = self.published.ranges.get(&peer) else { return Vec::new() };
         ranges.iter().flat_map(|range| range.cidrs()).collect()
     }
@@ -196,57 +176,5 @@ impl Router {
                 self.outputs.push_back(Output::Send { link, message: Message::Terms(terms) });
             }
         }
-    }
-
-    fn node_addresses(&self) -> NodeAddresses {
-        NodeAddresses {
-            address: self.own_addresses.exposed(),
-            extra_addresses: self.extra_addresses(),
-            own_ranges: self.ranges_of(self.me),
-            ipv6: self.ipv6_range(),
-            other_ipv6: self.other_ipv6_ranges(),
-            tcp_listeners: self.tcp_listeners(),
-        }
-    }
-
-    /// Outputs a snapshot, unless it equals the last one. `table` is the forwarding table if it may have
-    /// changed.
-    fn publish_snapshot(&mut self, table: Option<ForwardingTable>) {
-        let addresses = self.node_addresses();
-        // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
-        if let Some(old) = &self.published.snapshot
-            && addresses.are_those_of(old)
-            && table.as_ref().is_none_or(|table| *table == *old.table)
-        {
-            return;
-        }
-
-        let NodeAddresses { address, extra_addresses, own_ranges, ipv6, other_ipv6, tcp_listeners } =
-            addresses;
-        let new = NodeSnapshot {
-            universe: self.range,
-            ipv6,
-            other_ipv6,
-            address,
-            extra_addresses,
-            own_ranges,
-            tcp_listeners,
-            table: table.unwrap_or_else(|| self.overlay.table()).into(),
-            pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
-        };
-        self.outputs.push_back(Output::Publish(Box::new(new.clone())));
-        self.published.snapshot = Some(new);
-    }
-
-    /// Returns the addresses that are allocated under [`AttachmentKey::extra`], sorted.
-    fn extra_addresses(&self) -> Vec<IpAddr> {
-        let mut addresses = Vec::new();
-        for allocation in self.ipam.allocations() {
-            if allocation.key.is_reserved() && allocation.key == AttachmentKey::extra(allocation.address) {
-                addresses.push(allocation.address);
-            }
-        }
-        addresses.sort_unstable();
-        addresses
     }
 }

@@ -1,4 +1,7 @@
 //! Counts rejected messages by reason, in bounded memory.
+//!
+//! A reason is the text of an error, as `weave status` shows it. The text may contain names and numbers from
+//! the message, so a neighbour can cause any number of different ones.
 
 use std::collections::BTreeMap;
 
@@ -31,12 +34,20 @@ impl RejectionCounters {
         counter.count += 1;
         self.0.push(counter);
 
-        // The positions of the reasons that this peer has added, the latest first.
-        let mut of_peer = (0..self.0.len()).rev().filter(|&index| self.0[index].added_by == from);
-        if let Some(oldest) = of_peer.nth(MAX_REASONS_PER_PEER) {
-            self.0.remove(oldest);
+        if let Some(index) = self.index_to_evict(from) {
+            self.0.remove(index);
+        }
+    }
+
+    /// Returns the counter to drop after `peer` has added one. `None` if no limit is exceeded.
+    fn index_to_evict(&self, peer: PeerName) -> Option<usize> {
+        let reasons_of_peer = self.0.iter().filter(|counter| counter.added_by == peer).count();
+        if reasons_of_peer > MAX_REASONS_PER_PEER {
+            self.0.iter().position(|counter| counter.added_by == peer)
         } else if self.0.len() > MAX_REASONS {
-            self.0.remove(0);
+            Some(0)
+        } else {
+            None
         }
     }
 

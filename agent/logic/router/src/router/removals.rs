@@ -1,8 +1,12 @@
 //! Makes the router act once on each removal of a peer that the allocator knows.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use weave_proto::PeerName;
+
+use super::Router;
+use crate::{Output, StoreOp};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
@@ -10,6 +14,7 @@ pub(super) struct Removals {
     forgotten: BTreeSet<PeerName>,
     /// The hash of the allocator's state at the last update. `None` if peers have changed since.
     digest: Option<u64>,
+    /// Whether the removal of this peer itself has been acted on.
     is_own_noted: bool,
 }
 
@@ -25,11 +30,7 @@ impl Removals {
 
     /// Returns the `removed` peers that are not forgotten yet. Lists them only if the allocator's `digest` or
     /// peers have changed.
-    pub(super) fn take_new(
-        &mut self,
-        digest: u64,
-        removed: impl FnOnce() -> BTreeSet<PeerName>,
-    ) -> Vec<PeerName> {
+    fn take_new(&mut self, digest: u64, removed: impl FnOnce() -> BTreeSet<PeerName>) -> Vec<PeerName> {
         if self.digest.replace(digest) == Some(digest) {
             return Vec::new();
         }
@@ -38,8 +39,42 @@ impl Removals {
     }
 
     /// Notes that this peer itself was removed. Returns true the first time.
-    pub(super) const fn note_own(&mut self) -> bool {
+    const fn note_own(&mut self) -> bool {
         !std::mem::replace(&mut self.is_own_noted, true)
+    }
+}
+
+impl Router {
+    /// Forgets the peers that were removed for good. A reachable one is kept until it has learned of its
+    /// removal and leaves. Returns whether a peer was forgotten.
+    pub(super) fn apply_removals(&mut self, now: Instant) -> bool {
+        let new = self.removals.take_new(self.ipam.digest(), || {
+            let mut removed = self.ipam.removed_peers();
+            // This peer itself always counts as reachable.
+            removed.retain(|&peer| !self.topology.is_reachable(peer));
+            removed
+        });
+        if new.is_empty() {
+            return false;
+        }
+
+        for &peer in &new {
+            self.topology.remove_peer(peer, "this peer was removed from the mesh for good", now);
+        }
+        self.persist(StoreOp::ForgetPeers(new));
+        self.unpublished.note_other();
+        true
+    }
+
+    /// Outputs [`Output::Rejoin`] once, after this peer was removed for good.
+    pub(super) fn rejoin_if_removed(&mut self) {
+        if self.ipam.removed().is_none() {
+            return;
+        }
+        let is_new = self.removals.note_own();
+        if is_new {
+            self.outputs.push_back(Output::Rejoin);
+        }
     }
 }
 

@@ -1,12 +1,44 @@
-//! Reads the settings of other peers from their advertisements and listings.
+//! Reads the settings of other peers from their advertisements and listings, and finds those that differ from
+//! this peer's.
 
-use weave_proto::Nickname;
+use std::fmt;
+
 use weave_proto::local::status::PlaintextPeers;
 use weave_proto::peer::settings::{AdvertisedSetting, DEFAULT_DOMAIN, ListedSettings};
 use weave_proto::peer::{Advertisement, Features};
+use weave_proto::{Ipv6Range, Nickname};
 
 use super::Router;
 use super::directory::Mesh;
+
+/// The value of an [`AdvertisedSetting`] on one peer. Its text is a part of the warning about a difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SettingValue<'a> {
+    MulticastOn,
+    MulticastOff,
+    DnsDomain(&'a str),
+    Ipv6Range(Ipv6Range),
+    /// The peer has an IPv6 prefix, but has not said which.
+    UnknownIpv6Prefix,
+    /// The hash of the peer's policies.
+    Policies(u64),
+    /// The peer has no IPv6 prefix, or no policies.
+    Unset,
+}
+
+impl fmt::Display for SettingValue<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MulticastOn => f.write_str("it on"),
+            Self::MulticastOff => f.write_str("it off"),
+            Self::DnsDomain(domain) => f.write_str(domain),
+            Self::Ipv6Range(range) => write!(f, "{range}"),
+            Self::UnknownIpv6Prefix => f.write_str("a prefix"),
+            Self::Policies(hash) => write!(f, "version {hash:x}"),
+            Self::Unset => f.write_str("none"),
+        }
+    }
+}
 
 impl Router {
     /// Lists the domain of this node's DNS server. A node with [`Features::DEFAULT_DOMAIN`] lists none.
@@ -34,47 +66,53 @@ impl Router {
 
     /// Returns how this peer shows a setting to others. `None` if it shows no value.
     pub fn own_setting(&self, setting: AdvertisedSetting) -> Option<String> {
-        self.setting_of(self.topology.own_advertisement(), setting)
+        let value = self.setting_of(self.topology.own_advertisement(), setting)?;
+        Some(value.to_string())
     }
 
     /// Returns the reachable peers that show another value of a setting, each with that value.
     pub fn peers_with_other(&self, setting: AdvertisedSetting) -> Vec<(Nickname, String)> {
-        let Some(own) = self.own_setting(setting) else { return Vec::new() };
+        let Some(own) = self.setting_of(self.topology.own_advertisement(), setting) else {
+            return Vec::new();
+        };
         let mut others = Vec::new();
         for peer in self.reachable_peers() {
             if let Some(value) = self.setting_of(peer, setting)
                 && value != own
             {
-                others.push((peer.nickname.clone(), value));
+                others.push((peer.nickname.clone(), value.to_string()));
             }
         }
         others
     }
 
-    /// Describes a peer's value. `None` if it is not known, or cannot be compared with that of this peer.
-    fn setting_of(&self, peer: &Advertisement, setting: AdvertisedSetting) -> Option<String> {
+    /// Returns a peer's value. `None` if it is not known, or cannot be compared with that of this peer.
+    fn setting_of(&self, peer: &Advertisement, setting: AdvertisedSetting) -> Option<SettingValue<'_>> {
         match setting {
-            AdvertisedSetting::Multicast => self.describe_multicast(peer),
-            AdvertisedSetting::DnsDomain if peer.features.has(Features::DEFAULT_DOMAIN) => {
-                Some(DEFAULT_DOMAIN.to_owned())
-            }
-            AdvertisedSetting::DnsDomain => self.listed_settings(peer)?.dns_domain.clone(),
-            AdvertisedSetting::Ipv6Range => self.describe_ipv6_range(peer),
-            AdvertisedSetting::Policies => self.describe_policies(peer),
+            AdvertisedSetting::Multicast => self.multicast_setting(peer),
+            AdvertisedSetting::DnsDomain => self.dns_domain_of(peer).map(SettingValue::DnsDomain),
+            AdvertisedSetting::Ipv6Range => self.ipv6_setting(peer),
+            AdvertisedSetting::Policies => self.policies_setting(peer),
         }
     }
 
-    /// Describes whether a peer forwards multicast. `None` until this peer has listed its own groups.
-    fn describe_multicast(&self, peer: &Advertisement) -> Option<String> {
+    /// Returns whether a peer forwards multicast. `None` until this peer has listed its own groups.
+    fn multicast_setting(&self, peer: &Advertisement) -> Option<SettingValue<'static>> {
         self.directories.names.own()?;
         let listed = self.directories.names.listings().get(&peer.name);
         let is_on = listed.is_some_and(|listed| listed.listing.entries.groups.is_some());
-        let text = if is_on { "it on" } else { "it off" };
-        Some(text.to_owned())
+        Some(if is_on { SettingValue::MulticastOn } else { SettingValue::MulticastOff })
     }
 
-    /// Describes the version of a peer's policies. `None` if only one of the two peers is outside a cluster.
-    fn describe_policies(&self, peer: &Advertisement) -> Option<String> {
+    fn dns_domain_of(&self, peer: &Advertisement) -> Option<&str> {
+        if peer.features.has(Features::DEFAULT_DOMAIN) {
+            return Some(DEFAULT_DOMAIN);
+        }
+        self.listed_settings(peer)?.dns_domain.as_deref()
+    }
+
+    /// Returns the version of a peer's policies. `None` if only one of the two peers is outside a cluster.
+    fn policies_setting(&self, peer: &Advertisement) -> Option<SettingValue<'static>> {
         // The Nodes of a cluster have its policies, and cannot have the directory of an outside machine.
         let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
         if peer.features.has(Features::OUTSIDE) != is_outside {
@@ -82,10 +120,8 @@ impl Router {
         }
 
         let listed = self.directories.labels.listings().get(&peer.name);
-        match listed.and_then(|listed| listed.listing.entries.policies) {
-            Some(hash) => Some(format!("version {hash:x}")),
-            None => Some("none".to_owned()),
-        }
+        let hash = listed.and_then(|listed| listed.listing.entries.policies);
+        Some(hash.map_or(SettingValue::Unset, SettingValue::Policies))
     }
 
     /// Returns what a peer has listed since its last start.

@@ -198,30 +198,35 @@ fn effective_mtu(of_path: Option<u32>, of_node: Option<u32>) -> Option<u32> {
 }
 
 fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
-    let (name, via, first_hop) = match report.path {
-        None => (MethodName::None, None, None),
-        Some(Path { method, via: Via::Direct }) => (method_name(method), None, None),
-        Some(Path { method, via: Via::Relay(relay) }) => {
-            (MethodName::Relay, Some(relay), Some(method.to_string()))
-        }
-    };
-    let mtu = if report.path.is_some() { effective_mtu(report.mtu, mtu) } else { None };
-    MethodStatus {
-        name,
+    let round_trip_us = report.round_trip.map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX));
+    let mut status = MethodStatus {
+        name: MethodName::None,
         reason: report.reason,
-        mtu,
+        mtu: None,
         measuring_mtu: report.is_measuring_mtu,
         encrypted: report.encrypted,
         encryption_required: report.encryption_required,
-        via,
-        by: first_hop,
+        via: None,
+        by: None,
         blocked: report.blocked.iter().copied().map(method_name).collect(),
-        round_trip_us: report.round_trip.map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)),
+        round_trip_us,
         rejected: report.rejected,
         obstacle: None,
         // The agent adds it from the data plane.
         session: None,
+    };
+
+    let Some(path) = report.path else { return status };
+    status.mtu = effective_mtu(report.mtu, mtu);
+    match path.via {
+        Via::Direct => status.name = method_name(path.method),
+        Via::Relay(relay) => {
+            status.name = MethodName::Relay;
+            status.via = Some(relay);
+            status.by = Some(path.method.to_string());
+        }
     }
+    status
 }
 
 #[cfg(test)]

@@ -28,6 +28,45 @@ impl Router {
         warnings
     }
 
+    /// Returns the warnings about [rivals](super::keys), which are second keys with the name of a peer: those
+    /// that were refused, those in this peer's ring, and those in its neighbours' rings.
+    fn rival_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(names) = self.describe_peers(&self.topology.contested_names()) {
+            warnings.push(format!(
+                "a second key has claimed the name of {names}, and is refused: a member may try to pose as another peer"
+            ));
+        }
+        if let Some(names) = self.describe_peers(&self.ring_rivals.accepted) {
+            warnings.push(format!(
+                "this agent's ring has accepted the signature of a second key in the name of {names}: a member may have taken \
+                 that peer's addresses, so reset that peer before it returns"
+            ));
+        }
+
+        let mut neighbours = BTreeSet::new();
+        let mut signers = BTreeSet::new();
+        for (&neighbour, &signer) in &self.ring_rivals.ignored {
+            if self.topology.link_to(neighbour).is_some() {
+                neighbours.insert(neighbour);
+                signers.insert(signer);
+            }
+        }
+        if let Some(neighbours) = self.describe_peers(&neighbours)
+            && let Some(signers) = self.describe_peers(&signers)
+        {
+            warnings.push(format!(
+                "this agent ignores the ring of {neighbours}, because a second key has signed it in the name of {signers}: both \
+                 sides may give out the same addresses"
+            ));
+        }
+
+        warnings
+            .into_iter()
+            .map(|warning| format!("{warning}; see \"Names and keys\" in docs/reference/threat-model.md"))
+            .collect()
+    }
+
     /// Warns if the list of founders lacks this peer, or names an owner that has never appeared.
     fn seed_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();

@@ -1,3 +1,9 @@
+use weave_proto::peer::query::{MAX_ANSWER, MAX_PART};
+
+use super::answering::{
+    MAX_IN_ALL, MAX_LIFETIME, MAX_PER_PEER, MAX_SENDS, MIN_SLOT_TIME, SILENCE_TIMEOUT, SLOT_TIME_PER_PART,
+};
+use super::asking::REPEAT_INTERVAL;
 use super::*;
 
 const ASKER: u8 = 1;

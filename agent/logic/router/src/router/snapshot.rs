@@ -1,0 +1,89 @@
+//! Builds the [`NodeSnapshot`], the state that the kernel must be configured for, and outputs it when it has
+//! changed.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use weave_paths::ForwardingTable;
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::{Cidr, Ipv6Range};
+
+use super::Router;
+use crate::Output;
+use crate::node::NodeSnapshot;
+
+/// The addresses in a snapshot. They are cheap to compute, unlike its table and its pods.
+struct NodeAddresses {
+    address: Option<IpAddr>,
+    extra_addresses: Vec<IpAddr>,
+    own_ranges: Vec<Cidr>,
+    ipv6: Option<Ipv6Range>,
+    other_ipv6: BTreeSet<Cidr>,
+    tcp_listeners: BTreeSet<SocketAddr>,
+}
+
+impl NodeAddresses {
+    fn are_those_of(&self, snapshot: &NodeSnapshot) -> bool {
+        self.address == snapshot.address
+            && self.extra_addresses == snapshot.extra_addresses
+            && self.own_ranges == snapshot.own_ranges
+            && self.ipv6 == snapshot.ipv6
+            && self.other_ipv6 == snapshot.other_ipv6
+            && self.tcp_listeners == snapshot.tcp_listeners
+    }
+}
+
+impl Router {
+    fn node_addresses(&self) -> NodeAddresses {
+        NodeAddresses {
+            address: self.own_addresses.exposed(),
+            extra_addresses: self.extra_addresses(),
+            own_ranges: self.ranges_of(self.me),
+            ipv6: self.ipv6_range(),
+            other_ipv6: self.other_ipv6_ranges(),
+            tcp_listeners: self.tcp_listeners(),
+        }
+    }
+
+    /// Outputs a snapshot, unless it equals the last one. `table` is the forwarding table if it may have
+    /// changed.
+    pub(super) fn publish_snapshot(&mut self, table: Option<ForwardingTable>) {
+        let addresses = self.node_addresses();
+        // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
+        if let Some(old) = &self.published.snapshot
+            && addresses.are_those_of(old)
+            && table.as_ref().is_none_or(|table| *table == *old.table)
+        {
+            return;
+        }
+
+        let NodeAddresses { address, extra_addresses, own_ranges, ipv6, other_ipv6, tcp_listeners } =
+            addresses;
+        let new = NodeSnapshot {
+            universe: self.range,
+            ipv6,
+            other_ipv6,
+            address,
+            extra_addresses,
+            own_ranges,
+            tcp_listeners,
+            table: table.unwrap_or_else(|| self.overlay.table()).into(),
+            pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
+        };
+        self.outputs.push_back(Output::Publish(Box::new(new.clone())));
+        self.published.snapshot = Some(new);
+    }
+
+    /// Returns the addresses that are allocated under [`AttachmentKey::extra`], sorted.
+    fn extra_addresses(&self) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for allocation in self.ipam.allocations() {
+            // The first test is cheaper, and fails for all pods.
+            if allocation.key.is_reserved() && allocation.key == AttachmentKey::extra(allocation.address) {
+                addresses.push(allocation.address);
+            }
+        }
+        addresses.sort_unstable();
+        addresses
+    }
+}
