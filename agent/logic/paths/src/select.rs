@@ -29,8 +29,12 @@
 //! [remote]: across a NAT, or without UDP.
 
 mod budget;
+mod early;
+mod encryption;
 mod forwarding;
 mod health;
+mod jitter;
+mod known_peers;
 mod needs;
 mod peer;
 mod pmtu;
@@ -53,22 +57,19 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_proto::names::USUAL;
-use weave_proto::peer::{EncryptionTerms, Features};
+use weave_proto::peer::Features;
 use weave_proto::{Names, PeerName};
 
 use self::budget::Budget;
+use self::early::EarlyPeers;
 use self::peer::{PathId, PeerState, SurveyState, TransportState};
 use self::relays::Relays;
 use self::survey::Survey;
 use self::timers::Timers;
 use self::traffic::TrafficSign;
 use crate::{
-    EncryptionPolicy, Method, Path, PathChange, PeerInfo, Probe, ProbeReply, SavedPath, Transport,
-    TransportEvent, Via,
+    EncryptionPolicy, Method, Path, PathChange, Probe, ProbeReply, SavedPath, Transport, TransportEvent, Via,
 };
-
-/// Above this number of unknown peers, those without a usable transport are forgotten.
-const MAX_EARLY_PEERS: usize = 256;
 
 /// The configuration at the start.
 #[derive(Debug, Clone)]
@@ -92,15 +93,6 @@ pub enum Output {
     Notify(PathChange),
 }
 
-/// What was reported about a peer that the mesh does not know yet. A link and its session exist before the
-/// first gossip about the peer, and their events are not repeated.
-#[derive(Debug, Default)]
-struct EarlyState {
-    allows_plaintext: Option<bool>,
-    vxlan_source: Option<IpAddr>,
-    transports: BTreeMap<Transport, TransportState>,
-}
-
 /// Selects the paths to all peers.
 #[derive(Debug)]
 pub struct Overlay {
@@ -108,7 +100,7 @@ pub struct Overlay {
     own_features: Features,
     encryption: EncryptionPolicy,
     peers: BTreeMap<PeerName, Box<PeerState>>,
-    early: BTreeMap<PeerName, EarlyState>,
+    early: EarlyPeers,
     relays: Relays,
     timers: Timers,
     survey: Survey,
@@ -145,7 +137,7 @@ impl Overlay {
             own_features: config.own_features,
             encryption: config.encryption,
             peers,
-            early: BTreeMap::new(),
+            early: EarlyPeers::default(),
             relays,
             timers: Timers::default(),
             survey: Survey::default(),
@@ -159,67 +151,6 @@ impl Overlay {
             is_table_stale: true,
             outputs: VecDeque::new(),
         }
-    }
-
-    /// Handles the complete list of peers that the mesh knows. Other peers are forgotten.
-    pub fn handle_peers(&mut self, peers: BTreeMap<PeerName, PeerInfo>, now: Instant) {
-        let mut changes: BTreeMap<_, _> = self.peers.keys().map(|&peer| (peer, None)).collect();
-        changes.extend(peers.into_iter().map(|(peer, info)| (peer, Some(info))));
-        self.handle_changed_peers(changes, now);
-    }
-
-    /// Handles the peers that may have changed. Those without information are forgotten.
-    pub fn handle_changed_peers(&mut self, peers: BTreeMap<PeerName, Option<PeerInfo>>, now: Instant) {
-        let mut updated = Vec::new();
-        let mut possible_relays: BTreeSet<PeerName> = BTreeSet::new();
-        for (name, info) in peers {
-            let is_unchanged = self.peers.get(&name).map(|state| &state.info) == info.as_ref();
-            if is_unchanged {
-                continue;
-            }
-            let Some(info) = info else {
-                self.remove_peer(name);
-                continue;
-            };
-
-            possible_relays.extend(&info.relays);
-            self.set_peer_info(name, info);
-            updated.push(name);
-        }
-
-        // Paths are selected only now, because one peer's path can depend on the information about another.
-        for name in updated {
-            self.adopt_early_state(name);
-            self.update_peer(name, now);
-        }
-
-        // A peer without pods needs a QUIC connection only as a relay, which it may have become.
-        for name in possible_relays {
-            if self.peers.get(&name).is_some_and(|state| state.info.ranges.is_empty()) {
-                self.update_peer(name, now);
-            }
-        }
-    }
-
-    /// Stores what the mesh knows of a peer, without selecting its path.
-    fn set_peer_info(&mut self, name: PeerName, info: PeerInfo) {
-        let state = self.peers.entry(name).or_default();
-        self.relays.replace_candidates(&state.info, &info);
-        // Only a mesh with remote peers has routes along links in its table.
-        let is_rerouted = state.info.is_distant != info.is_distant || state.info.relays != info.relays;
-        let changes_relay_route = is_rerouted && !self.remote_peers.is_empty();
-        let changes_route = state.set_info(info);
-        self.is_table_stale |= changes_route || changes_relay_route;
-    }
-
-    /// Takes over what was reported about a peer before the mesh knew it.
-    fn adopt_early_state(&mut self, name: PeerName) {
-        let Some(early) = self.early.remove(&name) else { return };
-        let Some(state) = self.peers.get_mut(&name) else { return };
-        state.allows_plaintext = early.allows_plaintext.or(state.allows_plaintext);
-        state.vxlan_source = early.vxlan_source.or(state.vxlan_source);
-        state.transports.extend(early.transports);
-        self.is_table_stale = true;
     }
 
     /// Returns the peers that need a link and a session: remote ones with recent traffic, and others whose
@@ -238,23 +169,6 @@ impl Overlay {
         std::mem::take(&mut self.changed_sessions)
     }
 
-    fn remove_peer(&mut self, name: PeerName) {
-        let Some(state) = self.peers.remove(&name) else { return };
-        self.budget.remove_paths(state.probed_paths);
-        self.relays.replace_candidates(&state.info, &PeerInfo::default());
-        self.relays.move_user(name, state.selected_relay(), None);
-        self.relays.set_method(name, None);
-        self.timers.set(name, None);
-        self.survey.remove(name, state.survey);
-        self.remote_peers.remove(&name);
-        self.needed_links.remove(&name);
-        self.is_table_stale = true;
-        // If the peer returns, the data plane does not report its transports again.
-        if state.transports.values().any(TransportState::is_up) {
-            self.early.insert(name, EarlyState { transports: state.transports, ..EarlyState::default() });
-        }
-    }
-
     /// Handles a change of a transport.
     pub fn handle_transport(&mut self, event: TransportEvent, now: Instant) {
         match event {
@@ -269,21 +183,13 @@ impl Overlay {
 
     fn set_transport(&mut self, name: PeerName, transport: Transport, state: TransportState, now: Instant) {
         let Some(peer) = self.peers.get_mut(&name) else {
-            self.early_state(name).transports.insert(transport, state);
+            self.early.get_or_insert(name).transports.insert(transport, state);
             return;
         };
         if peer.transports.get(&transport) != Some(&state) {
             peer.transports.insert(transport, state);
             self.update_peer(name, now);
         }
-    }
-
-    /// Returns the state of a peer that the mesh does not know.
-    fn early_state(&mut self, name: PeerName) -> &mut EarlyState {
-        if self.early.len() > MAX_EARLY_PEERS {
-            self.early.retain(|_, early| early.transports.values().any(TransportState::is_up));
-        }
-        self.early.entry(name).or_default()
     }
 
     /// Handles a reply to a probe. Replies with an unknown nonce are ignored.
@@ -328,23 +234,10 @@ impl Overlay {
         }
     }
 
-    /// Handles a peer's message about unencrypted packets between it and this node.
-    pub fn handle_terms(&mut self, peer: PeerName, terms: EncryptionTerms, now: Instant) {
-        let Some(state) = self.peers.get_mut(&peer) else {
-            self.early_state(peer).allows_plaintext = Some(terms.allows_plaintext);
-            return;
-        };
-        if state.allows_plaintext != Some(terms.allows_plaintext) {
-            state.allows_plaintext = Some(terms.allows_plaintext);
-            self.is_table_stale = true;
-            self.update_peer(peer, now);
-        }
-    }
-
     /// Handles a peer's report of the source address of its VXLAN packets to this node.
     pub fn handle_vxlan_source(&mut self, peer: PeerName, addr: IpAddr, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else {
-            self.early_state(peer).vxlan_source = Some(addr);
+            self.early.get_or_insert(peer).vxlan_source = Some(addr);
             return;
         };
         if state.vxlan_source != Some(addr) {
@@ -420,29 +313,6 @@ impl Overlay {
     /// Returns whether [`Self::table`] may have changed since the last call.
     pub const fn take_changed(&mut self) -> bool {
         std::mem::replace(&mut self.is_table_stale, false)
-    }
-
-    /// Returns what to send to a peer about unencrypted packets. `None` if this node requires no encryption.
-    pub fn terms(&self, peer: PeerName) -> Option<EncryptionTerms> {
-        if !self.encryption.required {
-            return None;
-        }
-        let underlay = self.peers.get(&peer).and_then(|state| state.info.underlay);
-        let allows_plaintext = underlay.is_some_and(|addr| self.encryption.trusts(addr));
-        Some(EncryptionTerms { allows_plaintext })
-    }
-
-    /// Returns whether this node or the peer requires that packets between them are encrypted.
-    fn requires_encryption(&self, state: &PeerState) -> bool {
-        let is_trusted = state.info.underlay.is_some_and(|addr| self.encryption.trusts(addr));
-        let peer_requires = match state.allows_plaintext {
-            // An encrypting peer announces SPARSE only if it trusts no subnet. That overrides its terms.
-            // Terms arrive only over a link, so they may be from an earlier configuration.
-            Some(_) if state.info.features.has(Features::ENCRYPT.with(Features::SPARSE)) => true,
-            Some(allows_plaintext) => !allows_plaintext,
-            None => state.info.features.has(Features::ENCRYPT),
-        };
-        (self.encryption.required && !is_trusted) || peer_requires
     }
 }
 

@@ -1,4 +1,7 @@
 //! Builds the forwarding table from the selected paths.
+//!
+//! A *VTEP* is a node's end of the VXLAN tunnels. A *distant* peer is one in a large mesh that has no link
+//! with this node. A [remote](super::remote) one is across a NAT or the internet.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -54,9 +57,10 @@ impl Overlay {
             if let Some(path) = relay_path(state).or_else(|| self.path_along_links(state)) {
                 table.relay_routes.push(RelayRoute { peer, path });
             }
-            if state.quic_need != QuicNeed::None {
-                let immediate = state.quic_need == QuicNeed::Immediate;
-                table.quic_requests.push(QuicRequest { peer, immediate });
+            match state.quic_need {
+                QuicNeed::None => {}
+                QuicNeed::Later => table.quic_requests.push(QuicRequest { peer, immediate: false }),
+                QuicNeed::Immediate => table.quic_requests.push(QuicRequest { peer, immediate: true }),
             }
             table.is_large |= state.info.is_sparse;
         }
@@ -66,27 +70,30 @@ impl Overlay {
 
     /// Adds the peers to which VXLAN may be sent, and the addresses from which it is accepted.
     fn add_vteps(&self, table: &mut ForwardingTable) {
-        let mut sources = Vec::new();
-        let mut must_encrypt = BTreeSet::new();
+        let encrypting = self.peers.values().filter(|state| self.requires_encryption(state));
+        let must_encrypt: BTreeSet<IpAddr> = encrypting.filter_map(|state| state.info.underlay).collect();
+
         for (&peer, state) in &self.peers {
-            if self.requires_encryption(state) {
-                if let Some(underlay) = state.info.underlay {
-                    must_encrypt.insert(underlay);
-                }
-            } else if let Some(vtep) = self.vtep(peer, state) {
-                table.vteps.push(vtep);
-                sources.push(vtep.underlay);
-                if let Some(source) = state.vxlan_source {
-                    sources.push(source);
-                }
+            if self.requires_encryption(state) || !self.both_support_vxlan(state) {
+                continue;
+            }
+            let (Some(underlay), Some(overlay)) = (state.info.underlay, state.info.overlay) else { continue };
+
+            let is_accepted = self.accepts_vxlan(underlay, &must_encrypt);
+            table.vteps.push(Vtep { peer, underlay, overlay, is_accepted });
+            if is_accepted {
+                table.vxlan_from.insert(underlay);
+            }
+            if let Some(source) = state.vxlan_source
+                && self.accepts_vxlan(source, &must_encrypt)
+            {
+                table.vxlan_from.insert(source);
             }
         }
+    }
 
-        sources.retain(|&source| self.accepts_vxlan(source, &must_encrypt));
-        table.vxlan_from = sources.into_iter().collect();
-        for vtep in &mut table.vteps {
-            vtep.is_accepted = self.accepts_vxlan(vtep.underlay, &must_encrypt);
-        }
+    fn both_support_vxlan(&self, state: &PeerState) -> bool {
+        self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP)
     }
 
     /// If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN
@@ -129,14 +136,6 @@ impl Overlay {
             return None;
         }
         state.info.relays.iter().find_map(|&hop| Some(Path::relay(self.relays.method(hop)?, hop)))
-    }
-
-    /// Returns the peer's end of the VXLAN tunnel, if both nodes have one.
-    fn vtep(&self, peer: PeerName, state: &PeerState) -> Option<Vtep> {
-        if !self.own_features.has(Features::FASTDP) || !state.info.features.has(Features::FASTDP) {
-            return None;
-        }
-        Some(Vtep { peer, underlay: state.info.underlay?, overlay: state.info.overlay?, is_accepted: false })
     }
 
     pub(super) fn context(&self, state: &PeerState) -> SelectionContext<'_> {

@@ -21,6 +21,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::jitter;
 use super::schedule::{
     DOWN_AFTER, KEEP_ALIVE_DELAY, MAX_KEEP_ALIVE_INTERVAL, MAX_RETRY_INTERVAL, MIN_LOST_PROBES,
     NEW_PATH_PERIOD, PROBE_LIFETIME, ProbeRate, REPLY_TIMEOUT,
@@ -28,15 +29,6 @@ use super::schedule::{
 
 /// The weight of one reply in the smoothed round-trip time is one in so many, as in TCP (RFC 6298).
 const RTT_SMOOTHING: u32 = 8;
-
-/// 2^64 divided by the golden ratio, the factor of Fibonacci hashing.
-const FIBONACCI_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
-
-/// [`hashed_jitter`] returns a number below this.
-pub(super) const JITTER_STEPS: u32 = 32;
-
-/// Jitter shortens the interval of small probes by up to one part in so many.
-const JITTER_DIVISOR: u32 = 8;
 
 #[derive(Debug, Clone, Copy)]
 struct SentProbe {
@@ -222,38 +214,38 @@ impl Health {
         interval: Duration,
         suspect: SuspectPolicy,
     ) -> Instant {
-        let Some(SentProbe { at: last, nonce }) = self.last_sent else { return self.usable_since };
-        let regular = match (rate, self.last_contact.filter(|&contact| contact > last)) {
-            (ProbeRate::KeepAlive, Some(contact)) => {
-                (contact + jittered(KEEP_ALIVE_DELAY, nonce)).min(last + MAX_KEEP_ALIVE_INTERVAL)
-            }
-            // A path on which the peer has sent may work again, so it is retried without this delay.
-            (ProbeRate::Retry, None) => {
-                let silence = last.saturating_duration_since(self.last_reply_or_start());
-                last + (silence / 2).min(MAX_RETRY_INTERVAL).max(interval)
-            }
-            _ => last + jittered(interval, nonce),
-        };
-
-        let Some(&oldest) = self.unanswered.values().min() else { return regular };
+        let Some(last) = self.last_sent else { return self.usable_since };
+        let regular = self.next_regular_probe(last, rate, interval);
         if !self.is_alive() {
             return regular;
         }
+        let Some(&oldest) = self.unanswered.values().min() else { return regular };
+
         // From the moment at which a missing reply makes the path suspect, it is probed at the shorter
         // interval.
-        let as_suspect = self.suspect_at(oldest, suspect.max_reply_wait).max(last + suspect.probe_interval);
-        regular.min(as_suspect)
+        let becomes_suspect = self.suspect_at(oldest, suspect.max_reply_wait);
+        regular.min(becomes_suspect.max(last.at + suspect.probe_interval))
     }
-}
 
-/// Shortens an interval a little, so that probes to many peers do not coincide.
-fn jittered(interval: Duration, nonce: u64) -> Duration {
-    let whole = JITTER_STEPS * JITTER_DIVISOR;
-    interval * (whole - hashed_jitter(nonce)) / whole
-}
+    /// Returns when the probe after the `last` one is due, unless the path becomes suspect.
+    fn next_regular_probe(&self, last: SentProbe, rate: ProbeRate, interval: Duration) -> Instant {
+        let later_contact = self.last_contact.filter(|&contact| contact > last.at);
 
-/// Returns a pseudorandom number below [`JITTER_STEPS`]: the upper bits of a Fibonacci hash.
-pub(crate) fn hashed_jitter(nonce: u64) -> u32 {
-    let hash = nonce.wrapping_mul(FIBONACCI_FACTOR);
-    (hash >> (u64::BITS - JITTER_STEPS.ilog2())) as u32
+        // The peer's packets keep the routers open as well, so only one end needs to send keep-alives.
+        if rate == ProbeRate::KeepAlive
+            && let Some(contact) = later_contact
+        {
+            let postponed = contact + jitter::shorten(KEEP_ALIVE_DELAY, last.nonce);
+            return postponed.min(last.at + MAX_KEEP_ALIVE_INTERVAL);
+        }
+
+        // Retries become rarer with the silence. But a path on which the peer has sent may work again.
+        if rate == ProbeRate::Retry && later_contact.is_none() {
+            let silence = last.at.saturating_duration_since(self.last_reply_or_start());
+            let backoff = (silence / 2).min(MAX_RETRY_INTERVAL);
+            return last.at + backoff.max(interval);
+        }
+
+        last.at + jitter::shorten(interval, last.nonce)
+    }
 }

@@ -56,6 +56,10 @@ impl PathId {
         }
     }
 
+    pub(crate) fn is_better_than(self, other: Self) -> bool {
+        self < other
+    }
+
     pub(crate) const fn is_direct(self) -> bool {
         matches!(self, Self::Direct(_))
     }

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::health::{Health, JITTER_STEPS, hashed_jitter};
+use super::health::Health;
+use super::jitter;
 use super::schedule::{
     MAX_RAISE_INTERVAL, MIN_LOST_PROBES, MIN_RAISE_INTERVAL, SIZE_PROBE_INTERVAL, VERIFY_INTERVAL,
     VERIFY_INTERVAL_IDLE,
@@ -325,11 +326,9 @@ fn size_between(low: u32, high: u32) -> u32 {
 
 /// Returns the time until a settled size is tested again.
 fn verify_interval(usage: Usage, nonce: u64) -> Duration {
-    if usage == Usage::InUse {
-        return VERIFY_INTERVAL;
+    match usage {
+        Usage::InUse => VERIFY_INTERVAL,
+        // The jitter separates paths that became usable at the same time.
+        Usage::Idle => jitter::spread(VERIFY_INTERVAL_IDLE, nonce),
     }
-    // A jitter of up to a quarter in each direction separates paths that became usable at the same time.
-    let whole = 2 * JITTER_STEPS;
-    let shortest = whole - JITTER_STEPS / 2;
-    VERIFY_INTERVAL_IDLE * (shortest + hashed_jitter(nonce)) / whole
 }

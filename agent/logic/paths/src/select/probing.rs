@@ -7,12 +7,25 @@ use std::time::Instant;
 
 use weave_proto::PeerName;
 
+use super::health::SuspectPolicy;
 use super::peer::{PathState, PeerState};
 use super::pmtu::Usage;
 use super::schedule::ProbeRate;
 use super::timers::ProbeTimer;
 use super::{Output, Overlay};
 use crate::Probe;
+
+/// The [`Probe::packet_len`] that asks for no padding.
+const SMALLEST_PROBE: u32 = 0;
+
+/// How the small probes of one path are sent.
+#[derive(Clone, Copy)]
+struct LivenessProbes {
+    rate: ProbeRate,
+    suspect: SuspectPolicy,
+    /// Whether they inform the peer that packets may be lost.
+    urgent: bool,
+}
 
 impl Overlay {
     /// Sends the probes of one peer that are due, and sets its timer.
@@ -22,36 +35,19 @@ impl Overlay {
         let urgent = state.may_lose_packets(&rates, now);
         let suspect = self.budget.suspect_policy(&state.traffic, now);
 
-        let mut timers = Vec::new();
-        if let Some(until) = state.session_until {
-            timers.push(ProbeTimer::on_time(until));
-        }
-        if let Some(until) = state.link_needed_until(now) {
-            timers.push(ProbeTimer::on_time(until));
-        }
+        // The peer must also be updated when its need for a session or a link ends.
+        let ends_of_needs = [state.session_until, state.link_needed_until(now)];
+        let mut timers: Vec<ProbeTimer> =
+            ends_of_needs.into_iter().flatten().map(ProbeTimer::on_time).collect();
 
         // The budget counts the peer's paths again, at their new rates.
         self.budget.remove_paths(std::mem::take(&mut state.probed_paths));
         for (id, rate) in rates {
             let rate = self.budget.add_path(rate, &mut state.probed_paths);
-            let interval = self.budget.interval(rate);
             let usage = state.usage(id, now);
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
-            let at = path.health.next_probe_at(rate, interval, suspect);
-            let timer = if at > now {
-                ProbeTimer::on_time(at)
-            } else {
-                match self.budget.take_probe(rate, now) {
-                    Ok(()) => {
-                        self.send_small_probe(peer, path, urgent, now);
-                        ProbeTimer::on_time(path.health.next_probe_at(rate, interval, suspect))
-                    }
-                    Err(wake) => ProbeTimer { at, wake },
-                }
-            };
-            timers.push(timer);
-
+            timers.push(self.probe_liveness(peer, path, LivenessProbes { rate, suspect, urgent }, now));
             if path.health.is_alive() && rate != ProbeRate::KeepAlive {
                 timers.push(self.probe_size(peer, path, usage, now));
             }
@@ -59,10 +55,28 @@ impl Overlay {
         self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
     }
 
-    fn send_small_probe(&mut self, peer: PeerName, state: &mut PathState, urgent: bool, now: Instant) {
+    /// Sends a small probe if one is due. Returns the timer of the next one.
+    fn probe_liveness(
+        &mut self,
+        peer: PeerName,
+        state: &mut PathState,
+        probes: LivenessProbes,
+        now: Instant,
+    ) -> ProbeTimer {
+        let LivenessProbes { rate, suspect, urgent } = probes;
+        let interval = self.budget.interval(rate);
+        let at = state.health.next_probe_at(rate, interval, suspect);
+        if at > now {
+            return ProbeTimer::on_time(at);
+        }
+        if let Err(wake) = self.budget.take_probe(rate, now) {
+            return ProbeTimer { at, wake };
+        }
+
         let nonce = self.next_nonce;
         state.health.on_probe_sent(nonce, now);
-        self.send(Probe { peer, path: state.path, nonce, packet_len: 0, urgent });
+        self.send(Probe { peer, path: state.path, nonce, packet_len: SMALLEST_PROBE, urgent });
+        ProbeTimer::on_time(state.health.next_probe_at(rate, interval, suspect))
     }
 
     /// Sends a probe for the path MTU if one is due. Returns the timer of the next one.

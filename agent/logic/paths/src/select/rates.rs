@@ -31,8 +31,8 @@ impl PeerState {
         rates
     }
 
-    /// Forgets the replies on spare tunnels that get no more probes. Such a path must reply again before it
-    /// is selected.
+    /// Forgets the replies on unselected encrypted paths that get no more probes. Such a path must reply
+    /// again before it is selected.
     pub(super) fn forget_unprobed_paths(&mut self, rates: &[(PathId, ProbeRate)], now: Instant) {
         for (&id, path) in &mut self.paths {
             let is_spare = id.is_encrypted() && self.selected.is_none_or(|selected| selected.id != id);
@@ -50,44 +50,70 @@ impl PeerState {
     /// Returns whether the probes of one path suggest that packets are being lost.
     fn shows_loss(&self, id: PathId, rate: ProbeRate, now: Instant) -> bool {
         let Some(path) = self.paths.get(&id) else { return false };
-        let health = &path.health;
-        let is_suspect = health.is_alive() && health.is_suspect(self.traffic.max_reply_wait(now), now);
-        rate == ProbeRate::Failover
-            || (rate == ProbeRate::Revalidate && health.has_unanswered())
-            || (rate == ProbeRate::Active && is_suspect)
+        match rate {
+            ProbeRate::Failover => true,
+            ProbeRate::Revalidate => path.health.has_unanswered(),
+            ProbeRate::Active => path.health.is_alive() && self.is_suspect(path, now),
+            ProbeRate::Preferred
+            | ProbeRate::SuspectIdle
+            | ProbeRate::SelectedIdle
+            | ProbeRate::Standby
+            | ProbeRate::StandbyIdle
+            | ProbeRate::KeepAlive
+            | ProbeRate::Retry => false,
+        }
     }
 
+    fn is_suspect(&self, path: &PathState, now: Instant) -> bool {
+        path.health.is_suspect(self.traffic.max_reply_wait(now), now)
+    }
+
+    /// Returns the rate of a path to a peer whose paths are all probed.
     fn probe_rate(&self, id: PathId, path: &PathState, now: Instant) -> ProbeRate {
-        let has_traffic = self.traffic.has_own(now);
-        let standby = if has_traffic { ProbeRate::Standby } else { ProbeRate::StandbyIdle };
         // Relayed packets use the encrypted direct paths, whichever path the peer's own packets take.
         if self.traffic.is_relaying && id.is_encrypted() && id.is_direct() {
             return ProbeRate::Active;
         }
-
-        let is_alive = path.health.is_alive();
         if path.health.is_new(now) {
             return if self.awaits_path() { ProbeRate::Revalidate } else { ProbeRate::Active };
         }
-        let is_dead = !is_alive && now >= path.health.last_reply_or_start() + DEAD_PATH_AFTER;
+
+        let is_dead = !path.health.is_alive() && now >= path.health.last_reply_or_start() + DEAD_PATH_AFTER;
         // Lost probes of the path in use are the evidence for a change to another path.
         let may_be_replaced = self.carries(id, now) && self.alive_paths().next().is_some();
         if is_dead && !may_be_replaced {
-            return standby;
+            return self.standby_rate(now);
         }
 
         let Some(selected) = self.selected else { return ProbeRate::Preferred };
         if id == selected.id {
-            return self.selected_probe_rate(path, now);
+            self.selected_probe_rate(path, now)
+        } else if self.may_not_work(selected.id, now) {
+            self.replacement_rate(id, path, selected, now)
+        } else if id.is_direct() && id.is_better_than(selected.id) {
+            ProbeRate::Preferred
+        } else {
+            self.standby_rate(now)
         }
-        if !self.may_not_work(selected.id, now) {
-            return if id.is_direct() && id < selected.id { ProbeRate::Preferred } else { standby };
-        }
+    }
 
-        // This path may have to replace the selected one.
+    /// Returns the rate of a path that is not needed at present.
+    fn standby_rate(&self, now: Instant) -> ProbeRate {
+        if self.traffic.has_own(now) { ProbeRate::Standby } else { ProbeRate::StandbyIdle }
+    }
+
+    /// Returns the rate of a path that may have to replace the `selected` one.
+    fn replacement_rate(
+        &self,
+        id: PathId,
+        path: &PathState,
+        selected: SelectedPath,
+        now: Instant,
+    ) -> ProbeRate {
+        let is_alive = path.health.is_alive();
         if is_alive && self.has_better_replacement(id, selected) {
-            standby
-        } else if !has_traffic {
+            self.standby_rate(now)
+        } else if !self.traffic.has_own(now) {
             ProbeRate::SuspectIdle
         } else if is_alive {
             ProbeRate::Failover
@@ -102,11 +128,11 @@ impl PeerState {
         match self.paths.get(&selected) {
             Some(path) if !self.awaits_survey() => {
                 !path.health.is_alive()
-                    || path.health.is_suspect(self.traffic.max_reply_wait(now), now)
+                    || self.is_suspect(path, now)
                     || self.selected_probe_rate(path, now) == ProbeRate::Revalidate
             }
             // The kernel may forward by fastdp although it is not probed.
-            _ => selected.is_encrypted() || self.is_transport_down(selected),
+            Some(_) | None => selected.is_encrypted() || self.is_transport_down(selected),
         }
     }
 
@@ -124,7 +150,7 @@ impl PeerState {
     fn selected_probe_rate(&self, path: &PathState, now: Instant) -> ProbeRate {
         let is_alive = path.health.is_alive();
         let Some(traffic_start) = self.traffic.own_since(now) else {
-            let is_sound = is_alive && !path.health.is_suspect(self.traffic.max_reply_wait(now), now);
+            let is_sound = is_alive && !self.is_suspect(path, now);
             return if is_sound { ProbeRate::SelectedIdle } else { ProbeRate::SuspectIdle };
         };
         let is_unconfirmed = path.health.last_reply.is_some_and(|reply| reply < traffic_start);

@@ -57,7 +57,7 @@ impl PeerState {
             return working_path_rate(id, path);
         }
         // Only a better direct path is worth a probe.
-        if id > working || !id.is_direct() {
+        if working.is_better_than(id) || !id.is_direct() {
             return None;
         }
         if path.health.is_alive() { Some(ProbeRate::Preferred) } else { silent_path_rate(id, path, now) }

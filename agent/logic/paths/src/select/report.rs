@@ -50,7 +50,8 @@ impl Overlay {
         let selected = routed.ok();
         let selected_id = selected.map(|selected| selected.id);
 
-        // With a single NAT, a direct path is certain to follow. Otherwise only the relay is.
+        // While packets wait for the first reply, the report shows the path that is certain to work. With a
+        // single NAT, that is the direct one. Otherwise it is a relay.
         let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
         let expected_relay = if expects_relay { self.path_along_links(state) } else { None };
         let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
@@ -97,7 +98,7 @@ fn blocked_methods(
     let mut blocked = Vec::new();
     for method in Method::ALL {
         let id = PathId::Direct(method);
-        let is_preferred = selected.is_some_and(|selected| id < selected);
+        let is_preferred = selected.is_some_and(|selected| id.is_better_than(selected));
         let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down());
         if is_preferred && is_down && state.permitted(id, context).is_ok() {
             blocked.push(method);
@@ -178,16 +179,15 @@ fn selection_reason(
         return "selected before the agent restarted, not confirmed yet".to_owned();
     }
 
-    match (selected.id, context.encryption_required) {
-        (PathId::Relay(_), _) => "no direct path replies".to_owned(),
-        (PathId::Direct(Method::FastDp), _) => "direct, encryption not required".to_owned(),
-        (PathId::Direct(Method::Sleeve), true) if selected.is_assumed_sleeve() && health.is_none() => {
-            "encryption required, the first packet opens a session".to_owned()
-        }
-        (PathId::Direct(Method::Sleeve), true) => "encryption required".to_owned(),
-        (PathId::Direct(Method::Sleeve), false) => why_not(Method::FastDp, state, context, now),
-        (PathId::Direct(Method::Quic), _) if state.info.has_tcp_link() => "over TCP".to_owned(),
-        (PathId::Direct(Method::Quic), _) => why_not(Method::Sleeve, state, context, now),
+    let PathId::Direct(method) = selected.id else { return "no direct path replies".to_owned() };
+    let lacks_session = selected.is_assumed_sleeve() && health.is_none();
+    match method {
+        Method::FastDp => "direct, encryption not required".to_owned(),
+        Method::Sleeve if !context.encryption_required => why_not(Method::FastDp, state, context, now),
+        Method::Sleeve if lacks_session => "encryption required, the first packet opens a session".to_owned(),
+        Method::Sleeve => "encryption required".to_owned(),
+        Method::Quic if state.info.has_tcp_link() => "over TCP".to_owned(),
+        Method::Quic => why_not(Method::Sleeve, state, context, now),
     }
 }
 
@@ -217,7 +217,7 @@ fn rejection_reason(state: &PeerState, id: PathId, context: &SelectionContext<'_
     if state.is_too_narrow(id, context) {
         return "carries less than the 1280 bytes that IPv6 needs".to_owned();
     }
-    let is_better = state.selected.is_none_or(|selected| id < selected.id);
+    let is_better = state.selected.is_none_or(|selected| id.is_better_than(selected.id));
     match state.hold_remaining(id) {
         Some(remaining) if is_better => {
             let seconds = remaining.as_millis().div_ceil(1000);

@@ -17,7 +17,7 @@ use weave_proto::peer::{EncryptionTerms, Features};
 use weave_proto::{Cidr, PeerName};
 
 use super::*;
-use crate::{ForwardingTable, Method, Path};
+use crate::{ForwardingTable, Method, Path, PeerInfo};
 
 const PEER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 7]);
 const HOP: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 8]);

@@ -14,40 +14,45 @@ impl Overlay {
     pub(super) fn update_peer(&mut self, first: PeerName, now: Instant) {
         let mut queue = BTreeSet::from([first]);
         while let Some(name) = queue.pop_first() {
-            // The state leaves the map, so that the steps can change it while they read the other peers.
-            let Some(mut state) = self.peers.remove(&name) else { continue };
-            let old_relay = state.selected_relay();
-            state.traffic.is_relaying =
-                self.relays_own_traffic(name, now) || state.traffic.is_relayed_to(now);
-
-            // The selection comes first, because the selected path decides how often each path is probed.
-            self.select(name, &mut state, now);
-            self.survey.update(name, &mut state, now);
-            self.probe(name, &mut state, now);
-            self.save(name, &state);
-
-            let new_relay = state.selected_relay();
-            let relay_method = state.relay_method();
-            self.peers.insert(name, state);
-
-            // A relay is probed more often while it carries traffic.
-            if old_relay != new_relay {
-                self.relays.move_user(name, old_relay, new_relay);
-                if let Some(relay) = old_relay {
-                    queue.insert(relay);
-                }
-                if let Some(relay) = new_relay {
-                    queue.insert(relay);
-                }
-            }
-            // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they
-            // cannot be used.
-            if self.relays.set_method(name, relay_method) {
-                self.is_table_stale = true;
-                let dependents = self.peers.iter().filter(|(_, other)| other.info.relays.contains(&name));
-                queue.extend(dependents.map(|(&other, _)| other));
-            }
+            let affected = self.update_one_peer(name, now);
+            queue.extend(affected);
         }
+    }
+
+    /// Updates one peer. Returns the peers that need an update because of that.
+    fn update_one_peer(&mut self, name: PeerName, now: Instant) -> BTreeSet<PeerName> {
+        // The state leaves the map, so that the steps can change it while they read the other peers.
+        let Some(mut state) = self.peers.remove(&name) else { return BTreeSet::new() };
+        let old_relay = state.selected_relay();
+        state.traffic.is_relaying = self.relays_own_traffic(name, now) || state.traffic.is_relayed_to(now);
+
+        // The selection comes first, because the selected path decides how often each path is probed.
+        self.select(name, &mut state, now);
+        self.survey.update(name, &mut state, now);
+        self.probe(name, &mut state, now);
+        self.save(name, &state);
+
+        let new_relay = state.selected_relay();
+        let relay_method = state.relay_method();
+        self.peers.insert(name, state);
+
+        let mut affected = BTreeSet::new();
+        // A relay is probed more often while it carries traffic.
+        if old_relay != new_relay {
+            self.relays.move_user(name, old_relay, new_relay);
+            affected.extend(old_relay);
+            affected.extend(new_relay);
+        }
+
+        // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they
+        // cannot be used.
+        let has_method_changed = self.relays.set_method(name, relay_method);
+        if has_method_changed {
+            self.is_table_stale = true;
+            let dependents = self.peers.iter().filter(|(_, other)| other.info.relays.contains(&name));
+            affected.extend(dependents.map(|(&other, _)| other));
+        }
+        affected
     }
 
     /// Returns whether a peer relays packets that the pods of this node exchange with others.
@@ -67,9 +72,12 @@ impl Overlay {
         state.update_session_need(&context, now);
         state.update_quic_need(name, &context, now);
 
-        // The start and the end of a session on demand are no changes to log.
-        let old_path = if before.awaits_path || state.awaits_path() { None } else { before.path };
-        let change = old_path.and_then(|from| report::path_change(name, from, state, &context, now));
+        // A path that only stands in until the first reply carries no packets, so its changes are not logged.
+        let is_stand_in = before.awaits_path || state.awaits_path();
+        let change = match before.path {
+            Some(from) if !is_stand_in => report::path_change(name, from, state, &context, now),
+            Some(_) | None => None,
+        };
 
         if state.needs_link(&context, now) {
             self.needed_links.insert(name);
