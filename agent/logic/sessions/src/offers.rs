@@ -22,21 +22,21 @@
 //! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer
 //! that receives the same offer twice sends a record, because the other peer may not have received one.
 
+mod negotiation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::num::NonZeroU8;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_proto::peer::SessionOffer;
-use weave_sleeve::keys::{Role, Suite};
-use weave_sleeve::session::SessionConfig;
+use weave_sleeve::keys::Role;
 use weave_topology::LinkId;
-use zeroize::Zeroizing;
 
-use crate::address::{NO_PORT, RemoteAddress};
+pub use self::negotiation::{NegotiatedSession, NegotiationError, OfferParams, SessionEnds, SessionInputs};
+use crate::address::RemoteAddress;
 use crate::retry::RetryInterval;
-use crate::sessions::{SessionSettings, Sessions};
+use crate::sessions::Sessions;
 
 /// The time between repetitions of an offer. A session is normally confirmed within two round trips.
 const OFFER_INTERVAL: RetryInterval =
@@ -92,38 +92,6 @@ pub struct LinkOffers {
     all: BTreeMap<LinkId, LinkOffer>,
 }
 
-/// What this peer offers for each session.
-#[derive(Debug, Clone, Copy)]
-pub struct OfferParams {
-    /// The ciphers that this processor supports well, fastest first.
-    pub suites: &'static [Suite],
-    /// The number of this peer's queues.
-    pub queues: u8,
-    /// The UDP port. `None` if this peer receives nothing over UDP.
-    pub port: Option<u16>,
-}
-
-impl OfferParams {
-    /// Returns this peer's offer with an own index.
-    pub fn offer(self, index: u32) -> SessionOffer {
-        let suites = self.suites.iter().map(|&suite| suite as u8).collect();
-        SessionOffer { index, suites, queues: self.queues, port: self.port.unwrap_or(NO_PORT) }
-    }
-}
-
-/// What this peer adds to the other peer's offer to derive a session.
-pub struct SessionInputs<E> {
-    /// What this peer has offered.
-    pub params: OfferParams,
-    /// The maximum length of a record to the other peer.
-    pub record_len: usize,
-    /// Returns the secret that TLS exports for a context, or `None` if the connection is gone.
-    pub export: E,
-}
-
-/// The settings of a session to open, and the secret that its keys are derived from.
-pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
-
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl LinkOffers {
     /// Adds a link. Its offer is sent after [`Self::assign_index`].
@@ -168,7 +136,10 @@ impl LinkOffers {
 
     /// Returns the links whose peers must receive the new source address of this node's VXLAN packets.
     /// `source` returns the source address that the kernel selects for a destination.
-    pub fn new_sources(&mut self, mut source: impl FnMut(IpAddr) -> Option<IpAddr>) -> Vec<(LinkId, IpAddr)> {
+    pub fn take_new_sources(
+        &mut self,
+        mut source: impl FnMut(IpAddr) -> Option<IpAddr>,
+    ) -> Vec<(LinkId, IpAddr)> {
         let mut changed = Vec::new();
         for (&id, entry) in &mut self.all {
             if let Some(addr) = source(entry.link.address)
@@ -203,7 +174,7 @@ impl LinkOffers {
     }
 
     /// Returns the offers to send now: new ones, and those to repeat because their session is not confirmed.
-    pub fn offers(
+    pub fn take_due_offers(
         &mut self,
         params: OfferParams,
         sessions: &Sessions,
@@ -246,6 +217,7 @@ impl LinkOffers {
         }
 
         let KeyLink { peer, role, address, udp_port } = entry.link;
+        // The address of a link by TCP may be that of a proxy, so the offered port is of no use.
         let port = if udp_port.is_some() { offer.udp_port() } else { None };
         let ends = SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
@@ -269,62 +241,6 @@ impl LinkOffers {
             own.since = now;
         }
         Some(negotiated)
-    }
-}
-
-/// Why two offers lead to no session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of each error explains it")]
-pub enum NegotiationError {
-    #[error("the two ends have no cipher in common: upgrade the older one")]
-    NoCommonCipher,
-    #[error("this node has no queue")]
-    NoOwnQueue,
-    #[error("the peer offers no queue")]
-    NoPeerQueue,
-}
-
-/// The two peers of a session, as seen by this one.
-pub struct SessionEnds {
-    /// The other peer.
-    pub peer: PeerName,
-    /// Where the other peer receives records.
-    pub remote: RemoteAddress,
-    /// This peer's role in the TLS handshake that the keys come from.
-    pub role: Role,
-    /// The own index.
-    pub own: u32,
-}
-
-impl SessionEnds {
-    /// Derives the session from the peer's offer. Returns `None` if `export` returns no secret.
-    ///
-    /// # Errors
-    /// Returns an error if the peers have no common cipher, or one of them offers no queue.
-    pub fn session(
-        &self,
-        offer: &SessionOffer,
-        inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
-    ) -> Result<Option<NegotiatedSession>, NegotiationError> {
-        let SessionInputs { params, record_len, export } = inputs;
-        let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
-        let suite = Suite::agreed(params.suites, &peer_suites).ok_or(NegotiationError::NoCommonCipher)?;
-        let send_queues = NonZeroU8::new(params.queues).ok_or(NegotiationError::NoOwnQueue)?;
-        let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
-
-        let role = self.role;
-        // The dialer's index comes first. New indices on the same link lead to new keys.
-        let (first, second) = match role {
-            Role::Initiator => (self.own, offer.index),
-            Role::Responder => (offer.index, self.own),
-        };
-        let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
-        let Some(secret) = export(&context) else { return Ok(None) };
-
-        let config =
-            SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
-        let settings = SessionSettings { index: self.own, peer: self.peer, remote: self.remote, config };
-        Ok(Some((settings, Zeroizing::new(secret))))
     }
 }
 

@@ -52,7 +52,7 @@ impl Driver {
 
     pub(super) fn send_offers(&mut self, now: Instant) {
         let Ok(tunnel) = &self.tunnel else { return };
-        for (link, offer) in self.links.offers(self.offer_params(tunnel), &self.sessions, now) {
+        for (link, offer) in self.links.take_due_offers(self.offer_params(tunnel), &self.sessions, now) {
             self.emit(DriverEvent::Link(link, Message::Offer(offer)));
         }
     }

@@ -76,7 +76,7 @@ impl Driver {
 
     /// Sends peers the source address of this node's VXLAN packets, where it has changed.
     fn report_vxlan_sources(&mut self) {
-        for (link, addr) in self.links.new_sources(|to| self.underlay.source(to)) {
+        for (link, addr) in self.links.take_new_sources(|to| self.underlay.source(to)) {
             self.emit(DriverEvent::Link(link, Message::VxlanSource(VxlanSource { addr })));
         }
         self.mesh_handshakes.update_sources(|to| self.underlay.source(to), Instant::now());

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use weave_sleeve::keys::Suite;
+
 use super::*;
 use crate::LinkEnd;
 
@@ -134,8 +136,8 @@ impl World {
         for closed in sessions.expire(|index| engine.get(&index).map(|open| open.received), now) {
             engine.remove(&closed);
         }
-        let confirmations = sessions.due_confirmations(now);
-        let offers = links.offers(PARAMS, sessions, now);
+        let confirmations = sessions.take_due_confirmations(now);
+        let offers = links.take_due_offers(PARAMS, sessions, now);
         confirmations.into_iter().for_each(|index| self.record(end, index));
         offers.into_iter().for_each(|(link, offer)| self.send(1 - end, Packet::Offer(link, offer)));
     }
@@ -280,7 +282,7 @@ fn unanswered_offer_is_repeated_at_growing_intervals() {
     links.assign_index(LinkId(1), &sessions, || 1, now);
     let mut sent = |from: u64, to: u64| {
         let seconds = (from..to).map(|second| now + Duration::from_secs(second));
-        seconds.filter(|&at| !links.offers(PARAMS, &sessions, at).is_empty()).count()
+        seconds.filter(|&at| !links.take_due_offers(PARAMS, &sessions, at).is_empty()).count()
     };
     assert_eq!(sent(0, 3), 3);
     assert_eq!(sent(1000, 1300), 10);

@@ -1,0 +1,104 @@
+//! Derives a session's settings and secret from the offers of its two peers.
+//!
+//! An *offer* names its sender's ciphers, number of queues and UDP port, and its *index*: the random number
+//! by which the sender identifies the session in the records that it receives. Both peers compute the same
+//! cipher and secret, without a further message.
+
+use std::num::NonZeroU8;
+
+use weave_proto::PeerName;
+use weave_proto::peer::SessionOffer;
+use weave_sleeve::keys::{Role, Suite};
+use weave_sleeve::session::SessionConfig;
+use zeroize::Zeroizing;
+
+use crate::address::{NO_PORT, RemoteAddress};
+use crate::sessions::SessionSettings;
+
+/// What this peer offers for each session.
+#[derive(Debug, Clone, Copy)]
+pub struct OfferParams {
+    /// The ciphers that this processor supports well, fastest first.
+    pub suites: &'static [Suite],
+    /// The number of this peer's queues.
+    pub queues: u8,
+    /// The UDP port. `None` if this peer receives nothing over UDP.
+    pub port: Option<u16>,
+}
+
+impl OfferParams {
+    /// Returns this peer's offer with an own index.
+    pub fn offer(self, index: u32) -> SessionOffer {
+        let suites = self.suites.iter().map(|&suite| suite as u8).collect();
+        SessionOffer { index, suites, queues: self.queues, port: self.port.unwrap_or(NO_PORT) }
+    }
+}
+
+/// What this peer adds to the other peer's offer to derive a session.
+pub struct SessionInputs<E> {
+    /// What this peer has offered.
+    pub params: OfferParams,
+    /// The maximum length of a record to the other peer.
+    pub record_len: usize,
+    /// Returns the secret that TLS exports for a context, or `None` if the connection is gone.
+    pub export: E,
+}
+
+/// The settings of a session to open, and the secret that its keys are derived from.
+pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
+
+/// Why two offers lead to no session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum NegotiationError {
+    #[error("the two ends have no cipher in common: upgrade the older one")]
+    NoCommonCipher,
+    #[error("this node has no queue")]
+    NoOwnQueue,
+    #[error("the peer offers no queue")]
+    NoPeerQueue,
+}
+
+/// The two peers of a session, as seen by this one.
+pub struct SessionEnds {
+    /// The other peer.
+    pub peer: PeerName,
+    /// Where the other peer receives records.
+    pub remote: RemoteAddress,
+    /// This peer's role in the TLS handshake that the keys come from.
+    pub role: Role,
+    /// The own index.
+    pub own: u32,
+}
+
+impl SessionEnds {
+    /// Derives the session from the peer's offer. Returns `None` if `export` returns no secret.
+    ///
+    /// # Errors
+    /// Returns an error if the peers have no common cipher, or one of them offers no queue.
+    pub fn session(
+        &self,
+        offer: &SessionOffer,
+        inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
+    ) -> Result<Option<NegotiatedSession>, NegotiationError> {
+        let SessionInputs { params, record_len, export } = inputs;
+        let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
+        let suite = Suite::agreed(params.suites, &peer_suites).ok_or(NegotiationError::NoCommonCipher)?;
+        let send_queues = NonZeroU8::new(params.queues).ok_or(NegotiationError::NoOwnQueue)?;
+        let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
+
+        let role = self.role;
+        // The dialer's index comes first. New indices on the same link lead to new keys.
+        let (first, second) = match role {
+            Role::Initiator => (self.own, offer.index),
+            Role::Responder => (offer.index, self.own),
+        };
+        let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
+        let Some(secret) = export(&context) else { return Ok(None) };
+
+        let config =
+            SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
+        let settings = SessionSettings { index: self.own, peer: self.peer, remote: self.remote, config };
+        Ok(Some((settings, Zeroizing::new(secret))))
+    }
+}
