@@ -14,23 +14,56 @@ const MAX_BUNDLED_LEN: usize = 400;
 /// Length of the *chunk header* before each packet of a bundle: two flags, and the packet's length in 14
 /// bits.
 pub(crate) const CHUNK_HEADER_LEN: usize = 2;
-pub(crate) const CHUNK_PARTIAL: u16 = 1 << 15;
-pub(crate) const CHUNK_CONTINUES: u16 = 1 << 14;
-pub(crate) const CHUNK_LEN_MASK: u16 = CHUNK_CONTINUES - 1;
+const CHUNK_PARTIAL: u16 = 1 << 15;
+const CHUNK_CONTINUES: u16 = 1 << 14;
+const CHUNK_LEN_MASK: u16 = CHUNK_CONTINUES - 1;
 
-/// Small packets that will share a record. The default has no buffer, and only stands in for a moved bundle.
-#[derive(Default)]
+/// Describes one packet of a bundle.
+#[derive(Clone, Copy)]
+pub(crate) struct ChunkHeader {
+    pub(crate) len: usize,
+    /// Only [`Flags::PARTIAL`] and [`Flags::CONTINUES`] are encoded.
+    pub(crate) flags: Flags,
+}
+
+impl ChunkHeader {
+    #[inline]
+    pub(crate) fn from_bytes(bytes: [u8; CHUNK_HEADER_LEN]) -> Self {
+        let bits = u16::from_be_bytes(bytes);
+        let mut flags = Flags::empty();
+        flags.set(Flags::PARTIAL, bits & CHUNK_PARTIAL != 0);
+        flags.set(Flags::CONTINUES, bits & CHUNK_CONTINUES != 0);
+        Self { len: usize::from(bits & CHUNK_LEN_MASK), flags }
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "at most MAX_BUNDLED_LEN")]
+    const fn to_bytes(self) -> [u8; CHUNK_HEADER_LEN] {
+        let mut bits = self.len as u16;
+        if self.flags.contains(Flags::PARTIAL) {
+            bits |= CHUNK_PARTIAL;
+        }
+        if self.flags.contains(Flags::CONTINUES) {
+            bits |= CHUNK_CONTINUES;
+        }
+        bits.to_be_bytes()
+    }
+}
+
+/// Small packets that will share a record.
 pub(crate) struct Bundle {
     bytes: Box<[u8]>,
     len: usize,
     packets: usize,
+    /// The flags for the record if the first packet stays the only one.
     first_flags: Flags,
     /// Where the last packet's chunk header starts.
     last_start: usize,
     last_flags: Flags,
 }
 
-/// How long a bundle's record is made. A full one does not end the batch.
+/// How long a bundle's record is made. The kernel sends records of one length together, and a shorter one
+/// ends such a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Padding {
     None,
@@ -46,7 +79,14 @@ pub(crate) struct BundleRecord<'b> {
 
 impl Bundle {
     pub(crate) fn new() -> Self {
-        Self { bytes: vec![0; usize::from(CHUNK_LEN_MASK)].into_boxed_slice(), ..Self::default() }
+        Self {
+            bytes: vec![0; usize::from(CHUNK_LEN_MASK)].into_boxed_slice(),
+            len: 0,
+            packets: 0,
+            first_flags: Flags::empty(),
+            last_start: 0,
+            last_flags: Flags::empty(),
+        }
     }
 
     /// Returns whether a packet of `len` bytes belongs in a bundle. `capacity` is the longest plaintext of a
@@ -86,24 +126,16 @@ impl Bundle {
     }
 
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "at most MAX_BUNDLED_LEN")]
     pub(crate) fn push(&mut self, plaintext: &[u8], flags: Flags) {
-        let mut chunk_header = plaintext.len() as u16;
-        if flags.contains(Flags::PARTIAL) {
-            chunk_header |= CHUNK_PARTIAL;
-        }
-        if flags.contains(Flags::CONTINUES) {
-            chunk_header |= CHUNK_CONTINUES;
-        }
-
         if self.is_empty() {
             self.first_flags = flags;
         }
         self.last_start = self.len;
         self.last_flags = flags;
 
+        let header = ChunkHeader { len: plaintext.len(), flags };
         let body = self.len + CHUNK_HEADER_LEN;
-        self.bytes[self.len..body].copy_from_slice(&chunk_header.to_be_bytes());
+        self.bytes[self.len..body].copy_from_slice(&header.to_bytes());
         self.bytes[body..body + plaintext.len()].copy_from_slice(plaintext);
         self.len = body + plaintext.len();
         self.packets += 1;

@@ -4,8 +4,7 @@
 //! segment. A *bundle* is a record with several small packets, each after a chunk header with its length.
 //!
 //! The packet that is being joined is *held* in one buffer until its last segment has arrived, like in the
-//! kernel's GRO. Each segment is decrypted so that its payload directly follows the payload before it. Its
-//! headers overwrite the end of that payload, which is saved and restored. So no payload is moved.
+//! kernel's GRO. Each segment is decrypted directly into that buffer.
 //!
 //! A segment is appended to the held packet only if its size fits, and its record has the flag CONTINUES, the
 //! next counter and the same key. Otherwise it starts a new packet. That works because each segment has
@@ -14,23 +13,19 @@
 //! No packet waits for a timer. The held packet is delivered when there is nothing more to receive, or
 //! earlier if the sender has marked its last segment.
 
+mod held;
+
 use std::convert::Infallible;
 use std::net::IpAddr;
 
-use crate::bundle::{CHUNK_CONTINUES, CHUNK_HEADER_LEN, CHUNK_LEN_MASK, CHUNK_PARTIAL};
+use self::held::{FirstSegment, HeldPacket, MAX_PACKET_LEN, RecordOrigin, START};
+use crate::bundle::{CHUNK_HEADER_LEN, ChunkHeader};
 use crate::ecn::Ecn;
 use crate::encapsulate::MAX_BATCH_LEN;
 use crate::header::{Flags, HEADER_LEN, Header, HeaderError, OVERHEAD, RecordKind};
-use crate::inner_headers::{InnerHeaders, MAX_HEADERS_LEN, TCP_FIN, TCP_FLAGS, TCP_PSH, Transport};
+use crate::inner_headers::Transport;
 use crate::keys::{AuthenticationFailed, QueueKey};
-use crate::udp_run::MAX_UDP_SEGMENTS;
-use crate::vnet::{Gso, VNET_LEN, VnetHeader};
-
-/// Where the held packet starts in its buffer: after space for the virtio header, and aligned to a cache
-/// line.
-const START: usize = 64;
-/// The longest packet that the length field of IPv4 allows.
-const MAX_PACKET_LEN: usize = u16::MAX as usize;
+use crate::vnet::VNET_LEN;
 
 /// Receives the decrypted packets.
 pub trait PacketSink {
@@ -92,6 +87,17 @@ pub struct Coalescing {
     pub udp: bool,
 }
 
+impl Coalescing {
+    #[inline]
+    const fn includes(self, transport: Transport) -> bool {
+        match transport {
+            Transport::Tcp => self.tcp,
+            Transport::Udp => self.udp,
+            Transport::Other => false,
+        }
+    }
+}
+
 /// Decrypts records, and holds at most one packet whose segments it joins.
 pub struct Decapsulator {
     /// Contains the held packet at [`START`].
@@ -101,42 +107,6 @@ pub struct Decapsulator {
     held: Option<HeldPacket>,
     coalescing: Coalescing,
     drops: DropCounts,
-}
-
-/// What the records of all segments of a packet have in common.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct RecordOrigin {
-    receiver: u32,
-    queue: u8,
-    epoch: u8,
-    outer: Ecn,
-}
-
-/// A decrypted segment at [`START`] in the buffer.
-struct FirstSegment {
-    origin: RecordOrigin,
-    next_counter: u64,
-    flags: Flags,
-    len: usize,
-}
-
-struct HeldPacket {
-    origin: RecordOrigin,
-    /// Counter of the record that can continue the packet.
-    next_counter: u64,
-    /// Whether the last record had the flag MORE.
-    expects_more: bool,
-    inner: InnerHeaders,
-    /// Where the packet ends in the buffer.
-    end: usize,
-    /// Payload bytes of each segment. The last one may have fewer.
-    segment_len: usize,
-    segments: usize,
-    /// Whether the sender has left the lengths and checksums to this node.
-    is_partial: bool,
-    /// Whether no segment may be appended.
-    is_closed: bool,
-    last_tcp_flags: u8,
 }
 
 impl Decapsulator {
@@ -230,8 +200,7 @@ impl Decapsulator {
     ) {
         let mut at = 0;
         while let Some(&[high, low]) = self.scratch[..bundle_len].get(at..at + CHUNK_HEADER_LEN) {
-            let chunk_header = u16::from_be_bytes([high, low]);
-            let len = usize::from(chunk_header & CHUNK_LEN_MASK);
+            let ChunkHeader { len, flags } = ChunkHeader::from_bytes([high, low]);
             let start = at + CHUNK_HEADER_LEN;
             // The rest of the bundle is padding.
             if len == 0 {
@@ -242,9 +211,6 @@ impl Decapsulator {
                 return;
             }
 
-            let mut flags = Flags::empty();
-            flags.set(Flags::PARTIAL, chunk_header & CHUNK_PARTIAL != 0);
-            flags.set(Flags::CONTINUES, chunk_header & CHUNK_CONTINUES != 0);
             // The bundle's first packet can continue a packet of the previous record. A later one can
             // continue the packet before it in the bundle, which has already set `next_counter` to
             // `counter + 1`.
@@ -270,32 +236,18 @@ impl Decapsulator {
 
     /// Holds the packet at [`START`], or delivers it at once if it cannot be continued.
     fn hold(&mut self, segment: FirstSegment, device: &mut impl PacketSink) {
-        let FirstSegment { origin, next_counter, flags, len } = segment;
-        let packet = &mut self.buffer[START..START + len];
-        // The sender has left the lengths and checksums of a partial packet to this node. Only such packets
-        // are joined.
-        let partial = flags.contains(Flags::PARTIAL);
-        let Ok(inner) = InnerHeaders::parse(packet) else {
+        let packet = &mut self.buffer[START..START + segment.len];
+        let Some(inner) = segment.parse_headers(packet) else {
             self.drops.malformed += 1;
             return;
         };
-        let is_valid = if partial {
-            inner.transport != Transport::Other && inner.header_len <= MAX_HEADERS_LEN
-        } else {
-            inner.claimed_len == len
-        };
-        if len > MAX_PACKET_LEN || !is_valid {
-            self.drops.malformed += 1;
-            return;
-        }
-
         if !device.accepts_source(inner.source(packet)) {
             self.drops.source += 1;
             return;
         }
 
         let ecn = inner.ecn(packet);
-        let Some(new_ecn) = ecn.decapsulated(origin.outer) else {
+        let Some(new_ecn) = ecn.decapsulated(segment.origin.outer) else {
             self.drops.congested += 1;
             return;
         };
@@ -303,105 +255,11 @@ impl Decapsulator {
             inner.set_ecn(packet, new_ecn);
         }
 
-        let coalesces = match inner.transport {
-            Transport::Tcp => self.coalescing.tcp,
-            Transport::Udp => self.coalescing.udp,
-            Transport::Other => false,
-        };
-        let last_tcp_flags =
-            if inner.transport == Transport::Tcp { packet[inner.ip_len + TCP_FLAGS] } else { 0 };
-        self.held = Some(HeldPacket {
-            origin,
-            next_counter,
-            expects_more: flags.contains(Flags::MORE),
-            inner,
-            end: START + len,
-            segment_len: len - inner.header_len,
-            segments: 1,
-            is_partial: partial,
-            is_closed: !partial || !coalesces || len == inner.header_len,
-            last_tcp_flags,
-        });
-        if !partial || !coalesces {
+        // Only packets whose lengths and checksums the sender has left to this node are joined.
+        let can_be_continued = segment.is_partial() && self.coalescing.includes(inner.transport);
+        self.held = Some(HeldPacket::new(&segment, inner, packet));
+        if !can_be_continued {
             self.flush(device);
         }
     }
-}
-
-impl HeldPacket {
-    #[inline]
-    fn is_continued_by(&self, origin: RecordOrigin, counter: u64, flags: Flags, len: usize) -> bool {
-        let payload_len = len.saturating_sub(self.inner.header_len);
-        flags.contains(Flags::CONTINUES | Flags::PARTIAL)
-            && counter == self.next_counter
-            && origin == self.origin
-            && !self.is_closed
-            && payload_len > 0
-            && payload_len <= self.segment_len
-            && self.end - START + payload_len <= MAX_PACKET_LEN
-            && (self.inner.transport == Transport::Tcp || self.segments < MAX_UDP_SEGMENTS)
-    }
-
-    /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all. If
-    /// it fails, the held packet is not changed.
-    #[inline]
-    fn append<E>(
-        &mut self,
-        buffer: &mut [u8],
-        len: usize,
-        write: impl FnOnce(&mut [u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let header_len = self.inner.header_len;
-        // The segment's headers overwrite the end of the held payload, which is restored afterwards.
-        let at = self.end - header_len;
-        let mut saved = [0; MAX_HEADERS_LEN];
-        saved[..header_len].copy_from_slice(&buffer[at..self.end]);
-
-        let written = write(&mut buffer[at..at + len]);
-        if written.is_ok() {
-            if self.inner.transport == Transport::Tcp {
-                self.last_tcp_flags = buffer[at + self.inner.ip_len + TCP_FLAGS];
-            }
-            self.segments += 1;
-            self.is_closed = len - header_len < self.segment_len;
-            self.end = at + len;
-        }
-        buffer[at..at + header_len].copy_from_slice(&saved[..header_len]);
-        written
-    }
-
-    /// Writes the fields that the sender left to the receiver. Returns the virtio header.
-    fn finish_headers(&self, packet: &mut [u8]) -> VnetHeader {
-        if !self.is_partial {
-            return VnetHeader::default();
-        }
-        let Some(offset) = self.inner.transport.checksum_offset() else {
-            return VnetHeader::default();
-        };
-        if self.inner.transport == Transport::Tcp {
-            packet[self.inner.ip_len + TCP_FLAGS] |= self.last_tcp_flags & (TCP_FIN | TCP_PSH);
-        }
-        self.inner.fill_in_headers(packet);
-
-        let gso = match self.inner.transport {
-            Transport::Tcp if self.segments > 1 && self.inner.v4 => Gso::TcpV4,
-            Transport::Tcp if self.segments > 1 => Gso::TcpV6,
-            Transport::Udp if self.segments > 1 => Gso::Udp,
-            Transport::Tcp | Transport::Udp | Transport::Other => Gso::None,
-        };
-        VnetHeader {
-            needs_csum: true,
-            gso,
-            header_len: vnet_field(self.inner.header_len),
-            gso_size: if gso == Gso::None { 0 } else { vnet_field(self.segment_len) },
-            csum_start: vnet_field(self.inner.ip_len),
-            csum_offset: vnet_field(offset),
-        }
-    }
-}
-
-/// Converts a length or an offset for the virtio header.
-#[inline]
-fn vnet_field(bytes: usize) -> u16 {
-    u16::try_from(bytes).unwrap_or(u16::MAX)
 }

@@ -17,46 +17,20 @@
 //!
 //! An [`Encapsulator`] holds packets for one peer at a time, and keeps their order.
 
-use etherparse::{Ipv4Header, Ipv6Header, UdpHeader};
+mod batch;
 
+use etherparse::Ipv4Header;
+
+use self::batch::BatchBuffer;
+pub use self::batch::{Batch, MAX_BATCH_LEN, MAX_BATCHES, MAX_RECORDS, Transmit};
 use crate::bundle::{Bundle, BundleRecord, Padding};
 use crate::fragment;
 use crate::header::{Flags, OVERHEAD, RecordKind};
 use crate::inner_headers::{InnerHeaders, Transport, finish_checksum};
-use crate::relay::RELAYED_OVERHEAD;
 use crate::sealing_key::{KeyExhausted, RecordFields, SealingKey};
 use crate::segment::{SegmentError, Segmenter, TunPacket};
 use crate::udp_run::UdpRun;
 use crate::vnet::VnetHeader;
-
-/// Maximum number of records in a batch. All kernels with `UDP_SEGMENT` accept as many.
-pub const MAX_RECORDS: usize = 64;
-
-/// Maximum length of a batch: the UDP payload that an IPv6 packet can have. Over IPv4, a little more would
-/// fit.
-pub const MAX_BATCH_LEN: usize = u16::MAX as usize - Ipv6Header::LEN - UdpHeader::LEN;
-
-/// Maximum number of batches for one system call. They have about 500 KB, and so stay in the processor's
-/// cache.
-pub const MAX_BATCHES: usize = 8;
-
-/// Datagrams for one send with `UDP_SEGMENT`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Batch<'b> {
-    /// The datagrams, without gaps.
-    pub datagrams: &'b [u8],
-    /// Length of each datagram. The last one may be shorter.
-    pub segment: usize,
-    /// The IPv4 TOS or IPv6 traffic class byte for the outer IP header: the DSCP and ECN of all packets in
-    /// the batch.
-    pub traffic_class: u8,
-}
-
-/// Sends batches to the peer.
-pub trait Transmit {
-    /// Sends at most [`MAX_BATCHES`] batches in this order.
-    fn transmit(&mut self, batches: &[Batch<'_>]);
-}
 
 /// Why a packet was not accepted.
 #[expect(missing_docs, reason = "each variant has a message")]
@@ -95,32 +69,38 @@ impl SendParams<'_> {
     const fn fields(&self, counter: u64, kind: RecordKind, flags: Flags) -> RecordFields {
         RecordFields { counter, kind, flags, confirmed: self.confirmed }
     }
+
+    /// Encrypts a record, and adds its datagram to the batches.
+    #[inline]
+    fn seal_into(
+        &self,
+        batches: &mut BatchBuffer,
+        fields: RecordFields,
+        plaintext: &[u8],
+        out: &mut impl Transmit,
+    ) {
+        let len = plaintext.len() + self.overhead();
+        batches.push(len, |datagram| self.write_datagram(fields, plaintext, datagram), out);
+    }
+
+    /// Writes the relay header and the encrypted record. `datagram` is longer than `plaintext` by the
+    /// overhead.
+    #[inline]
+    fn write_datagram(&self, fields: RecordFields, plaintext: &[u8], datagram: &mut [u8]) {
+        let (relay_header, record) = datagram.split_at_mut(self.relay_header.len());
+        relay_header.copy_from_slice(self.relay_header);
+        self.key.seal(fields, plaintext, record);
+    }
 }
 
 /// Collects the records for one peer until they are sent.
 pub struct Encapsulator {
-    /// The complete batches, then the current one, without gaps.
-    datagrams: Box<[u8]>,
-    /// The first `complete_batches` elements are in use.
-    batches: [CompleteBatch; MAX_BATCHES],
-    complete_batches: usize,
-    /// Where the current batch starts in `datagrams`. The next four fields describe this batch.
-    start: usize,
-    len: usize,
-    segment: usize,
-    records: usize,
-    traffic_class: u8,
+    batches: BatchBuffer,
     bundle: Bundle,
+    /// The last packet, if it is a UDP packet that the next one may continue.
     udp_run: Option<UdpRun>,
     /// The number of packets that were split into fragments.
     fragmented: u32,
-}
-
-#[derive(Clone, Copy)]
-struct CompleteBatch {
-    len: usize,
-    segment: usize,
-    traffic_class: u8,
 }
 
 /// The plaintext of a record that contains one packet.
@@ -140,24 +120,12 @@ impl Default for Encapsulator {
 impl Encapsulator {
     /// Creates an encapsulator without packets.
     pub fn new() -> Self {
-        Self {
-            datagrams: vec![0; MAX_BATCHES * MAX_BATCH_LEN + RELAYED_OVERHEAD].into_boxed_slice(),
-            batches: [CompleteBatch { len: 0, segment: 0, traffic_class: 0 }; MAX_BATCHES],
-            complete_batches: 0,
-            start: 0,
-            len: 0,
-            segment: 0,
-            records: 0,
-            traffic_class: 0,
-            bundle: Bundle::new(),
-            udp_run: None,
-            fragmented: 0,
-        }
+        Self { batches: BatchBuffer::new(), bundle: Bundle::new(), udp_run: None, fragmented: 0 }
     }
 
     /// Returns true if no packet waits to be sent.
     pub const fn is_empty(&self) -> bool {
-        self.complete_batches == 0 && self.records == 0 && self.bundle.is_empty()
+        self.batches.is_empty() && self.bundle.is_empty()
     }
 
     /// Adds a packet of the device. Sends the batches if [`MAX_BATCHES`] are complete.
@@ -174,18 +142,19 @@ impl Encapsulator {
     ) -> Result<(), EncapsulateError> {
         let inner = packet.inner;
         let traffic_class = inner.traffic_class(packet.bytes);
-        if traffic_class != self.traffic_class {
+        if traffic_class != self.batches.traffic_class() {
             self.seal_bundle(Padding::None, params, out)?;
-            self.end_batch(out);
+            self.batches.change_traffic_class(traffic_class, out);
             self.udp_run = None;
-            self.traffic_class = traffic_class;
         }
 
-        let mut segmenter =
-            match Segmenter::new(TunPacket { bytes: &mut *packet.bytes, ..packet }, params.capacity()) {
-                Err(SegmentError::TooLong) if !inner.v4 => return self.push_fragments(packet, params, out),
-                segmenter => segmenter?,
-            };
+        // The bytes are only lent, because an IPv6 packet that is too long is still needed for its fragments.
+        let lent = TunPacket { bytes: &mut *packet.bytes, ..packet };
+        let mut segmenter = match Segmenter::new(lent, params.capacity()) {
+            Ok(segmenter) => segmenter,
+            Err(SegmentError::TooLong) if !inner.v4 => return self.push_fragments(packet, params, out),
+            Err(error) => return Err(error.into()),
+        };
         if segmenter.segments() > 1 {
             self.seal_bundle(Padding::None, params, out)?;
             self.udp_run = None;
@@ -201,7 +170,12 @@ impl Encapsulator {
         self.seal_bundle(Padding::None, params, out)?;
         let counter = params.key.reserve(1)?;
         let flags = flags | self.continue_udp_run(&packet, Some(counter));
-        self.seal(params.fields(counter, RecordKind::Packet, flags), plaintext, params, out);
+        params.seal_into(
+            &mut self.batches,
+            params.fields(counter, RecordKind::Packet, flags),
+            plaintext,
+            out,
+        );
         Ok(())
     }
 
@@ -263,13 +237,9 @@ impl Encapsulator {
         self.flush(params, out)?;
         let counter = params.key.reserve(1)?;
         let plaintext = self.bundle.pad_probe(probe, len.saturating_sub(params.overhead()));
-
-        let datagram = &mut self.datagrams[..plaintext.len() + params.overhead()];
-        let (relay_header, record) = datagram.split_at_mut(params.relay_header.len());
-        relay_header.copy_from_slice(params.relay_header);
         let fields = params.fields(counter, RecordKind::Probe, Flags::empty());
-        params.key.seal(fields, plaintext, record);
-        out.transmit(&[Batch { datagrams: datagram, segment: datagram.len(), traffic_class: 0 }]);
+        let write = |datagram: &mut [u8]| params.write_datagram(fields, plaintext, datagram);
+        self.batches.send_single(plaintext.len() + params.overhead(), write, out);
         Ok(())
     }
 
@@ -285,8 +255,7 @@ impl Encapsulator {
         out: &mut impl Transmit,
     ) -> Result<(), EncapsulateError> {
         let sealed = self.seal_bundle(Padding::None, params, out);
-        self.end_batch(out);
-        self.transmit_batches(out);
+        self.batches.flush(out);
         self.udp_run = None;
         sealed
     }
@@ -299,7 +268,12 @@ impl Encapsulator {
     ) -> Result<(), EncapsulateError> {
         let mut counter = params.key.reserve(segmenter.segments())?;
         while let Some((flags, plaintext)) = segmenter.next_segment() {
-            self.seal(params.fields(counter, RecordKind::Packet, flags), plaintext, params, out);
+            params.seal_into(
+                &mut self.batches,
+                params.fields(counter, RecordKind::Packet, flags),
+                plaintext,
+                out,
+            );
             counter += 1;
         }
         Ok(())
@@ -363,88 +337,17 @@ impl Encapsulator {
             return Ok(());
         }
 
-        // The bundle is moved out, so that `seal` can change `self` while it reads the bundle's bytes.
-        let mut bundle = std::mem::take(&mut self.bundle);
-        let reserved = params.key.reserve(1);
-        if let Ok(counter) = reserved {
-            let BundleRecord { kind, flags, plaintext } = bundle.finish(padding, params.capacity());
-            self.seal(params.fields(counter, kind, flags), plaintext, params, out);
-            if let Some(run) = &mut self.udp_run {
-                run.next_counter = Some(counter + 1);
-            }
+        let Ok(counter) = params.key.reserve(1) else {
+            self.bundle.clear();
+            return Err(KeyExhausted.into());
+        };
+        let BundleRecord { kind, flags, plaintext } = self.bundle.finish(padding, params.capacity());
+        params.seal_into(&mut self.batches, params.fields(counter, kind, flags), plaintext, out);
+        self.bundle.clear();
+
+        if let Some(run) = &mut self.udp_run {
+            run.next_counter = Some(counter + 1);
         }
-        bundle.clear();
-        self.bundle = bundle;
-        reserved?;
         Ok(())
-    }
-
-    /// Encrypts a record into the current batch, or into the next one if it does not fit.
-    #[inline]
-    fn seal(
-        &mut self,
-        fields: RecordFields,
-        plaintext: &[u8],
-        params: &SendParams<'_>,
-        out: &mut impl Transmit,
-    ) {
-        let datagram_len = plaintext.len() + params.overhead();
-        let fits = self.records < MAX_RECORDS
-            && self.len + datagram_len <= MAX_BATCH_LEN
-            && datagram_len <= self.segment;
-        if self.records > 0 && !fits {
-            self.end_batch(out);
-        }
-        if self.records == 0 {
-            self.segment = datagram_len;
-        }
-
-        let end = self.start + self.len;
-        let datagram = &mut self.datagrams[end..end + datagram_len];
-        let (relay_header, record) = datagram.split_at_mut(params.relay_header.len());
-        relay_header.copy_from_slice(params.relay_header);
-        params.key.seal(fields, plaintext, record);
-        self.len += datagram_len;
-        self.records += 1;
-
-        // After a shorter record, no other may follow in the same batch.
-        if datagram_len < self.segment
-            || self.records == MAX_RECORDS
-            || self.len + self.segment > MAX_BATCH_LEN
-        {
-            self.end_batch(out);
-        }
-    }
-
-    /// Completes the current batch.
-    #[inline]
-    fn end_batch(&mut self, out: &mut impl Transmit) {
-        if self.records == 0 {
-            return;
-        }
-        let Self { len, segment, traffic_class, .. } = *self;
-        self.batches[self.complete_batches] = CompleteBatch { len, segment, traffic_class };
-        self.complete_batches += 1;
-        self.start += len;
-        self.len = 0;
-        self.records = 0;
-        if self.complete_batches == MAX_BATCHES {
-            self.transmit_batches(out);
-        }
-    }
-
-    #[inline]
-    fn transmit_batches(&mut self, out: &mut impl Transmit) {
-        let mut rest = &self.datagrams[..self.start];
-        let batches = self.batches.map(|CompleteBatch { len, segment, traffic_class }| {
-            let (datagrams, following) = rest.split_at(len.min(rest.len()));
-            rest = following;
-            Batch { datagrams, segment, traffic_class }
-        });
-        if self.complete_batches > 0 {
-            out.transmit(&batches[..self.complete_batches]);
-        }
-        self.complete_batches = 0;
-        self.start = 0;
     }
 }

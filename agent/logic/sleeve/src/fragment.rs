@@ -25,21 +25,27 @@ pub(crate) fn split<E: From<SegmentError>>(
 ) -> Result<(), E> {
     let (mut ip, ip_payload) = Ipv6Header::from_slice(packet).map_err(|_| SegmentError::Malformed)?;
     let (original, payload) = as_fragment(ip.next_header, ip_payload, serial)?;
-    let part_len = capacity.min(MAX_LEN).saturating_sub(HEADERS_LEN) / OFFSET_UNIT * OFFSET_UNIT;
+
+    // The offset of the next fragment must be a whole number of units.
+    let room = capacity.min(MAX_LEN).saturating_sub(HEADERS_LEN);
+    let part_len = room - room % OFFSET_UNIT;
     if part_len == 0 {
         return Err(SegmentError::TooLong.into());
     }
+
     ip.next_header = IpNumber::IPV6_FRAGMENTATION_HEADER;
     let mut buffer = [0; MAX_LEN];
     for (index, part) in payload.chunks(part_len).enumerate() {
+        // The packet may itself be a fragment, so its own offset and flag count too. The casts lose nothing,
+        // because it has at most `MAX_LEN` bytes.
         let start = index * part_len;
         let offset = original.fragment_offset.value() + (start / OFFSET_UNIT) as u16;
-        let header = Ipv6FragmentHeader {
-            fragment_offset: IpFragOffset::try_new(offset).map_err(|_| SegmentError::Malformed)?,
-            more_fragments: original.more_fragments || start + part.len() < payload.len(),
-            ..original
-        };
+        let fragment_offset = IpFragOffset::try_new(offset).map_err(|_| SegmentError::Malformed)?;
+        let is_last_part = start + part.len() == payload.len();
+        let more_fragments = original.more_fragments || !is_last_part;
+        let header = Ipv6FragmentHeader { fragment_offset, more_fragments, ..original };
         ip.payload_length = (Ipv6FragmentHeader::LEN + part.len()) as u16;
+
         let fragment = &mut buffer[..HEADERS_LEN + part.len()];
         fragment[..Ipv6Header::LEN].copy_from_slice(&ip.to_bytes());
         fragment[Ipv6Header::LEN..HEADERS_LEN].copy_from_slice(&header.to_bytes());

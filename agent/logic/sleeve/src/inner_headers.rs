@@ -10,6 +10,7 @@ use std::ops::Range;
 use etherparse::{IpNumber, Ipv4HeaderSlice, Ipv6ExtensionsSlice, Ipv6Header, Ipv6HeaderSlice};
 use etherparse::{TcpHeaderSlice, UdpHeader};
 
+use crate::checksum::{fold, sum_words};
 use crate::ecn::Ecn;
 
 // Positions in the IP header. The addresses are the source, then the destination.
@@ -86,6 +87,13 @@ pub struct InnerHeaders {
 #[error("not a well-formed IP packet")]
 pub struct MalformedPacket;
 
+/// The two addresses of an IP header, in their order.
+#[derive(Clone, Copy)]
+enum AddressField {
+    Source,
+    Destination,
+}
+
 /// What the IP headers of a packet say.
 struct IpLayer<'a> {
     v4: bool,
@@ -160,18 +168,18 @@ impl InnerHeaders {
     /// Returns the packet's source address.
     #[inline]
     pub fn source(&self, packet: &[u8]) -> IpAddr {
-        self.address(packet, 0)
+        self.address(packet, AddressField::Source)
     }
 
     /// Returns the packet's destination address.
     #[inline]
     pub fn destination(&self, packet: &[u8]) -> IpAddr {
-        self.address(packet, 1)
+        self.address(packet, AddressField::Destination)
     }
 
-    /// Returns the first or the second address of the IP header.
     #[inline]
-    fn address(&self, packet: &[u8], index: usize) -> IpAddr {
+    fn address(&self, packet: &[u8], field: AddressField) -> IpAddr {
+        let index = field as usize;
         if self.v4 {
             IpAddr::from(packet[IPV4_ADDRESSES].as_chunks::<4>().0[index])
         } else {
@@ -183,14 +191,15 @@ impl InnerHeaders {
     pub fn set_ecn(&self, packet: &mut [u8], ecn: Ecn) {
         if self.v4 {
             let before = u16::from_be_bytes([packet[0], packet[1]]);
-            packet[1] = packet[1] & !IPV4_ECN_MASK | ecn as u8;
+            packet[1] = (packet[1] & !IPV4_ECN_MASK) | ecn as u8;
             let after = u16::from_be_bytes([packet[0], packet[1]]);
 
             let checksum = u16::from_be_bytes([packet[IPV4_CSUM.start], packet[IPV4_CSUM.start + 1]]);
+            // RFC 1624, equation 3: HC' = ~(~HC + ~m + m').
             let sum = u32::from(!checksum) + u32::from(!before) + u32::from(after);
             packet[IPV4_CSUM].copy_from_slice(&(!fold(sum)).to_be_bytes());
         } else {
-            packet[1] = packet[1] & !IPV6_ECN_MASK | (ecn as u8) << IPV6_ECN_SHIFT;
+            packet[1] = (packet[1] & !IPV6_ECN_MASK) | ((ecn as u8) << IPV6_ECN_SHIFT);
         }
     }
 
@@ -240,21 +249,6 @@ pub(crate) fn finish_checksum(packet: &mut [u8], start: usize, offset: usize) ->
     let sum = if sum == 0 && offset == UDP_CSUM { 0xffff } else { sum };
     packet[at..at + 2].copy_from_slice(&sum.to_be_bytes());
     Ok(())
-}
-
-/// Adds up the 16-bit words of at most 64 KiB. An odd last byte is the high half of a word.
-fn sum_words(bytes: &[u8]) -> u32 {
-    let (words, rest) = bytes.as_chunks::<2>();
-    let sum: u32 = words.iter().map(|&word| u32::from(u16::from_be_bytes(word))).sum();
-    sum + rest.first().map_or(0, |&last| u32::from(last) << 8)
-}
-
-#[expect(clippy::cast_possible_truncation, reason = "folded to 16 bits just before")]
-const fn fold(mut sum: u32) -> u16 {
-    while sum >> 16 != 0 {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    sum as u16
 }
 
 /// Encodes a length for a header field. Packets have at most 65,535 bytes.

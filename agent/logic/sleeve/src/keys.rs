@@ -63,10 +63,11 @@ impl Suite {
     /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is
     /// selected. If two are equal, it is the one with the lower number.
     pub fn agreed(mine: &[Self], theirs: &[Self]) -> Option<Self> {
-        mine.iter()
-            .filter_map(|&suite| Some((suite.rank_in(mine)?.max(suite.rank_in(theirs)?), suite)))
-            .min()
-            .map(|(_, suite)| suite)
+        let common = mine.iter().copied().filter(|suite| theirs.contains(suite));
+        common.min_by_key(|&suite| {
+            let worse_rank = suite.rank_in(mine).max(suite.rank_in(theirs));
+            (worse_rank, suite)
+        })
     }
 
     fn rank_in(self, offer: &[Self]) -> Option<usize> {

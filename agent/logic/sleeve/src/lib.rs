@@ -38,6 +38,7 @@
 
 mod ack_filter;
 mod bundle;
+mod checksum;
 pub mod decapsulate;
 pub mod ecn;
 pub mod encapsulate;

@@ -76,16 +76,68 @@ fn tcp_as_gso(vnet: VnetHeader, inner: &InnerHeaders) -> VnetHeader {
     VnetHeader { gso, gso_size: u16::MAX, ..vnet }
 }
 
+/// How a packet is divided.
+#[derive(Clone, Copy)]
+struct Layout {
+    segments: usize,
+    /// Payload bytes of each segment except the last, which has the rest. Not used with a single segment.
+    segment_len: usize,
+    /// Whether the receiver computes lengths and checksums.
+    is_partial: bool,
+}
+
+impl Layout {
+    /// Returns the layout of a packet without GSO. Computes its checksum if neither the kernel nor the
+    /// receiver does.
+    #[inline]
+    fn prepare_single(packet: &mut TunPacket<'_>, capacity: usize) -> Result<Self, SegmentError> {
+        let TunPacket { vnet, inner, bytes } = packet;
+        if bytes.len() > capacity {
+            return Err(SegmentError::TooLong);
+        }
+
+        let mut is_partial = false;
+        if vnet.needs_csum {
+            // The receiver knows only where TCP and UDP have their checksums.
+            let start = usize::from(vnet.csum_start);
+            let offset = usize::from(vnet.csum_offset);
+            is_partial = start == inner.ip_len && inner.transport.checksum_offset() == Some(offset);
+            if !is_partial {
+                finish_checksum(bytes, start, offset)?;
+            }
+        }
+        Ok(Self { segments: 1, segment_len: 0, is_partial })
+    }
+
+    /// Returns the layout of a packet that the kernel has marked as a GSO packet of this `transport`.
+    #[inline]
+    fn for_gso(packet: &TunPacket<'_>, transport: Transport, capacity: usize) -> Result<Self, SegmentError> {
+        let header_len = packet.inner.header_len;
+        let requested = usize::from(packet.vnet.gso_size);
+        if packet.inner.transport != transport || header_len > MAX_HEADERS_LEN || requested == 0 {
+            return Err(SegmentError::Malformed);
+        }
+
+        // TCP is a stream, so its segments can be made smaller. A UDP segment is a message of the
+        // application.
+        let max_len = capacity.saturating_sub(header_len);
+        if max_len == 0 || (transport == Transport::Udp && requested > max_len) {
+            return Err(SegmentError::TooLong);
+        }
+
+        let segment_len = requested.min(max_len);
+        let segments = (packet.bytes.len() - header_len).div_ceil(segment_len).max(1);
+        Ok(Self { segments, segment_len, is_partial: true })
+    }
+}
+
 /// Iterates over the segments of a packet. A packet without GSO has one segment.
 pub struct Segmenter<'p> {
     packet: &'p mut [u8],
     inner: InnerHeaders,
+    /// A copy of a GSO packet's headers, because those of the first segment are changed in place.
     headers: [u8; MAX_HEADERS_LEN],
-    /// Payload bytes of each segment. The last one may have fewer.
-    segment_len: usize,
-    segments: usize,
-    /// Whether the receiver computes lengths and checksums.
-    partial: bool,
+    layout: Layout,
     /// Index of the next segment.
     next: usize,
 }
@@ -97,92 +149,61 @@ impl<'p> Segmenter<'p> {
     /// # Errors
     /// Returns an error if the packet is malformed or too long for the path.
     #[inline]
-    pub fn new(packet: TunPacket<'p>, capacity: usize) -> Result<Self, SegmentError> {
-        let TunPacket { vnet, inner, bytes: packet } = packet;
-        if inner.claimed_len != packet.len() {
+    pub fn new(mut packet: TunPacket<'p>, capacity: usize) -> Result<Self, SegmentError> {
+        if packet.inner.claimed_len != packet.bytes.len() {
             return Err(SegmentError::Malformed);
         }
-
-        let vnet = if packet.len() > capacity { tcp_as_gso(vnet, &inner) } else { vnet };
-        let headers = [0; MAX_HEADERS_LEN];
-        let segmenter = Self { packet, inner, headers, segment_len: 0, segments: 1, partial: false, next: 0 };
-        if vnet.gso == Gso::None {
-            segmenter.for_single_packet(&vnet, capacity)
-        } else {
-            segmenter.for_gso_packet(&vnet, capacity)
+        if packet.bytes.len() > capacity {
+            packet.vnet = tcp_as_gso(packet.vnet, &packet.inner);
         }
-    }
 
-    fn for_single_packet(mut self, vnet: &VnetHeader, capacity: usize) -> Result<Self, SegmentError> {
-        if self.packet.len() > capacity {
-            return Err(SegmentError::TooLong);
-        }
-        if vnet.needs_csum {
-            let start = usize::from(vnet.csum_start);
-            let offset = usize::from(vnet.csum_offset);
-            self.partial =
-                start == self.inner.ip_len && self.inner.transport.checksum_offset() == Some(offset);
-            if !self.partial {
-                finish_checksum(self.packet, start, offset)?;
-            }
-        }
-        Ok(self)
-    }
-
-    fn for_gso_packet(mut self, vnet: &VnetHeader, capacity: usize) -> Result<Self, SegmentError> {
-        let expected = match vnet.gso {
-            Gso::TcpV4 | Gso::TcpV6 => Transport::Tcp,
-            Gso::Udp => Transport::Udp,
-            Gso::None => Transport::Other,
+        let layout = match packet.vnet.gso {
+            Gso::None => Layout::prepare_single(&mut packet, capacity)?,
+            Gso::TcpV4 | Gso::TcpV6 => Layout::for_gso(&packet, Transport::Tcp, capacity)?,
+            Gso::Udp => Layout::for_gso(&packet, Transport::Udp, capacity)?,
         };
-        let header_len = self.inner.header_len;
-        if self.inner.transport != expected || header_len > MAX_HEADERS_LEN || vnet.gso_size == 0 {
-            return Err(SegmentError::Malformed);
-        }
 
-        let max_len = capacity.checked_sub(header_len).filter(|&len| len > 0).ok_or(SegmentError::TooLong)?;
-        let requested = usize::from(vnet.gso_size);
-        if requested > max_len && expected == Transport::Udp {
-            return Err(SegmentError::TooLong);
+        let TunPacket { inner, bytes, .. } = packet;
+        let mut segmenter = Self { packet: bytes, inner, headers: [0; MAX_HEADERS_LEN], layout, next: 0 };
+        if layout.segments > 1 {
+            segmenter.headers[..inner.header_len].copy_from_slice(&segmenter.packet[..inner.header_len]);
         }
-
-        self.segment_len = requested.min(max_len);
-        self.segments = (self.packet.len() - header_len).div_ceil(self.segment_len).max(1);
-        self.partial = true;
-        self.headers[..header_len].copy_from_slice(&self.packet[..header_len]);
-        Ok(self)
+        Ok(segmenter)
     }
 
     /// Returns the number of all segments.
     pub const fn segments(&self) -> usize {
-        self.segments
+        self.layout.segments
     }
 
     /// Returns the next segment as a complete packet, with the flags for its record. Returns `None` after the
     /// last one.
     #[inline]
     pub fn next_segment(&mut self) -> Option<(Flags, &mut [u8])> {
-        if self.next == self.segments {
+        if self.next == self.layout.segments {
             return None;
         }
         let index = self.next;
         self.next += 1;
-        let is_last = self.next == self.segments;
-        let start = index * self.segment_len;
-        let end = if is_last { self.packet.len() } else { start + self.inner.header_len + self.segment_len };
+        let is_last = self.next == self.layout.segments;
+        let start = index * self.layout.segment_len;
+        let end =
+            if is_last { self.packet.len() } else { start + self.inner.header_len + self.layout.segment_len };
 
         let mut flags = Flags::empty();
-        flags.set(Flags::PARTIAL, self.partial);
+        flags.set(Flags::PARTIAL, self.layout.is_partial);
         flags.set(Flags::CONTINUES, index > 0);
         flags.set(Flags::MORE, !is_last);
-        if self.segments > 1 {
-            self.write_headers(start, index, is_last);
+        if self.layout.segments > 1 {
+            self.write_headers(index);
         }
         Some((flags, &mut self.packet[start..end]))
     }
 
+    /// Writes the headers of a segment before its payload.
     #[inline]
-    fn write_headers(&mut self, start: usize, index: usize, is_last: bool) {
+    fn write_headers(&mut self, index: usize) {
+        let start = index * self.layout.segment_len;
         let header_len = self.inner.header_len;
         let headers = &mut self.packet[start..start + header_len];
         headers.copy_from_slice(&self.headers[..header_len]);
@@ -198,10 +219,11 @@ impl<'p> Segmenter<'p> {
             let field = &mut tcp[TCP_SEQUENCE..TCP_SEQUENCE + size_of::<u32>()];
             let sequence = u32::from_be_bytes([field[0], field[1], field[2], field[3]]);
             #[expect(clippy::cast_possible_truncation, reason = "a packet has at most 64 KiB")]
-            let sequence = sequence.wrapping_add((index * self.segment_len) as u32);
+            let sequence = sequence.wrapping_add(start as u32);
             field.copy_from_slice(&sequence.to_be_bytes());
 
-            let cleared_unless_first = if index > 0 { TCP_CWR } else { 0 };
+            let is_last = index + 1 == self.layout.segments;
+            let cleared_unless_first = if index == 0 { 0 } else { TCP_CWR };
             let cleared_unless_last = if is_last { 0 } else { TCP_FIN | TCP_PSH };
             tcp[TCP_FLAGS] &= !(cleared_unless_first | cleared_unless_last);
         }

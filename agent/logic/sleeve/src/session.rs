@@ -89,9 +89,15 @@ pub struct Session {
     confirmed: bool,
     /// The chain key of the epoch that the other peer will start next.
     expected: ChainKey,
-    /// The previous epoch of the receiving direction, and when to delete its keys.
-    previous: Option<(u64, Instant)>,
+    previous: Option<PreviousEpoch>,
     outputs: VecDeque<Output>,
+}
+
+/// The epoch that the other peer has left last. Its keys still decrypt late records.
+#[derive(Clone, Copy)]
+struct PreviousEpoch {
+    epoch: u64,
+    forget_at: Instant,
 }
 
 impl Session {
@@ -121,9 +127,11 @@ impl Session {
         if epoch != low_byte(self.expected.epoch()) {
             return;
         }
-        let newest = self.expected.epoch();
+
+        // The other peer has started the expected epoch. That is never 0, so there is one before it.
         self.forget_previous();
-        self.previous = newest.checked_sub(1).map(|previous| (previous, now + OLD_EPOCH_LIFETIME));
+        let epoch = self.expected.epoch() - 1;
+        self.previous = Some(PreviousEpoch { epoch, forget_at: now + OLD_EPOCH_LIFETIME });
         self.expected = self.expected.next_epoch();
         self.outputs.push_back(self.opening_keys(&self.expected));
     }
@@ -143,7 +151,7 @@ impl Session {
 
     /// Replaces and deletes keys that are old enough.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.previous.is_some_and(|(_, at)| now >= at) {
+        if self.previous.is_some_and(|previous| now >= previous.forget_at) {
             self.forget_previous();
         }
         if now >= self.sending_since + REKEY_AFTER {
@@ -179,8 +187,8 @@ impl Session {
     }
 
     fn forget_previous(&mut self) {
-        if let Some((epoch, _)) = self.previous.take() {
-            self.outputs.push_back(Output::Forget(epoch));
+        if let Some(previous) = self.previous.take() {
+            self.outputs.push_back(Output::Forget(previous.epoch));
         }
     }
 
