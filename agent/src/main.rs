@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    weave_cli::run(weave_launch::launch, weave_launch::check, weave_launch::report_end)
+    weave_cli::run(weave_launch::launch, weave_launch::check, weave_launch::begin_node_report)
 }

@@ -6,6 +6,7 @@
 //! (`weave status | head -1`), that is not an error.
 
 mod address;
+mod api_server_options;
 mod args;
 mod attach;
 mod backend;
@@ -31,7 +32,6 @@ mod local_backend;
 mod members;
 mod migrate;
 mod netavark;
-mod node_report;
 mod nodes;
 mod other_tools;
 mod overview;
@@ -64,17 +64,18 @@ mod weave_net;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::error::ContextKind;
 use clap::{ArgMatches, Command, FromArgMatches};
 use weave_diagnose::weave_net::has_second_bridge;
+use weave_proto::local::control::SOCKET;
 use weave_proto::names;
-use weave_settings::token_options;
+use weave_settings::{Settings, second_names};
 use weave_status::render;
 
 pub use local_backend::{Check, Launch};
-pub use node_report::ReportEnd;
 
 use args::{Action, CommandLine, command};
 use backend::{Backend, ResetPaths};
@@ -86,9 +87,13 @@ use policy::PolicyAction;
 use secret_args::Refusal;
 use terminal::Terminal;
 
-/// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes finally
-/// `report_end`.
-pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
+/// Registers an agent in a run directory. Returns the function that reports the agent's end at the Kubernetes
+/// Node, with its error if it has failed.
+pub type BeginNodeReport = fn(&Path, Option<Settings>) -> Box<dyn FnOnce(Option<&str>)>;
+
+/// Runs the command of this process. `weave launch` calls `launch` or `check`, and in Kubernetes first
+/// `begin_node_report`.
+pub fn run(launch: Launch, check: Check, begin_node_report: BeginNodeReport) -> ExitCode {
     secret_args::hide();
     let mut out = io::stdout();
     let is_interactive = out.is_terminal();
@@ -110,8 +115,19 @@ pub fn run(launch: Launch, check: Check, report_end: ReportEnd) -> ExitCode {
     };
 
     let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
-    let run_agent = || last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run);
-    node_report::around_launch(&words, &run_dir, report_end, run_agent).into()
+    if !words.iter().any(|word| word == "--kubernetes") {
+        return last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run).into();
+    }
+
+    let report_end = begin_node_report(&run_dir, api_server_options::needed_settings(&words));
+    let exit = last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run);
+    if exit == Exit::Done {
+        report_end(None);
+    } else {
+        let saved = last_failure::read(&run_dir.join(SOCKET));
+        report_end(Some(saved.as_deref().unwrap_or("the agent has failed: see its log")));
+    }
+    exit.into()
 }
 
 /// Runs the command in `words`, which begin with the program's name.
@@ -225,7 +241,7 @@ fn perform(
         Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir, terminal),
         Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
         Action::DnsArgs => dns::args(&agent, terminal),
-        Action::ResolvConf { change } => dns::set_resolv_conf_entry(change == "add"),
+        Action::ResolvConf { change } => dns::change_resolv_conf(change),
         Action::ChangeSecret(args) => change_secret::run(&agent, &args, terminal),
         Action::Migrate(args) => migrate::run(&agent, &args, terminal),
         Action::Connect(args) => peers::connect(&agent, &args, terminal),
@@ -267,7 +283,7 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     } else if let Action::Reset(args) = command {
         args.cni.bin_dir.join(names::SECOND.plugin).exists() || has_second_bridge()
     } else if let Action::SetupCni(args) = command {
-        option.is_none() && token_options::inherits_second_names(&args.data_dir)
+        option.is_none() && second_names::are_inherited(&args.data_dir)
     } else {
         matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()
     }

@@ -178,6 +178,11 @@ async fn request_stop(run_dir: &Path) -> Result<Fitness> {
     Ok(Fitness::from_status(&status))
 }
 
+/// Returns whether an agent sends its status on the control socket.
+pub(crate) async fn responds(run_dir: &Path) -> bool {
+    ask_status(run_dir).await.is_ok()
+}
+
 async fn ask_status(run_dir: &Path) -> Result<Status> {
     let response: StatusResponse = serde_json::from_slice(&ask(run_dir, &Request::Status {}).await?)?;
     Ok(response.status)

@@ -24,5 +24,5 @@ mod tcp_port;
 mod wiring;
 
 pub use lifecycle::launch;
+pub use lifecycle::node_report::{ReportEnd, begin_node_report};
 pub use plan::check;
-pub use weave_kube::report_end;

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! [`NextRun`] executes the binary again in the same process. A variable tells the next agent why it runs.
+//! In Kubernetes, [`node_report`] publishes the end of the process.
+
+pub(crate) mod node_report;
 
 use std::io;
 use std::ops::ControlFlow;

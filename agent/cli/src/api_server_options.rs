@@ -7,7 +7,7 @@ use weave_settings::Settings;
 
 use crate::args::{self, Action, CommandLine};
 
-/// The options that the report needs. A mistake in any other option does not prevent it.
+/// The options that the report at the Node needs. A mistake in any other option does not prevent it.
 const NEEDED_OPTIONS: [&str; 10] = [
     "node-name",
     "hostname",
@@ -54,4 +54,17 @@ fn without_unneeded_variable(arg: Arg) -> Arg {
 
 fn is_needed(option: Option<&str>) -> bool {
     option.is_some_and(|name| NEEDED_OPTIONS.contains(&name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn needed_options_are_found_among_wrong_ones() {
+        let line = "weave launch --kubernetes --mtu big --node-name n1 --typo --second-names --api-server=https://a:1";
+        let settings = needed_settings(&Vec::from_iter(line.split(' ').map(OsString::from))).unwrap();
+        assert_eq!(settings.kubernetes.node_name(), Some("n1"));
+        assert_eq!(settings.kubernetes.api_server().as_deref(), Some("https://a:1"));
+    }
 }

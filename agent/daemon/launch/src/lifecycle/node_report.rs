@@ -1,0 +1,135 @@
+//! Reports at the Kubernetes Node that its last agent has ended.
+//!
+//! The report encloses all of `weave launch`, so it also covers options that the parser refuses. A killed agent
+//! cannot report. The next agent reports for it, before it needs much memory itself.
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use weave_proto::local::control::SOCKET;
+use weave_settings::Settings;
+use weave_state_files::presence::Presence;
+
+use crate::handover;
+
+/// The number of killed agents from which on they are reported. After a single one, the kubelet starts the next
+/// at once.
+const MIN_KILLS: usize = 2;
+
+const KILLED: &str = "the agent was killed repeatedly, for example for its memory: `kubectl describe pod` shows how it has ended";
+
+/// Reports the end of this agent. The argument is its error, or `None` if it was stopped.
+pub type ReportEnd = Box<dyn FnOnce(Option<&str>)>;
+
+/// Registers this agent on the node, and reports predecessors that were killed. Returns the function to call
+/// at the agent's end.
+///
+/// `settings` lead to the API server. Without them, nothing is reported.
+pub fn begin_node_report(run_dir: &Path, settings: Option<Settings>) -> ReportEnd {
+    let report = NodeReport::begin(run_dir, move |error| {
+        if let Some(settings) = &settings {
+            weave_kube::report_end(settings, error);
+        }
+    });
+    Box::new(|error| report.end(error))
+}
+
+/// Decides whether the end of an agent leaves the node without one. `publish` then writes that to the Node.
+struct NodeReport<P> {
+    run_dir: PathBuf,
+    presence: Presence,
+    publish: P,
+}
+
+impl<P: Fn(Option<&str>)> NodeReport<P> {
+    fn begin(run_dir: &Path, publish: P) -> Self {
+        let presence = Presence::enter(run_dir);
+        if presence.killed_agents() >= MIN_KILLS && UnixStream::connect(run_dir.join(SOCKET)).is_err() {
+            publish(Some(KILLED));
+        }
+        Self { run_dir: run_dir.to_owned(), presence, publish }
+    }
+
+    /// Publishes the end, unless another agent runs or stands by.
+    fn end(self, error: Option<&str>) {
+        let is_last = self.presence.leave();
+        if is_last && !has_responding_agent(&self.run_dir) {
+            (self.publish)(error);
+        }
+    }
+}
+
+/// Finds an agent of 0.3.0, which has no [`Presence`]. Only a response shows it, because this agent's own
+/// socket may still be open.
+fn has_responding_agent(run_dir: &Path) -> bool {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.is_ok_and(|runtime| runtime.block_on(handover::responds(run_dir)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::fs;
+    use std::io::{Read as _, Write as _};
+    use std::os::unix::net::UnixListener;
+
+    use weave_state_files::presence::{PRESENCE_FILE, start_time};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Published(RefCell<Vec<Option<String>>>);
+
+    impl Published {
+        fn begin(&self, run_dir: &Path) -> NodeReport<impl Fn(Option<&str>) + use<'_>> {
+            NodeReport::begin(run_dir, |error| self.0.borrow_mut().push(error.map(str::to_owned)))
+        }
+    }
+
+    #[test]
+    fn failure_is_reported_only_by_the_last_agent() {
+        let dir = tempfile::tempdir().unwrap();
+        let published = Published::default();
+        let first = published.begin(dir.path());
+        let second = published.begin(dir.path());
+
+        second.end(Some("second"));
+        assert_eq!(published.0.take(), []);
+        first.end(Some("first"));
+        assert_eq!(published.0.take(), [Some("first".to_owned())]);
+    }
+
+    #[test]
+    fn end_is_not_reported_while_an_older_agent_responds() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let older_agent = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.read_to_end(&mut Vec::new()).unwrap();
+            stream.write_all(br#"{"status": {}}"#).unwrap();
+        });
+
+        let published = Published::default();
+        published.begin(dir.path()).end(None);
+        assert_eq!(published.0.take(), []);
+        older_agent.join().unwrap();
+    }
+
+    #[test]
+    fn only_repeated_kills_are_reported_before_a_start() {
+        let own = start_time().unwrap();
+        for (ages, expected) in [(vec![1], 0), (vec![2, 1], 1), (vec![2, 1, 0], 0)] {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join(PRESENCE_FILE);
+            let starts = Vec::from_iter(ages.iter().map(|age: &u64| format!("{}\n", own - age)));
+            fs::write(&file, starts.concat()).unwrap();
+
+            let published = Published::default();
+            let report = published.begin(dir.path());
+            assert_eq!(published.0.take(), vec![Some(KILLED.to_owned()); expected], "{ages:?}");
+            report.end(None);
+            assert_eq!(published.0.take(), [None]);
+            assert_eq!(fs::read_to_string(&file).unwrap(), "");
+        }
+    }
+}
