@@ -1,27 +1,31 @@
-//! Describes the member list of a locked mesh for the status.
+//! Describes the member list of a locked mesh for the status. A *locked* mesh admits only the nodes on that list.
 
 use weave_members::MembersView;
 use weave_proto::local::status::{
     InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus,
 };
 use weave_proto::name::bytes_to_hex;
-use weave_proto::peer::members::{EndReason, MemberList};
+use weave_proto::peer::members::{EndReason, Member, MemberList, RevokedPeer};
 use weave_proto::{Nickname, PeerName};
+use weave_settings::table::{FLOW_READERS, GATEWAYS};
 
-/// Returns the settings that give this node a task, which no other node takes over by itself.
+/// The settings that list the nodes with a certain role. If such a node is lost, no other takes its place.
+const ROLE_SETTINGS: [&str; 2] = [GATEWAYS.name, FLOW_READERS.name];
+
+/// Returns the names of the settings that give `peer` a role, such as that of a gateway.
 pub fn settings_naming(mesh: &MembershipStatus, peer: PeerName) -> impl Iterator<Item = &'static str> {
     let peer = peer.to_string();
-    let keys = [weave_settings::table::GATEWAYS.name, weave_settings::table::FLOW_READERS.name];
-    keys.into_iter().filter(move |&key| mesh.settings.get(key).is_some_and(|value| value.contains(&peer)))
+    ROLE_SETTINGS
+        .into_iter()
+        .filter(move |&key| mesh.settings.get(key).is_some_and(|value| value.contains(&peer)))
 }
-
-/// Why a restored admin node is not ready. No member can end that wait: each may be as outdated as the backup, or revoked since.
-pub const RESTORED: &str =
-    "this node is restored from a backup, so joins and new containers wait for `weave admin accept`";
 
 /// Returns whether only members are admitted. That includes a node that waits for its first list.
 pub fn is_locked(view: &MembersView) -> bool {
-    view.list.as_ref().map_or_else(|| view.admin_key.is_some(), |list| list.locked.value)
+    match &view.list {
+        Some(list) => list.locked.value,
+        None => view.admin_key.is_some(),
+    }
 }
 
 /// Returns a member's host name, or else the peer's name.
@@ -36,47 +40,62 @@ pub fn status(view: &MembersView) -> Option<MembershipStatus> {
     let Some(list) = &view.list else {
         return Some(MembershipStatus { locked, admin_key, ..Default::default() });
     };
-    let members = list.members.iter().map(|member| MemberStatus {
-        name: member.name,
-        nickname: member.nickname.clone(),
-        admitted_at: member.admitted_at,
-        has_admin_key: member.has_admin_key,
-        invitation: member.invitation.map(|id| id.to_string()),
-    });
-    let revoked = list.revoked.iter().map(|peer| RevokedStatus {
-        name: peer.name,
-        nickname: peer.nickname.clone().unwrap_or_else(|| Nickname::lossy(&peer.name.to_string())),
-    });
+
+    let admin = list.admin_node.value;
     Some(MembershipStatus {
         locked,
         admin_key,
-        admin: Some(list.admin_node.value),
-        admin_nickname: list.member(list.admin_node.value).map(|admin| admin.nickname.clone()),
+        admin: Some(admin),
+        admin_nickname: list.member(admin).map(|member| member.nickname.clone()),
         has_admin_key: view.is_admin,
-        members: members.collect(),
+        restored: view.is_restored,
+        members: list.members.iter().map(member_status).collect(),
         invitations: invitations(list),
-        revoked: revoked.collect(),
+        revoked: list.revoked.iter().map(revoked_status).collect(),
         settings: list.settings.value.clone(),
         policies: list.policies.value.map(|hash| bytes_to_hex(&hash.0)),
     })
 }
 
+fn member_status(member: &Member) -> MemberStatus {
+    MemberStatus {
+        name: member.name,
+        nickname: member.nickname.clone(),
+        admitted_at: member.admitted_at,
+        has_admin_key: member.has_admin_key,
+        invitation: member.invitation.map(|id| id.to_string()),
+    }
+}
+
+fn revoked_status(peer: &RevokedPeer) -> RevokedStatus {
+    let nickname = match &peer.nickname {
+        Some(nickname) => nickname.clone(),
+        // The peer was no member when it was revoked.
+        None => Nickname::lossy(&peer.name.to_string()),
+    };
+    RevokedStatus { name: peer.name, nickname }
+}
+
+/// Returns the open invitations, and then the ended ones.
 fn invitations(list: &MemberList) -> Vec<InvitationStatus> {
-    let open = list.invitations.iter().map(|open| InvitationStatus {
-        id: open.id().to_string(),
-        state: InvitationState::Open,
-        uses_left: open.uses.saturating_sub(open.used),
-        expires_at: Some(open.expires_at),
-    });
-    let ended = list.ended.iter().map(|ended| {
+    let mut statuses = Vec::new();
+    for open in &list.invitations {
+        statuses.push(InvitationStatus {
+            id: open.id().to_string(),
+            state: InvitationState::Open,
+            uses_left: open.uses.saturating_sub(open.used),
+            expires_at: Some(open.expires_at),
+        });
+    }
+    for ended in &list.ended {
         let state = match ended.reason {
             EndReason::Used => InvitationState::Used,
             EndReason::Expired => InvitationState::Expired,
             EndReason::Cancelled => InvitationState::Cancelled,
         };
-        InvitationStatus { id: ended.id.to_string(), state, uses_left: 0, expires_at: None }
-    });
-    open.chain(ended).collect()
+        statuses.push(InvitationStatus { id: ended.id.to_string(), state, uses_left: 0, expires_at: None });
+    }
+    statuses
 }
 
 /// Returns the value of the line `Members` in `weave status`.

@@ -22,57 +22,72 @@ pub fn nickname(number: u8) -> Nickname {
     Nickname::lossy(&format!("node{number}"))
 }
 
-fn link(to: u8, outbound: bool, established: bool) -> PeerLinkStatus {
+/// Returns an established, outbound link.
+fn link(to: u8) -> PeerLinkStatus {
     PeerLinkStatus {
         peer: peer(to),
         nickname: None,
         address: format!("10.0.0.{to}:6783").parse().unwrap(),
-        outbound,
-        established,
+        outbound: true,
+        established: true,
     }
 }
 
-fn peer_status(number: u8, reachable: bool, links: Vec<PeerLinkStatus>) -> PeerStatus {
+/// Returns a peer that is reachable if it has links.
+fn peer_status(number: u8, links: Vec<PeerLinkStatus>) -> PeerStatus {
     PeerStatus {
         name: peer(number),
         nickname: nickname(number),
         uid: PeerUid(4),
         version: 9,
         overlay: Some(format!("10.32.0.{number}").parse().unwrap()),
-        reachable,
+        reachable: !links.is_empty(),
         links: links.into(),
         method: None,
     }
 }
 
+/// Returns the connection to a peer. It is outbound if the peer's number is odd.
 pub fn connection(number: u8, state: ConnectionState, info: &str) -> ConnectionStatus {
-    let is_live = matches!(state, ConnectionState::Established | ConnectionState::Pending);
-    ConnectionStatus {
+    let mut connection = ConnectionStatus {
         address: format!("10.0.0.{number}:6783").parse().unwrap(),
         outbound: number % 2 == 1,
         tcp: false,
         state,
-        peer: is_live.then(|| peer(number)),
-        nickname: is_live.then(|| nickname(number)),
+        peer: None,
+        nickname: None,
         info: info.to_owned(),
         other_secret: false,
         unanswered: false,
+        revoked: false,
         retry_in_seconds: None,
-        method: (state == ConnectionState::Established).then(|| MethodStatus {
-            name: MethodName::FastDp,
-            reason: String::new(),
-            mtu: Some(1450),
-            measuring_mtu: false,
-            encrypted: false,
-            encryption_required: false,
-            via: None,
-            by: None,
-            blocked: Vec::new(),
-            obstacle: None,
-            round_trip_us: None,
-            rejected: Vec::new(),
-            session: None,
-        }),
+        method: None,
+    };
+    if matches!(state, ConnectionState::Established | ConnectionState::Pending) {
+        connection.peer = Some(peer(number));
+        connection.nickname = Some(nickname(number));
+    }
+    if state == ConnectionState::Established {
+        connection.method = Some(vxlan_method());
+    }
+    connection
+}
+
+fn vxlan_method() -> MethodStatus {
+    MethodStatus {
+        name: MethodName::FastDp,
+        reason: String::new(),
+        mtu: Some(1450),
+        measuring_mtu: false,
+        encrypted: false,
+        encryption_required: false,
+        via: None,
+        by: None,
+        blocked: Vec::new(),
+        obstacle: None,
+        round_trip_us: None,
+        rejected: Vec::new(),
+        session: None,
     }
 }
 
@@ -143,21 +158,32 @@ pub fn ipam_status() -> IpamStatus {
 }
 
 fn flow_log() -> FlowLogStatus {
-    let (source, destination) = ("shop".to_owned(), "(outside)".to_owned());
-    let connections = vec![NamespaceConnections { source, destination, allowed: 40, denied: 2 }];
+    let connections = vec![NamespaceConnections {
+        source: "shop".to_owned(),
+        destination: "(outside)".to_owned(),
+        allowed: 40,
+        denied: 2,
+    }];
     FlowLogStatus { flows: 12, unlisted: 0, connections }
 }
 
 /// Returns the status of a node with three peers, one of them unreachable, and two pods.
 pub fn sample() -> Status {
-    let mut retrying = connection(9, ConnectionState::Retrying, "connection refused");
-    retrying.retry_in_seconds = Some(4);
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
     status.version = "0.2.0".to_owned();
     status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(1) };
     status.started_at = 1_795_250_000;
     status.waiting_for.clear();
-    status.router = RouterStatus {
+    status.router = router_status();
+    status.ipam = Some(ipam_status());
+    status.node = node_status();
+    with_problems(status)
+}
+
+fn router_status() -> RouterStatus {
+    let mut retrying = connection(9, ConnectionState::Retrying, "connection refused");
+    retrying.retry_in_seconds = Some(4);
+    RouterStatus {
         port: 6783,
         discovery: true,
         conn_limit: Some(200),
@@ -177,16 +203,18 @@ pub fn sample() -> Status {
             connection(11, ConnectionState::Connecting, ""),
         ],
         peers: vec![
-            peer_status(1, true, vec![link(2, false, true)]),
-            peer_status(2, true, vec![link(1, true, true), link(3, true, false)]),
-            peer_status(3, false, vec![]),
+            peer_status(1, vec![PeerLinkStatus { outbound: false, ..link(2) }]),
+            peer_status(2, vec![link(1), PeerLinkStatus { established: false, ..link(3) }]),
+            peer_status(3, vec![]),
         ],
         terminations: 5,
         refused: [("update for a range I own".to_owned(), 1)].into(),
         ..RouterStatus::default()
-    };
-    status.ipam = Some(ipam_status());
-    status.node = NodeStatus {
+    }
+}
+
+fn node_status() -> NodeStatus {
+    NodeStatus {
         warnings: Vec::new(),
         bridge: "weave".to_owned(),
         bridge_mac: Some("02:77:65:61:76:65".to_owned()),
@@ -207,8 +235,7 @@ pub fn sample() -> Status {
         flow_cache: Some(flow_cache()),
         flow_log: Some(flow_log()),
         ..NodeStatus::default()
-    };
-    with_problems(status)
+    }
 }
 
 fn flow_cache() -> FlowCacheStatus {

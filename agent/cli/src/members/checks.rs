@@ -3,7 +3,6 @@
 
 use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
-use weave_status::membership::RESTORED;
 use weave_status::peers::{self, locked_membership, reachable_peers};
 
 use crate::client::AgentClient;
@@ -70,8 +69,8 @@ pub(crate) fn admin_status(
 
 /// Returns a note if no other member can confirm that this node has the newest list.
 pub(super) fn outdated_list_note(status: &Status) -> Option<&'static str> {
-    let is_restored = status.waiting_for.iter().any(|reason| reason.starts_with(RESTORED));
-    let has_others = is_restored || status.membership.as_ref()?.members.len() > 1;
+    let mesh = status.membership.as_ref()?;
+    let has_others = mesh.restored || mesh.members.len() > 1;
     let is_alone = reachable_peers(status).iter().all(|peer| *peer == status.name);
     if has_others && is_alone { Some(MAY_BE_OUTDATED) } else { None }
 }

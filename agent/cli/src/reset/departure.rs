@@ -66,7 +66,8 @@ fn systemctl(verb: &str) -> bool {
 /// Lets the agent hand its addresses to another peer.
 fn leave_mesh(agent: &AgentClient, status: &Status, is_locked: bool) -> Departure {
     let name = status.name;
-    // A revoked node gets no new list, so only the refusal of its peers shows the revocation.
+    // A revoked node gets no new list, so only the refusal of its peers shows the revocation. On the wire, all
+    // denials have one code, and released agents tell them apart only by their texts.
     if status.waiting_for.iter().any(|reason| reason.contains(&Denial::Revoked.to_string())) {
         let text = format!("This peer was {name}; it is revoked, so it has no addresses to hand over.");
         return Departure { text, is_late: false };

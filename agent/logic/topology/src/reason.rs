@@ -18,6 +18,8 @@ pub struct Reason {
 pub enum ReasonKind {
     /// The other peer has refused the connection. [`RefusalCode::SecretWithdrawn`] can be from either peer.
     Refused(RefusalCode),
+    /// This peer has refused the other one with this code, because it was revoked.
+    Revoked(RefusalCode),
     /// The two peers have different cluster secrets.
     OtherSecret,
     /// The other peer gave up the handshake without an error.
@@ -48,7 +50,12 @@ impl Reason {
 
     /// Returns the code of the refusal, if the connection was refused.
     pub const fn refusal_code(&self) -> Option<RefusalCode> {
-        if let ReasonKind::Refused(code) = self.kind { Some(code) } else { None }
+        if let ReasonKind::Refused(code) | ReasonKind::Revoked(code) = self.kind { Some(code) } else { None }
+    }
+
+    /// Returns whether this peer has refused the other one as revoked.
+    pub const fn is_revoked(&self) -> bool {
+        matches!(self.kind, ReasonKind::Revoked(_))
     }
 
     /// Returns whether the two peers have different cluster secrets.

@@ -13,7 +13,7 @@ use crate::rejections::Rejection;
 use crate::routes::SortedNames;
 use crate::target_resolver::{FailedLookup, LookupError};
 use crate::tcp_targets::TcpTarget;
-use crate::{ConnectionLoss, Direction, PeerView, Reason, ReasonKind, Target, Topology};
+use crate::{ConnectionLoss, Direction, PeerView, ReasonKind, Target, Topology};
 
 impl Topology {
     /// Returns the links, the attempts to connect, and the refused inbound connections.
@@ -84,28 +84,25 @@ impl Topology {
     fn failed_lookup(&self, lookup: &FailedLookup<'_>, now: Instant) -> ConnectionStatus {
         let FailedLookup { target, error, retry_at } = *lookup;
         let state = if retry_at.is_some() { ConnectionState::Retrying } else { ConnectionState::Connecting };
-        ConnectionStatus {
-            peer: self.connector.tcp.peer_at_host_of(target),
-            retry_in_seconds: retry_at.map(|at| seconds_until(at, now)),
-            ..connection(unresolved(target), state, format!("cannot look up {target}: {error}"))
-        }
+        let mut status = outbound_status(unresolved_address(target), state);
+        status.info = format!("cannot look up {target}: {error}");
+        status.peer = self.connector.tcp.peer_at_host_of(target);
+        status.retry_in_seconds = retry_at.map(|at| seconds_until(at, now));
+        status
     }
 
     /// Returns the status of an address without a link. `None` if it is of no interest.
     fn attempt(&self, addr: SocketAddr, entry: &AddressEntry, now: Instant) -> Option<ConnectionStatus> {
-        let state = attempt_state(entry)?;
-        let last_error = entry.last_error.as_ref();
-        let info = last_error.map(|error| error.text.clone()).unwrap_or_default();
-        let peer = entry.peer.or(entry.intent.peer);
-        Some(ConnectionStatus {
-            peer,
-            nickname: self.advertised_nickname(peer),
-            retry_in_seconds: self.connector.dial_time(entry).map(|due| seconds_until(due, now)),
-            other_secret: last_error.is_some_and(Reason::is_other_secret),
-            unanswered: last_error
-                .is_some_and(|error| error.kind == ReasonKind::Lost(ConnectionLoss::Unanswered)),
-            ..connection(addr, state, info)
-        })
+        let mut status = outbound_status(addr, attempt_state(entry)?);
+        status.peer = entry.peer.or(entry.intent.peer);
+        status.nickname = self.advertised_nickname(status.peer);
+        status.retry_in_seconds = self.connector.dial_time(entry).map(|due| seconds_until(due, now));
+        if let Some(error) = &entry.last_error {
+            status.info = error.text.clone();
+            status.other_secret = error.is_other_secret();
+            status.unanswered = error.kind == ReasonKind::Lost(ConnectionLoss::Unanswered);
+        }
+        Some(status)
     }
 
     /// Returns the status of a TCP target. `None` unless it is being dialled, or will be dialled again after
@@ -119,15 +116,17 @@ impl Topology {
             return None;
         };
 
-        let info = tcp.last_error.as_ref().map(|error| format!("{target}: {error}")).unwrap_or_default();
-        Some(ConnectionStatus {
-            tcp: true,
-            peer: tcp.peer,
-            nickname: self.advertised_nickname(tcp.peer),
-            retry_in_seconds: tcp.due().map(|due| seconds_until(due, now)),
-            other_secret: tcp.last_error.as_ref().is_some_and(Reason::is_other_secret),
-            ..connection(target.socket_addr().unwrap_or_else(|| unresolved(target)), state, info)
-        })
+        let address = target.socket_addr().unwrap_or_else(|| unresolved_address(target));
+        let mut status = outbound_status(address, state);
+        status.tcp = true;
+        status.peer = tcp.peer;
+        status.nickname = self.advertised_nickname(tcp.peer);
+        status.retry_in_seconds = tcp.due().map(|due| seconds_until(due, now));
+        if let Some(error) = &tcp.last_error {
+            status.info = format!("{target}: {error}");
+            status.other_secret = error.is_other_secret();
+        }
+        Some(status)
     }
 
     fn advertised_nickname(&self, peer: Option<PeerName>) -> Option<Nickname> {
@@ -137,7 +136,7 @@ impl Topology {
 
 /// Returns the state of the attempts at an address. `None` if the operator need not know of them.
 fn attempt_state(entry: &AddressEntry) -> Option<ConnectionState> {
-    // The site may lack the second family, so only a reply makes such a target worth listing.
+    // This peer's network may lack the target's address family, so only a reply makes it worth listing.
     if entry.intent.source == AddressSource::SecondFamilyTarget && !has_replied(entry) {
         return None;
     }
@@ -170,7 +169,7 @@ fn is_link_missed(entry: &AddressEntry) -> bool {
 }
 
 /// Returns the address that the status has for a target whose name is not resolved.
-fn unresolved(target: &Target) -> SocketAddr {
+fn unresolved_address(target: &Target) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), target.port().unwrap_or(0))
 }
 
@@ -180,7 +179,7 @@ fn established(link: &Link) -> ConnectionStatus {
         tcp: link.is_tcp(),
         peer: Some(link.peer()),
         nickname: Some(link.hello.nickname.clone()),
-        ..connection(link.addr, ConnectionState::Established, String::new())
+        ..outbound_status(link.addr, ConnectionState::Established)
     }
 }
 
@@ -199,11 +198,14 @@ fn refused(rejection: &Rejection) -> ConnectionStatus {
         peer,
         nickname,
         other_secret: rejection.reason.is_other_secret(),
-        ..connection(rejection.addr, ConnectionState::Failed, rejection.reason.text.clone())
+        revoked: rejection.reason.is_revoked(),
+        info: rejection.reason.text.clone(),
+        ..outbound_status(rejection.addr, ConnectionState::Failed)
     }
 }
 
-const fn connection(address: SocketAddr, state: ConnectionState, info: String) -> ConnectionStatus {
+/// Returns the status of an outbound UDP connection about which nothing else is known.
+const fn outbound_status(address: SocketAddr, state: ConnectionState) -> ConnectionStatus {
     ConnectionStatus {
         address,
         outbound: true,
@@ -211,9 +213,10 @@ const fn connection(address: SocketAddr, state: ConnectionState, info: String) -
         state,
         peer: None,
         nickname: None,
-        info,
+        info: String::new(),
         other_secret: false,
         unanswered: false,
+        revoked: false,
         retry_in_seconds: None,
         method: None,
     }

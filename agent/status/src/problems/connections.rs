@@ -13,10 +13,6 @@ use super::reachability::{OtherPeer, OtherPeers};
 use crate::absence::excused;
 use crate::peers::{locked_membership, owns_nothing};
 
-/// How `topology` ends the error of a connection that it has refused because the peer was revoked. The status
-/// has no field for that reason.
-const REVOKED_ENDING: &str = ") was revoked";
-
 pub(super) fn failed_connections(
     status: &Status,
     peers: &OtherPeers<'_>,
@@ -83,10 +79,10 @@ fn has_error(connection: &ConnectionStatus) -> bool {
 /// the mesh. NAT or a network without UDP also explains that a dial gets no answer.
 fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPeers<'_>) -> bool {
     let Some(name) = connection.peer else { return false };
-    // The operator cannot stop a stolen node from dialling.
+    // The operator cannot stop a stolen node from dialling. It may have a new name, which no list has.
     let is_revoked =
         locked_membership(status).is_some_and(|mesh| mesh.revoked.iter().any(|peer| peer.name == name));
-    if is_revoked || has_met_revoked(connection) {
+    if is_revoked || connection.revoked {
         return true;
     }
 
@@ -122,13 +118,7 @@ fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> 
     if !is_locked || !connection.outbound || connection.peer.is_some() || !has_error(connection) {
         return false;
     }
-    connection.unanswered || connection.tcp || has_met_revoked(connection)
-}
-
-/// Returns whether this agent has refused the other end as revoked. That node may have a new name, which no
-/// list has.
-fn has_met_revoked(connection: &ConnectionStatus) -> bool {
-    connection.info.ends_with(REVOKED_ENDING)
+    connection.unanswered || connection.tcp || connection.revoked
 }
 
 /// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.

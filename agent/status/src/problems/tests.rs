@@ -93,7 +93,11 @@ fn with_failing_target(mesh: &MembershipStatus, info: &str, targets: usize) -> S
     status.router.targets =
         (0..targets).map(|it| TargetStatus { target: it.to_string(), problem: None }).collect();
     let dial = connection(9, ConnectionState::Retrying, info);
-    status.router.connections.push(ConnectionStatus { unanswered: info == NO_ANSWER, ..dial });
+    status.router.connections.push(ConnectionStatus {
+        unanswered: info == NO_ANSWER,
+        revoked: info.ends_with("was revoked"),
+        ..dial
+    });
     status
 }
 
@@ -120,11 +124,16 @@ fn former_member_is_no_problem_unless_it_is_the_only_target() {
 
 #[test]
 fn revoked_node_with_a_new_name_is_no_problem() {
-    for (state, expected) in [("was revoked", 0), ("is not a member of this locked mesh", 1)] {
+    for (revoked, expected) in [(true, 0), (false, 1)] {
         let mut status = healthy();
-        let refused = connection(9, ConnectionState::Failed, &format!("peer {}(old) {state}", peer(9)));
-        status.router.connections.push(ConnectionStatus { outbound: false, peer: Some(peer(9)), ..refused });
-        assert_eq!(ProblemTracker::default().lines(&status, START).len(), expected, "{state}");
+        let refused = connection(9, ConnectionState::Failed, "refused");
+        status.router.connections.push(ConnectionStatus {
+            outbound: false,
+            peer: Some(peer(9)),
+            revoked,
+            ..refused
+        });
+        assert_eq!(ProblemTracker::default().lines(&status, START).len(), expected, "{revoked}");
     }
 }
 

@@ -20,6 +20,9 @@ pub struct MembershipStatus {
     pub admin_nickname: Option<Nickname>,
     /// Whether this node is the admin node, and has the private admin key.
     pub has_admin_key: bool,
+    /// Whether this node is restored from a backup, and waits for `weave admin accept`. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
     /// The members, by name.
     pub members: Vec<MemberStatus>,
     /// The open invitations, and then the latest ones that have ended.

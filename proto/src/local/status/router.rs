@@ -120,6 +120,9 @@ pub struct ConnectionStatus {
     /// Whether no UDP packet has come back in the last attempt. Left out if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unanswered: bool,
+    /// Whether this peer has refused the other one as revoked. Left out if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub revoked: bool,
     /// Seconds until the next attempt, if there will be one.
     pub retry_in_seconds: Option<u64>,
     /// The method that carries the packets to this peer.

@@ -209,6 +209,7 @@ mod tests {
             info: String::new(),
             other_secret: false,
             unanswered: false,
+            revoked: false,
             retry_in_seconds: None,
             method: None,
         };

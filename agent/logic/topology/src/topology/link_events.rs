@@ -110,7 +110,7 @@ impl Topology {
         if self.is_cloned_from(up, &refusal) {
             self.report_duplicate_identity(with_original(refusal.clone(), up.addr).text, now);
         }
-        self.note_refused_link(up, &refusal, now);
+        self.note_refused_link(up, Reason::from(&refusal), now);
         self.outputs.push_back(Output::Close { link: up.link, refusal });
     }
 
@@ -124,8 +124,7 @@ impl Topology {
     }
 
     /// Delays the next dial after this peer has refused a connection, and reports the reason.
-    pub(super) fn note_refused_link(&mut self, up: &LinkUp, refusal: &Refusal, now: Instant) {
-        let reason = Reason::from(refusal);
+    pub(super) fn note_refused_link(&mut self, up: &LinkUp, reason: Reason, now: Instant) {
         if let (Direction::Outbound, Some(dial)) = (up.direction, up.dial) {
             self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
             return;
@@ -133,16 +132,16 @@ impl Topology {
 
         // Dialling the refused peer would fail too.
         self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
-        // A connection with itself shows as a failed dial already.
-        if refusal.code == RefusalCode::SelfConnection {
-            return;
-        }
+        let refusal = match reason.refusal_code() {
+            // A connection with itself shows as a failed dial already.
+            Some(RefusalCode::SelfConnection) | None => return,
+            Some(code) => Refusal { code, text: reason.text.clone() },
+        };
 
         let caller = Some((up.hello.name, up.hello.nickname.clone()));
         let is_new = self.rejections.note(up.addr, caller, reason, now);
         // A full peer is normal, so it is listed but not logged.
         if is_new && refusal.code != RefusalCode::Limit {
-            let refusal = refusal.clone();
             self.outputs.push_back(Output::Notify(Notice::Refused { addr: up.addr, refusal }));
         }
     }

@@ -15,7 +15,7 @@ use weave_proto::{PeerKey, PeerName};
 
 use super::Topology;
 use crate::peers::MAX_REPORTED;
-use crate::{LinkId, LinkUp, Output, Reason};
+use crate::{LinkId, LinkUp, Output, Reason, ReasonKind};
 
 /// The keys that may take part in the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Topology {
     }
 
     fn refuse_unlisted(&mut self, up: &LinkUp, exclusion: Exclusion, now: Instant) {
-        self.note_refused_link(up, &self.for_own_operator(&up.hello, exclusion), now);
+        self.note_refused_link(up, self.for_own_operator(&up.hello, exclusion), now);
         self.outputs.push_back(Output::Close { link: up.link, refusal: exclusion.refusal() });
     }
 
@@ -193,7 +193,7 @@ impl Topology {
 
         for link in self.links.remove_all(peer) {
             self.close(&link, exclusion.refusal());
-            let reason = Reason::from(&self.for_own_operator(&link.hello, exclusion));
+            let reason = self.for_own_operator(&link.hello, exclusion);
             self.on_link_ended(&link, &reason, now);
         }
         for up in self.contenders.remove_all(peer) {
@@ -207,16 +207,22 @@ impl Topology {
     }
 
     /// Returns the refusal as this node's status shows it.
-    fn for_own_operator(&self, hello: &Hello, exclusion: Exclusion) -> Refusal {
+    fn for_own_operator(&self, hello: &Hello, exclusion: Exclusion) -> Reason {
         // A revoked node that learns of its removal from the ring returns under a new name, which no list
         // has.
         let succeeds_revoked = exclusion == Exclusion::Denied(Denial::Revoked);
-        let state = match self.members.list() {
-            Some(list) if list.is_revoked(hello.name) || succeeds_revoked => "was revoked",
-            Some(_) => "is not a member of this locked mesh",
-            None => "has sent no member list with the admin key that this node trusts",
+        let code = exclusion.refusal().code;
+        let (kind, state) = match self.members.list() {
+            Some(list) if list.is_revoked(hello.name) || succeeds_revoked => {
+                (ReasonKind::Revoked(code), "was revoked")
+            }
+            Some(_) => (ReasonKind::Refused(code), "is not a member of this locked mesh"),
+            None => (
+                ReasonKind::Refused(code),
+                "has sent no member list with the admin key that this node trusts",
+            ),
         };
-        Refusal { text: format!("peer {}({}) {state}", hello.name, hello.nickname), ..exclusion.refusal() }
+        Reason::new(kind, format!("peer {}({}) {state}", hello.name, hello.nickname))
     }
 
     /// Handles the held connections of admitted keys like new ones.

@@ -16,7 +16,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
 use weave_state_files::data_dir::DataFile;
 use weave_status::StatusReceiver;
-use weave_status::membership::{RESTORED, label, settings_naming};
+use weave_status::membership::{label, settings_naming};
 use weave_status::render::clean_lines;
 
 use super::admin_key::{self, AdminKeyFile};
@@ -32,6 +32,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_NAMED: usize = 5;
 
 const WAITING: &str = "waiting for the admin node to admit this node";
+/// Why a restored admin node is not ready. No member can end that wait: each may be as outdated as the backup,
+/// or revoked since.
+const RESTORED: &str =
+    "this node is restored from a backup, so joins and new containers wait for `weave admin accept`";
 const NOT_LOCKED: &str =
     "the mesh is not locked, because --locked (or WEAVE_LOCKED) only applies to a new mesh: run `weave lock`";
 
