@@ -31,17 +31,12 @@ impl Cluster {
                     context.notes.set(ProblemKind::UpdateStrategy, Some(WARNING.to_owned()));
                 }
                 Ok(_) => break,
-                Err(error) if is_response(error.kind) => break,
-                // The warning stays as it is until the API server responds.
+                Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => break,
+                // The warning stays as it is while the API server is unreachable or overloaded.
                 Err(_) => {}
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         context.notes.set(ProblemKind::UpdateStrategy, None);
     }
-}
-
-/// Returns whether the API server has responded with this error, so that a retry would get the same.
-const fn is_response(error: ApiErrorKind) -> bool {
-    !matches!(error, ApiErrorKind::Unreachable | ApiErrorKind::Credentials | ApiErrorKind::Malformed)
 }
