@@ -174,7 +174,7 @@ pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
     let mut removed = Vec::new();
     for family in [IpFamily::V4, IpFamily::V6] {
         removed.extend(remove_nft(netfilter, family)?);
-        removed.extend(remove_legacy(family));
+        removed.extend(remove_legacy(family)?);
     }
     Ok(removed)
 }
@@ -196,25 +196,29 @@ fn remove_nft(netfilter: &Netlink, family: IpFamily) -> io::Result<Option<String
     Ok(Some(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD")))
 }
 
-/// Removes the accept rules with `iptables-legacy`, and describes each.
-fn remove_legacy(family: IpFamily) -> Vec<String> {
+/// Removes the accept rules with `iptables-legacy`, and describes each. Fails if one of them remains.
+fn remove_legacy(family: IpFamily) -> io::Result<Vec<String>> {
     if !iptables_legacy::has_filter_table(family) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let program = legacy_program(family);
     // If this program does not work, the agent has added no rules with it.
-    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Vec::new() };
+    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Ok(Vec::new()) };
 
     let mut removed = Vec::new();
+    let mut failure = None;
     for line in listed.lines().filter(|line| has_our_comment(line)) {
         let rule = line.trim_start_matches("-A ").trim_end();
-        // A rule that cannot be deleted must not keep the others. It is left out of the result.
-        let is_deleted = run(program, Operation::Delete(rule)).is_ok();
-        if is_deleted {
-            removed.push(format!("the rule {rule} of {program}"));
+        match run(program, Operation::Delete(rule)) {
+            Ok(_) => removed.push(format!("the rule {rule} of {program}")),
+            // A rule that cannot be deleted must not keep the others.
+            Err(error) => failure = Some(error),
         }
     }
-    removed
+    match failure {
+        Some(error) => Err(error),
+        None => Ok(removed),
+    }
 }
 
 /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.
