@@ -127,7 +127,7 @@ impl Worker {
             }
             match self.sockets.queue.receive(&mut buffer) {
                 Ok(Some(packet)) => self.handle(&packet),
-                Ok(None) if self.sockets.is_closed.load(Ordering::Acquire) => return,
+                Ok(None) | Err(_) if self.sockets.is_closed.load(Ordering::Acquire) => return,
                 Ok(None) => {}
                 Err(error) => self.shared.note_error("the agent has missed DNS packets", &error),
             }
