@@ -50,7 +50,7 @@ fn forced_reset_of_a_revoked_node_tries_no_handover() {
 #[test]
 fn forced_reset_removes_nothing_if_the_agent_is_restarted() {
     let (node, backend) = (node(), FakeBackend::default());
-    let socket = node.dir.path().join(weave_proto::local::control::SOCKET);
+    let socket = node.dir.path().join(SOCKET);
     let mut args = vec!["reset", "--force"];
     for option in
         ["--run-dir", "--data-dir", "--bin-dir", "--conf-dir", "--netavark-dir", "--docker-plugin-dir"]
