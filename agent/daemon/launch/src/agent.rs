@@ -1,9 +1,9 @@
 //! A running agent: its tasks, what stops it, and how it ends.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use futures_util::FutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use weave_flow_cache::CacheThread;
@@ -12,9 +12,6 @@ use weave_settings::PathSettings;
 
 use crate::exit::Exit;
 use crate::handover;
-
-/// The name of the task that writes the store, and closes the links when the agent ends.
-pub(super) const EXECUTOR: &str = "the store";
 
 /// Time limit for closing the links. A single link gives up after a second.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,9 +43,9 @@ impl Signals {
 
 /// The owner of all tasks. If one of them ends, the agent ends.
 pub(super) struct Agent {
-    pub(super) tasks: TaskGroup<TaskExit>,
-    /// The names of the tasks that have something to do when the agent ends. [`Self::end`] waits for them.
-    pub(super) closing: BTreeSet<&'static str>,
+    tasks: TaskGroup<TaskExit>,
+    /// The number of tasks for which [`Self::end`] waits.
+    awaited_tasks: usize,
     pub(super) flow_cache: Option<CacheThread>,
     stop: mpsc::Receiver<()>,
     /// Receives the request to restart as a new peer, after the mesh has removed this one.
@@ -57,23 +54,45 @@ pub(super) struct Agent {
     pub(super) shutdown: watch::Sender<bool>,
 }
 
-/// The name and the result of a task that has ended.
-pub(super) struct TaskExit {
-    pub(super) task: &'static str,
-    pub(super) result: Result<Exit>,
+/// What [`Agent::end`] does with a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AtShutdown {
+    Abort,
+    /// Waits for the task's cleanup. Ignores its result, because an endless task reports any end as an error.
+    Wait,
+    /// Waits for the task's cleanup, and returns its error.
+    WaitAndCheck,
+}
+
+/// A task that has ended.
+struct TaskExit {
+    at_shutdown: AtShutdown,
+    /// An error names the task.
+    result: Result<Exit>,
 }
 
 impl Agent {
     pub(super) fn new(stop: mpsc::Receiver<()>, rejoin: mpsc::Receiver<()>) -> Self {
         let shutdown = watch::Sender::new(false);
-        Self {
-            tasks: TaskGroup::new("agent"),
-            closing: BTreeSet::new(),
-            flow_cache: None,
-            stop,
-            rejoin,
-            shutdown,
+        Self { tasks: TaskGroup::new("agent"), awaited_tasks: 0, flow_cache: None, stop, rejoin, shutdown }
+    }
+
+    /// Starts a task. `name` appears in its error.
+    pub(super) fn spawn(
+        &mut self,
+        name: &'static str,
+        at_shutdown: AtShutdown,
+        work: impl Future<Output = Result<Exit>> + Send + 'static,
+    ) {
+        if at_shutdown != AtShutdown::Abort {
+            self.awaited_tasks += 1;
         }
+        let task = work.map(move |result| {
+            let result = result.with_context(|| format!("{name} failed"));
+            TaskExit { at_shutdown, result }
+        });
+        // With a box, tokio's code for a task is compiled once, and not for each future.
+        self.tasks.spawn(task.boxed());
     }
 
     /// Waits for a signal, a request to stop, or the end of a task. Returns why the agent must end.
@@ -89,7 +108,7 @@ impl Agent {
             }
             Some(()) = self.rejoin.recv() => Ok(Exit::NewIdentity),
             ended = self.tasks.next() => match ended {
-                Some(TaskExit { task, result }) => result.with_context(|| format!("{task} failed")),
+                Some(ended) => ended.result,
                 None => bail!("a task failed: see the log above"),
             },
         }
@@ -107,13 +126,15 @@ impl Agent {
         self.shutdown.send_replace(true);
         let mut stored = Ok(());
         let end = async {
-            while !self.closing.is_empty()
+            while self.awaited_tasks > 0
                 && let Some(ended) = self.tasks.next().await
             {
-                self.closing.remove(ended.task);
-                if ended.task == EXECUTOR {
-                    stored = ended.result.map(drop).with_context(|| format!("{EXECUTOR} failed"));
+                match ended.at_shutdown {
+                    AtShutdown::Abort => continue,
+                    AtShutdown::Wait => {}
+                    AtShutdown::WaitAndCheck => stored = ended.result.map(drop),
                 }
+                self.awaited_tasks -= 1;
             }
         };
         // Peers that do not respond in time notice by their own timeout.

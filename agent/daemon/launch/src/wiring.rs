@@ -142,7 +142,19 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
     wiring.spawn_node_sync(settings, node_parts)?;
-    wiring.spawn_sockets(settings, prepared.control, members, rules)?;
+
+    let directory = wiring.spawn_directory(settings)?;
+    wiring.spawn_host_dns(settings, &directory);
+    wiring.spawn_control_socket(settings, prepared.control, members, directory);
+    if settings.kubernetes.kubernetes {
+        wiring.serve_pods(settings)?;
+    } else {
+        // The port has opened, so later starts warn if its option is missing.
+        if wiring.tcp_port.is_some() {
+            rules.published.confirm_tcp_port(&rules.start.resolved, &wiring.notes);
+        }
+        wiring.serve_containers(settings, rules)?;
+    }
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences();
@@ -300,7 +312,7 @@ impl Wiring {
         };
         let channels = Channels {
             core: Core { event_loop, effects, hello, members, snapshots, commands: commands.clone(), rejoin },
-            mesh: MeshChannels { hello: hello_reader, events, reports, commands, command_queue },
+            mesh: MeshChannels { hello: hello_reader, loop_events: events, reports, commands, command_queue },
             pods: PodChannels { announced, new_pods },
             node_status,
         };

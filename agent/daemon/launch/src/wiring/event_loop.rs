@@ -17,7 +17,9 @@ use weave_router::NodeSnapshot;
 use weave_store::Store;
 
 use super::Wiring;
-use crate::agent::EXECUTOR;
+use super::tasks::EarlyEnd;
+use crate::agent::AtShutdown;
+use crate::exit::Exit;
 
 /// The event loop, and the channels of its executor.
 pub(super) struct Core {
@@ -33,12 +35,12 @@ pub(super) struct Core {
 impl Wiring {
     /// Starts the three tasks. `port` is that of targets without one.
     pub(super) fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
-        self.spawn_endless("the event loop", "the executor has ended", core.event_loop.run());
+        self.spawn_endless("the event loop", EarlyEnd::ExecutorGone, core.event_loop.run());
 
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let responder = self.responder(peers.mesh_trust());
-        self.spawn_endless("the answers to other peers", "the executor has ended", responder.run(asked));
+        self.spawn_endless("the answers to other peers", EarlyEnd::ExecutorGone, responder.run(asked));
 
         let executor = Executor {
             store,
@@ -54,8 +56,11 @@ impl Wiring {
             notes: self.notes.clone(),
         };
         let work = run_executor(core.effects, executor, self.shutdown.clone());
-        self.spawn(EXECUTOR, async move { work.await.context("cannot save the state") });
-        self.agent.closing.insert(EXECUTOR);
+        // At shutdown, the executor writes the store and closes the links.
+        self.agent.spawn("the store", AtShutdown::WaitAndCheck, async move {
+            work.await.context("cannot save the state")?;
+            Ok(Exit::Stop)
+        });
     }
 
     fn responder(&self, trust: MeshTrust) -> Responder {

@@ -8,9 +8,7 @@ use weave_settings::Settings;
 use weave_state_files::data_dir;
 
 use super::Wiring;
-
-/// The name of the task that saves the log when the agent ends.
-const FLOW_LOG: &str = "the flow log";
+use super::tasks::EarlyEnd;
 
 impl Wiring {
     /// Starts the flow log if it is on. The task for network policies must have started, because it explains
@@ -40,9 +38,9 @@ impl Wiring {
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());
         self.flow_log = FlowLogHandle::new(&logger, local.clone());
 
-        self.spawn_endless("the holders of addresses", "the event loop has ended", local.follow());
-        self.spawn_endless(FLOW_LOG, "it has ended", logger.run(self.shutdown.clone()));
-        self.agent.closing.insert(FLOW_LOG);
+        self.spawn_endless("the holders of addresses", EarlyEnd::EventLoopGone, local.follow());
+        // At shutdown, the task saves the log.
+        self.spawn_with_cleanup("the flow log", EarlyEnd::Unexpected, logger.run(self.shutdown.clone()));
     }
 
     /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in

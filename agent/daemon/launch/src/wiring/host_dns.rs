@@ -8,8 +8,7 @@ use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 
 use super::Wiring;
-
-const TASK: &str = "the host's resolver";
+use super::tasks::EarlyEnd;
 
 impl Wiring {
     /// Starts the task also without the option, because it undoes the changes of an earlier start.
@@ -25,7 +24,6 @@ impl Wiring {
             run_dir: settings.paths.run_dir.clone(),
             notes: self.notes.clone(),
         };
-        self.spawn_endless(TASK, "it has ended", task.run(self.shutdown.clone()));
-        self.agent.closing.insert(TASK);
+        self.spawn_with_cleanup("the host's resolver", EarlyEnd::Unexpected, task.run(self.shutdown.clone()));
     }
 }

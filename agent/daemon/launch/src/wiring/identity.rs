@@ -21,6 +21,7 @@ use weave_state_files::data_dir::{PEER_LABELS, json};
 use weave_status::AllocationNamer;
 
 use super::Wiring;
+use super::tasks::EarlyEnd;
 
 /// Gives the router the listings that an agent starts with.
 pub(super) fn prepare_router(router: &mut Router, settings: &Settings, tcp_port: Option<u16>, notes: &Notes) {
@@ -102,7 +103,7 @@ impl Wiring {
             settings.dns.docker_api.0.clone(),
         )
         .with_context(|| format!("cannot create Docker's socket in {}", run_dir.display()))?;
-        self.spawn_endless("the drivers for Docker", "they have ended", plugin);
+        self.spawn_endless("the drivers for Docker", EarlyEnd::Unexpected, plugin);
 
         let docker = DockerWatch {
             cni: Arc::clone(cni),
@@ -113,7 +114,7 @@ impl Wiring {
             policy_hash: policy_hash.clone(),
             notes: self.notes.clone(),
         };
-        self.spawn_endless("the watch of Docker", "it has ended", docker.run());
+        self.spawn_endless("the watch of Docker", EarlyEnd::Unexpected, docker.run());
 
         let podman = PodmanWatch {
             cni: Arc::clone(cni),
@@ -127,7 +128,7 @@ impl Wiring {
         let search =
             detached::watch(self.identities.clone(), docker_api, podman.socket.clone(), self.notes.clone());
         self.spawn("the search for detached containers", search);
-        self.spawn_endless("the watch of podman", "it has ended", podman.run());
+        self.spawn_endless("the watch of podman", EarlyEnd::Unexpected, podman.run());
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ use weave_state_files::data_dir::SECRET_HISTORY;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
 use super::Wiring;
+use super::tasks::EarlyEnd;
 use crate::exit::Exit;
 use crate::join_cluster::ClusterMembership;
 
@@ -79,14 +80,14 @@ impl Wiring {
         }
         let file = SECRET_HISTORY.at(&self.paths.data_dir).reporting_to(&self.notes);
         let task = secret_history::watch(trust, file, self.notes.clone());
-        self.spawn_endless("the watch for retired secrets", "it has ended", task);
+        self.spawn_endless("the watch for retired secrets", EarlyEnd::Unexpected, task);
     }
 
     /// Starts the task that warns of settings of kube-proxy which hide the addresses of pods.
     pub(super) fn watch_kube_proxy(&mut self, range: Cidr) {
         let task =
             doctor::kube_proxy::watch(self.policies.clone(), range, self.status.clone(), self.notes.clone());
-        self.spawn_endless("the watch of kube-proxy", "it has ended", task);
+        self.spawn_endless("the watch of kube-proxy", EarlyEnd::Unexpected, task);
     }
 
     /// Starts the task that warns of networks which the container runtime uses instead of ours.
@@ -113,11 +114,11 @@ async fn forward_status(
         tokio::select! {
             changed = status.changed() => {
                 if changed.is_err() {
-                    bail!("the event loop has ended");
+                    bail!(EarlyEnd::EventLoopGone);
                 }
                 served_status.send_replace(status.borrow_and_update().clone());
             }
-            _ = servers.next() => bail!("one of them has ended"),
+            _ = servers.next() => bail!("an HTTP server has ended"),
         }
     }
 }

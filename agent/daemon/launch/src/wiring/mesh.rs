@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::{
     Driver, DriverCommand, DriverEvent, DriverSettings, LinkEnd, PeerServices, QuicDialer, Tunnel,
@@ -18,6 +18,7 @@ use weave_settings::TunnelSettings;
 use weave_state_files::identity::Identity;
 use weave_topology::Direction;
 
+use super::tasks::EarlyEnd;
 use super::{PEER_EVENTS, Wiring};
 
 /// How this peer proves itself to others.
@@ -34,7 +35,7 @@ pub(super) struct MeshChannels {
     /// What this peer sends first on each new link.
     pub(super) hello: watch::Receiver<Hello>,
     /// Takes the events of links to the event loop, except `LinkUp`.
-    pub(super) events: mpsc::Sender<PeerEvent>,
+    pub(super) loop_events: mpsc::Sender<PeerEvent>,
     pub(super) reports: mpsc::UnboundedSender<DriverEvent>,
     /// Takes commands to the tunnel driver, which reads them from `command_queue`.
     pub(super) commands: mpsc::UnboundedSender<DriverCommand>,
@@ -46,7 +47,27 @@ pub(super) struct Tunnels {
     /// The device and the sockets, or the reason why there are none.
     pub(super) opened: Result<Tunnel, TunnelError>,
     driver_settings: DriverSettings,
-    uses_quic: bool,
+    /// `None` unless QUIC connections may carry packets.
+    quic: Option<QuicChannel>,
+}
+
+/// The channel on which [`PeerNet`] reports the QUIC connections that carry packets.
+struct QuicChannel {
+    /// The settings of these connections, with the channel's sender.
+    config: DataConfig,
+    connections: mpsc::UnboundedReceiver<DataConnectionEvent>,
+}
+
+impl QuicChannel {
+    fn new() -> Self {
+        let (events, connections) = mpsc::unbounded_channel();
+        let config = DataConfig {
+            tune: sleeve::configure_transport,
+            max_udp_payload: sleeve::MAX_UDP_PAYLOAD,
+            events,
+        };
+        Self { config, connections }
+    }
 }
 
 impl Tunnels {
@@ -59,7 +80,9 @@ impl Tunnels {
         } else {
             Err(TunnelError::Disabled)
         };
-        Self { uses_quic: opened.is_ok() && settings.allows(Method::Quic), opened, driver_settings }
+        let uses_quic = opened.is_ok() && settings.allows(Method::Quic);
+        let quic = if uses_quic { Some(QuicChannel::new()) } else { None };
+        Self { opened, driver_settings, quic }
     }
 }
 
@@ -72,70 +95,77 @@ impl Wiring {
         tunnels: Tunnels,
         channels: MeshChannels,
     ) -> Result<PeerNet> {
-        let MeshChannels { hello, events, reports, commands, command_queue } = channels;
-        let (peer_events, received) = mpsc::channel(PEER_EVENTS);
-        self.spawn(
-            "the queue of peers' events",
-            distribute_events(received, self.inputs.clone(), events, commands),
-        );
-
-        let (quic_events, quic_event_queue) = mpsc::unbounded_channel();
-        let data = if tunnels.uses_quic {
-            Some(DataConfig {
-                tune: sleeve::configure_transport,
-                max_udp_payload: sleeve::MAX_UDP_PAYLOAD,
-                events: quic_events,
-            })
-        } else {
-            None
-        };
-        let peers = bind(addresses, data, &credentials, hello, peer_events).await?;
-
-        if let Some(path) = credentials.secret_file {
-            let watch = peers.watch_secrets(path, credentials.secrets, self.notes.clone());
-            self.spawn_endless("the watch of the secret file", "it has ended", watch.finished());
-        }
-        let report = report_secrets(peers.mesh_trust(), self.inputs.clone());
-        self.spawn_endless("the reports of secrets", "the event loop has ended", report);
-
-        let mut quic = None;
-        if tunnels.uses_quic {
-            let (admitted, events) = mpsc::unbounded_channel();
-            let filter = admit_data_connections(quic_event_queue, self.members.clone(), admitted);
-            self.spawn_endless("the admission of data connections", "its queue has ended", filter);
-            quic = Some(QuicDialer { dialer: peers.data_dialer(), events });
-        }
+        let MeshChannels { hello, loop_events, reports, commands, command_queue } = channels;
+        let link_events = self.spawn_event_distribution(loop_events, commands);
+        let quic_config = tunnels.quic.as_ref().map(|quic| &quic.config);
+        let peers = bind(&addresses, quic_config, &credentials, hello, link_events).await?;
+        self.spawn_secret_tasks(&peers, credentials);
+        let quic = tunnels.quic.map(|channel| self.spawn_quic_admission(&peers, channel));
 
         let link_address = peers.local_addr()?;
         let services = PeerServices { link_address, keys: peers.keys(), trust: peers.mesh_trust(), quic };
         let driver = Driver::new(tunnels.driver_settings, tunnels.opened, services, command_queue, reports);
-        self.spawn_endless("the tunnel driver", "the event loop has ended", driver.run(self.notes.clone()));
+        self.spawn_endless("the tunnel driver", EarlyEnd::EventLoopGone, driver.run(self.notes.clone()));
         Ok(peers)
+    }
+
+    /// Starts [`distribute_events`]. Returns the sender on which links report to it.
+    fn spawn_event_distribution(
+        &mut self,
+        loop_events: mpsc::Sender<PeerEvent>,
+        commands: mpsc::UnboundedSender<DriverCommand>,
+    ) -> mpsc::Sender<PeerEvent> {
+        let (sender, link_events) = mpsc::channel(PEER_EVENTS);
+        let distribution = distribute_events(link_events, self.inputs.clone(), loop_events, commands);
+        self.spawn_endless("the queue of peers' events", EarlyEnd::EventLoopGone, distribution);
+        sender
+    }
+
+    /// Starts the tasks that follow the secret file, and that report the accepted secrets.
+    fn spawn_secret_tasks(&mut self, peers: &PeerNet, credentials: Credentials) {
+        if let Some(path) = credentials.secret_file {
+            let watch = peers.watch_secrets(path, credentials.secrets, self.notes.clone());
+            self.spawn_endless("the watch of the secret file", EarlyEnd::Unexpected, watch.finished());
+        }
+        let report = report_secrets(peers.mesh_trust(), self.inputs.clone());
+        self.spawn_endless("the reports of secrets", EarlyEnd::EventLoopGone, report);
+    }
+
+    /// Starts [`admit_data_connections`]. Returns the tunnel driver's access to the admitted connections.
+    fn spawn_quic_admission(&mut self, peers: &PeerNet, channel: QuicChannel) -> QuicDialer {
+        let (sender, admitted) = mpsc::unbounded_channel();
+        let admission = admit_data_connections(channel.connections, self.members.clone(), sender);
+        self.spawn_endless("the admission of data connections", EarlyEnd::Unexpected, admission);
+        QuicDialer { dialer: peers.data_dialer(), events: admitted }
     }
 }
 
-/// Listens on the first address that works. `data` are the settings of the QUIC connections that carry
-/// packets.
+/// Listens on the first address that works. If none does, returns the error of the last, and logs the others.
 async fn bind(
-    addresses: Vec<SocketAddr>,
-    data: Option<DataConfig>,
+    addresses: &[SocketAddr],
+    quic_config: Option<&DataConfig>,
     Credentials { identity, secrets, .. }: &Credentials,
     hello: watch::Receiver<Hello>,
-    events: mpsc::Sender<PeerEvent>,
+    link_events: mpsc::Sender<PeerEvent>,
 ) -> Result<PeerNet> {
-    let mut last_error = anyhow!("there is no address to listen on");
-    for listen in addresses {
-        let settings = weave_peer::Settings { listen, data: data.clone() };
-        match PeerNet::bind(settings, identity.clone(), secrets.clone(), hello.clone(), events.clone()).await
+    let mut addresses = addresses.iter().copied().peekable();
+    while let Some(listen) = addresses.next() {
+        let settings = weave_peer::Settings { listen, data: quic_config.cloned() };
+        match PeerNet::bind(settings, identity.clone(), secrets.clone(), hello.clone(), link_events.clone())
+            .await
         {
             Ok(peers) => {
                 tracing::info!("Listening for peers on UDP {}", peers.local_addr().unwrap_or(listen));
                 return Ok(peers);
             }
-            Err(error) => last_error = error.into(),
+            // This is no warning, because it is normal on a machine without IPv6.
+            Err(error) if addresses.peek().is_some() => {
+                tracing::info!(%listen, %error, "cannot listen for peers; trying the next address");
+            }
+            Err(error) => return Err(error.into()),
         }
     }
-    Err(last_error)
+    bail!("there is no address to listen on")
 }
 
 /// Reports the accepted secrets to the event loop, at once and after each change.
@@ -148,11 +178,11 @@ async fn report_secrets(mut trust: MeshTrust, inputs: mpsc::Sender<Input>) {
 /// Passes the QUIC connections for packets to the tunnel driver. In a locked mesh, closes those that a
 /// non-member has dialled.
 async fn admit_data_connections(
-    mut received: mpsc::UnboundedReceiver<DataConnectionEvent>,
+    mut connections: mpsc::UnboundedReceiver<DataConnectionEvent>,
     members: MembersReceiver,
     admitted: mpsc::UnboundedSender<DataConnectionEvent>,
 ) {
-    while let Some(event) = received.recv().await {
+    while let Some(event) = connections.recv().await {
         let list = members.borrow().list.clone();
         if let DataConnectionEvent::Up { peer, direction: Direction::Inbound, connection, .. } = &event
             && list.is_some_and(|list| list.locked.value && list.member(*peer).is_none())
@@ -171,18 +201,18 @@ async fn admit_data_connections(
 /// Passes the events of links to the event loop. Also notifies the tunnel driver when a link comes up or goes
 /// down.
 async fn distribute_events(
-    mut received: mpsc::Receiver<PeerEvent>,
+    mut link_events: mpsc::Receiver<PeerEvent>,
     inputs: mpsc::Sender<Input>,
-    events: mpsc::Sender<PeerEvent>,
+    loop_events: mpsc::Sender<PeerEvent>,
     commands: mpsc::UnboundedSender<DriverCommand>,
-) -> Result<()> {
-    while let Some(event) = received.recv().await {
+) {
+    while let Some(event) = link_events.recv().await {
         let command = driver_command(&event);
-        // The event loop reads `inputs` before `events`, and must learn of a new link first.
+        // The event loop reads `inputs` before `loop_events`, and must learn of a new link first.
         let is_queued = if matches!(event, PeerEvent::LinkUp(_)) {
             inputs.send(Input::Peer(event)).await.is_ok()
         } else {
-            events.send(event).await.is_ok()
+            loop_events.send(event).await.is_ok()
         };
         if !is_queued {
             break;
@@ -194,7 +224,6 @@ async fn distribute_events(
             break;
         }
     }
-    bail!("the event loop has ended")
 }
 
 /// Returns the command that reports a change of links to the driver.

@@ -16,11 +16,8 @@ use weave_status::processor;
 use weave_store::Presence;
 
 use super::Wiring;
+use super::tasks::EarlyEnd;
 use crate::derived;
-
-/// The task that passes on the desired state of the node's network. At the end, it leaves the pods' packets
-/// to the kernel.
-const NODE_SYNC: &str = "the node's network";
 
 /// What [`NodeSync`] needs from the parts that have started before it.
 pub(super) struct NodeParts {
@@ -53,9 +50,9 @@ impl Wiring {
 
         let sysctl_root = settings.paths.proc_sys.clone();
         let limits = LimitWatch { sysctl_root, node: self.node.clone(), notes: self.notes.clone() };
-        self.spawn_endless("limit watch", "it has stopped", limits.run());
+        self.spawn_endless("limit watch", EarlyEnd::Unexpected, limits.run());
         let processor_watch = processor::watch(self.notes.clone(), settings.kubernetes.kubernetes);
-        self.spawn_endless("processor watch", "it has stopped", processor_watch);
+        self.spawn_endless("processor watch", EarlyEnd::Unexpected, processor_watch);
 
         let node_sync = NodeSync {
             name: parts.name,
@@ -87,8 +84,8 @@ impl Wiring {
             inputs: self.inputs.clone(),
             shutdown: self.shutdown.clone(),
         };
-        self.spawn_endless(NODE_SYNC, "the event loop or the reconciler has ended", node_sync.run());
-        self.agent.closing.insert(NODE_SYNC);
+        // At shutdown, the task leaves the pods' packets to the kernel.
+        self.spawn_with_cleanup("the node's network", EarlyEnd::EventLoopOrReconcilerGone, node_sync.run());
         Ok(())
     }
 }

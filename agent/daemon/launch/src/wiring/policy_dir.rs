@@ -28,6 +28,12 @@ pub(crate) struct RuleSources {
     pub(crate) tunnel_error: Option<String>,
 }
 
+/// The channel on which changes of containers reach the task for network policies.
+pub(super) struct PolicyChannel {
+    pub(super) updates: ContainerUpdates,
+    pub(super) requests: UpdateRequests,
+}
+
 impl Wiring {
     /// Starts the tasks that follow the member list, and that pass policies and labels to the policy engine.
     /// `update_channel` is `None` if the node enforces no policies. Returns the policies' hash.
@@ -36,7 +42,7 @@ impl Wiring {
         settings: &Settings,
         sources: RuleSources,
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
-        update_channel: Option<(ContainerUpdates, UpdateRequests)>,
+        update_channel: Option<PolicyChannel>,
     ) -> watch::Receiver<Option<u64>> {
         let RuleSources { folder, policies, start, published, tunnel_error } = sources;
 
@@ -47,8 +53,8 @@ impl Wiring {
         };
         let policies = MeshPolicies::open(saved_file, policies);
         let (policy_hash, published_hash) = watch::channel(None);
-        let (container_updates, requests) = update_channel.unzip();
-        if let Some(requests) = requests {
+        let container_updates = update_channel.as_ref().map(|channel| channel.updates.clone());
+        if let Some(PolicyChannel { requests, .. }) = update_channel {
             let task = PolicyDir {
                 me: self.status.borrow().name,
                 identities: self.identities.clone(),

@@ -11,10 +11,9 @@ use weave_settings::Settings;
 use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
 
 use super::Wiring;
+use super::tasks::EarlyEnd;
 use crate::derived;
 
-/// The name of the task that saves the last known policies when the agent ends.
-const POLICIES: &str = "the enforcement of network policies";
 /// Capacity of the queue of changes that affect network policies. If it is full, the watches of the API
 /// server wait.
 const POLICY_CHANGES: usize = 1024;
@@ -68,8 +67,12 @@ impl Wiring {
 
         self.policies = handle;
         self.policy_changes = Some(sender);
-        self.spawn_endless(POLICIES, "it has ended", engine.run(self.shutdown.clone()));
-        self.agent.closing.insert(POLICIES);
+        // At shutdown, the task saves the last known policies.
+        self.spawn_with_cleanup(
+            "the enforcement of network policies",
+            EarlyEnd::Unexpected,
+            engine.run(self.shutdown.clone()),
+        );
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use tokio::sync::watch;
 use weave_controllers::directory::{
     DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
@@ -12,9 +12,7 @@ use weave_node::multicast::{self, Members, Multicast};
 use weave_settings::Settings;
 
 use super::Wiring;
-
-/// The name of the task that saves the names when the agent ends.
-const NAMES: &str = "the file of DNS names";
+use super::tasks::EarlyEnd;
 
 impl Wiring {
     /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the
@@ -24,8 +22,12 @@ impl Wiring {
     pub(super) fn spawn_directory(&mut self, settings: &Settings) -> Result<DirectoryAdapter> {
         let mut adapter = DirectoryAdapter { directory: self.directory.clone(), dns: None, members: None };
         if let Some(names) = self.dns_names.clone() {
-            self.spawn_endless(NAMES, "it has ended", names.clone().keep_saved(self.shutdown.clone()));
-            self.agent.closing.insert(NAMES);
+            // At shutdown, the task saves the names.
+            self.spawn_with_cleanup(
+                "the file of DNS names",
+                EarlyEnd::Unexpected,
+                names.clone().keep_saved(self.shutdown.clone()),
+            );
             adapter.dns = if settings.serves_dns() { Some(self.spawn_dns(settings, names)) } else { None };
         }
 
@@ -36,18 +38,18 @@ impl Wiring {
         }
 
         let publishing = adapter.clone().publish(self.inputs.clone());
-        self.spawn_endless("this node's listing", "the event loop has ended", publishing);
+        self.spawn_endless("this node's listing", EarlyEnd::EventLoopGone, publishing);
         Ok(adapter)
     }
 
     fn spawn_dns(&mut self, settings: &Settings, names: NameRegistry) -> DnsParts {
         let (sender, network) = watch::channel(weave_dns::Network::default());
         let following = follow(self.snapshots.clone(), dns_network, sender);
-        self.spawn_endless("the addresses for DNS", "the event loop has ended", following);
+        self.spawn_endless("the addresses for DNS", EarlyEnd::EventLoopGone, following);
 
         let (sender, nodes) = watch::channel(NodeNames::new());
         let following = follow_node_names(self.event_loop.clone(), self.snapshots.clone(), sender);
-        self.spawn_endless("the names of nodes", "the event loop has ended", following);
+        self.spawn_endless("the names of nodes", EarlyEnd::EventLoopGone, following);
 
         let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
         self.dns_services = Some(services.clone());
@@ -61,10 +63,10 @@ impl Wiring {
         let zone = Zone { domain: settings.network.dns_domain.clone(), ttl: settings.dns.dns_ttl };
         let resolv_conf = settings.dns.resolv_conf.clone();
         let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
-        self.spawn_endless("the DNS server", "the event loop has ended", Arc::clone(&server).run());
+        self.spawn_endless("the DNS server", EarlyEnd::EventLoopGone, Arc::clone(&server).run());
 
         let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
-        self.spawn_endless("the pings for DNS names", "the event loop has ended", pings);
+        self.spawn_endless("the pings for DNS names", EarlyEnd::EventLoopGone, pings);
         DnsParts { domain: settings.network.dns_domain.clone(), names, services, server }
     }
 
@@ -72,7 +74,7 @@ impl Wiring {
     fn spawn_multicast(&mut self) -> watch::Receiver<Option<Members>> {
         let (sender, remotes) = watch::channel(None);
         let following = follow(self.snapshots.clone(), multicast_remotes, sender);
-        self.spawn_endless("the paths for multicast", "the event loop has ended", following);
+        self.spawn_endless("the paths for multicast", EarlyEnd::EventLoopGone, following);
 
         let (members, member_reader) = watch::channel(None);
         let task = Multicast {
@@ -85,7 +87,7 @@ impl Wiring {
         };
         self.spawn("multicast", async move {
             task.run().await?;
-            bail!("the event loop has ended")
+            Err(EarlyEnd::EventLoopGone.into())
         });
         member_reader
     }

@@ -2,24 +2,23 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use weave_api::control::ControlSocket;
 use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{HttpServer, MapSource};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, pending_dels};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::flow_log::MeshFlows;
 use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_settings::Settings;
 
+use super::policy_dir::PolicyChannel;
+use super::tasks::EarlyEnd;
 use super::{RuleSources, Wiring};
 use crate::derived;
-
-/// The task that serves container runtimes. At the end, it finishes their requests, because a refused ADD
-/// must remove its device.
-const CNI_SOCKET: &str = "the CNI socket";
 
 impl Wiring {
     /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
@@ -32,30 +31,25 @@ impl Wiring {
         ));
         for server in servers {
             let serving = server.serve(self.status.clone(), map_source.clone());
-            self.spawn_endless("an HTTP server", "it has ended", serving);
+            self.spawn_endless("an HTTP server", EarlyEnd::Unexpected, serving);
         }
     }
 
-    /// Starts DNS and multicast, and the sockets for the command line, for Docker and for the CNI plugin.
-    pub(super) fn spawn_sockets(
+    /// Starts the socket for the command line.
+    pub(super) fn spawn_control_socket(
         &mut self,
         settings: &Settings,
         control: ControlSocket,
         members: MemberCommands,
-        rules: RuleSources,
-    ) -> Result<()> {
-        let addresses = AllocatorAdapter {
-            event_loop: self.event_loop.clone(),
-            status: self.status.clone(),
-            membership: self.membership.subscribe(),
-        };
+        directory: DirectoryAdapter,
+    ) {
         let adapter = ControlAdapter {
-            directory: self.spawn_directory(settings)?,
+            directory,
             range: settings.network.range,
             access: self.log_access.clone(),
             old_network: settings.migration.migrate_from,
             notes: self.notes.clone(),
-            addresses: addresses.clone(),
+            addresses: self.allocator_adapter(),
             event_loop: self.event_loop.clone(),
             policies: self.policies.clone(),
             inviter: members.inviter.clone(),
@@ -64,34 +58,55 @@ impl Wiring {
             hidden: self.hidden.clone(),
             status: self.status.clone(),
         };
-        self.spawn_host_dns(settings, &adapter.directory);
         let status = self.status.clone();
-        self.spawn_endless("the operators' socket", "it has ended", async move {
+        self.spawn_endless("the operators' socket", EarlyEnd::Unexpected, async move {
             control.serve(status, adapter).await
         });
-
-        self.spawn_runtime_sockets(settings, addresses, rules)
     }
 
-    /// Starts the sockets for Docker and for the CNI plugin, and the tasks that follow the containers of
-    /// both.
-    fn spawn_runtime_sockets(
-        &mut self,
-        settings: &Settings,
-        addresses: AllocatorAdapter,
-        mut rules: RuleSources,
-    ) -> Result<()> {
+    /// Starts the socket for the CNI plugin in Kubernetes, where the cluster supplies identities and policies.
+    pub(super) fn serve_pods(&mut self, settings: &Settings) -> Result<()> {
+        let cni = self.cni(self.node_adapter(settings));
+        self.spawn_cni_socket(cni)
+    }
+
+    /// Starts the sockets for Docker and for the CNI plugin outside Kubernetes, and the tasks that give
+    /// containers their identities and policies.
+    pub(super) fn serve_containers(&mut self, settings: &Settings, rules: RuleSources) -> Result<()> {
+        let mut node = self.node_adapter(settings);
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
-        let engine = if settings.has_container_policies() {
-            Some(ContainerUpdates::new("the network policies are not in force yet"))
+        node.identity_updates = Some(identity_updates);
+
+        let policy_channel = if settings.has_container_policies() {
+            let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
+            node.policy_updates = Some(updates.clone());
+            Some(PolicyChannel { updates, requests })
         } else {
             None
         };
-        let ports = NodeAdapter {
-            identity_updates: if settings.kubernetes.kubernetes { None } else { Some(identity_updates) },
+        let cni = self.cni(node);
+
+        let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), policy_channel);
+        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
+        self.spawn_runtimes(settings, &cni, policy_hash)?;
+        self.spawn_cni_socket(cni)
+    }
+
+    fn allocator_adapter(&self) -> AllocatorAdapter {
+        AllocatorAdapter {
+            event_loop: self.event_loop.clone(),
+            status: self.status.clone(),
+            membership: self.membership.subscribe(),
+        }
+    }
+
+    /// Returns an adapter that does not report new containers to the tasks for identities and policies.
+    fn node_adapter(&self, settings: &Settings) -> NodeAdapter {
+        NodeAdapter {
+            identity_updates: None,
+            policy_updates: None,
             applied: self.applied.clone(),
-            policy_updates: engine.as_ref().map(|(updates, _)| updates.clone()),
             flow_log: self.flow_log.clone(),
             names: settings.names,
             node: self.node.clone(),
@@ -102,32 +117,30 @@ impl Wiring {
             dns_domain: derived::dns_domain(settings),
             is_hidden: self.hidden.subscribe(),
             notes: self.notes.clone(),
-        };
-        let cni = Cni::new(addresses, ports, self.paths.clone());
-        let cni = Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()));
-
-        if !settings.kubernetes.kubernetes {
-            if self.tcp_port.is_some() {
-                rules.published.confirm_tcp_port(&rules.start.resolved, &self.notes);
-            }
-            let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), engine);
-            self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
-            self.spawn_runtimes(settings, &cni, policy_hash)?;
         }
-        self.spawn_cni(cni)
     }
 
-    fn spawn_cni(&mut self, cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>) -> Result<()> {
+    /// Returns the handler that attaches and detaches containers.
+    fn cni(&self, node: NodeAdapter) -> Arc<Cni<AllocatorAdapter, NodeAdapter>> {
+        let cni = Cni::new(self.allocator_adapter(), node, self.paths.clone());
+        Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()))
+    }
+
+    /// Starts the socket for the CNI plugin, and the task for DELs that the plugin could not deliver.
+    fn spawn_cni_socket(&mut self, cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>) -> Result<()> {
         let server = Server::bind(Arc::clone(&cni))
             .with_context(|| format!("cannot create the CNI socket in {}", self.paths.run_dir.display()))?;
         let mut shutdown = self.shutdown.clone();
-        let stopping = async move { drop(shutdown.wait_for(|stops| *stops).await) };
-        self.spawn_endless(CNI_SOCKET, "it has ended", server.run(stopping));
-        self.agent.closing.insert(CNI_SOCKET);
+        let stopping = async move {
+            // An error means that the agent is gone, which also stops the server.
+            let _ = shutdown.wait_for(|is_stopping| *is_stopping).await;
+        };
+        // At shutdown, the server finishes its requests, because a refused ADD must remove its device.
+        self.spawn_with_cleanup("the CNI socket", EarlyEnd::Unexpected, server.run(stopping));
 
         self.spawn("the watch for pending DELs", async move {
-            pending_dels::watch(cni).await.context("cannot watch their directory")?;
-            bail!("it has ended")
+            pending_dels::watch(cni).await.context("cannot watch the directory of pending DELs")?;
+            Err(EarlyEnd::Unexpected.into())
         });
         Ok(())
     }

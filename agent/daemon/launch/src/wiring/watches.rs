@@ -6,6 +6,7 @@ use weave_controllers::network::diverted_port;
 use weave_settings::Settings;
 
 use super::Wiring;
+use super::tasks::EarlyEnd;
 
 impl Wiring {
     /// Starts the task that warns of peers with other settings.
@@ -26,7 +27,7 @@ impl Wiring {
             && !settings.kubernetes.kubernetes
         {
             let task = diverted_port::watch(port.get(), settings.names, self.notes.clone());
-            self.spawn_endless("the watch of the TCP port", "it has ended", task);
+            self.spawn_endless("the watch of the TCP port", EarlyEnd::Unexpected, task);
         }
     }
 
@@ -37,9 +38,9 @@ impl Wiring {
             let proc_sys = settings.paths.proc_sys.clone();
             let encrypts = settings.network.encrypt;
             let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
-            self.spawn_endless("the watch of the old network", "it has ended", task);
+            self.spawn_endless("the watch of the old network", EarlyEnd::Unexpected, task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
-            self.spawn_endless("the settings of the old network", "it has ended", task);
+            self.spawn_endless("the settings of the old network", EarlyEnd::Unexpected, task);
         }
         self.spawn_once("the search for pods of Weave Net", weave_net_pods::watch(self.notes.clone()));
     }
