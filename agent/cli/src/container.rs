@@ -101,11 +101,18 @@ fn find_on_node(name: &str) -> CommandResult<Container> {
     if let Ok(container) = bare_namespace(Path::new(NAMED_NAMESPACES).join(name)) {
         return Ok(Container { names: vec![name.to_owned()], ..container });
     }
-    let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
-    if is_number && let Ok(container) = bare_namespace(namespace_of_process(name)) {
+    if let Some(process_id) = parse_process_id(name)
+        && let Ok(container) = bare_namespace(namespace_of_process(process_id))
+    {
         return Ok(container);
     }
     inspect(name, RUNTIMES)
+}
+
+/// Parses a process ID as `/proc` spells it. A name such as `0042` can only be the start of a container's ID.
+fn parse_process_id(name: &str) -> Option<u32> {
+    let process_id: u32 = name.parse().ok()?;
+    (process_id.to_string() == name).then_some(process_id)
 }
 
 /// Returns a network namespace as a container. Its ID is the number of its inode, as `lsns` shows it, because

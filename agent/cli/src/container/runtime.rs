@@ -9,6 +9,8 @@ use std::process::{Command, Output, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use weave_proto::peer::labels::ContainerLabels;
+
 use super::Container;
 use crate::error::{CommandError, CommandResult};
 
@@ -21,62 +23,110 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two checks whether a runtime has answered.
 const INSPECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) fn namespace_of_process(process_id: &str) -> PathBuf {
-    Path::new("/proc").join(process_id).join("ns/net")
+/// Why a runtime has not described a container.
+#[derive(Debug, thiserror::Error)]
+enum Miss {
+    #[error("{runtime}: {reason}")]
+    UnknownContainer { runtime: String, reason: String },
+    #[error("cannot run {runtime}: {error}; name the container's process ID instead")]
+    TimedOut { runtime: String, error: io::Error },
+    #[error("cannot run {runtime}: {error}")]
+    CannotRun { runtime: String, error: io::Error },
+}
+
+pub(super) fn namespace_of_process(process_id: u32) -> PathBuf {
+    Path::new("/proc").join(process_id.to_string()).join("ns/net")
 }
 
 /// Asks the container runtimes for a container, until one knows it.
 pub(super) fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container> {
-    let mut errors = String::new();
-    let mut have_all_answered = true;
-    for runtime in runtimes {
-        let output = match output_within(inspect_command(runtime, name), INSPECT_TIMEOUT) {
-            Ok(output) => output,
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) => {
-                errors += &format!("; cannot run {runtime}: {error}");
-                have_all_answered = false;
-                continue;
+    let mut misses = Vec::new();
+    for &runtime in runtimes {
+        let command = inspect_command(runtime, name);
+        let runtime = runtime.to_owned();
+        let miss = match output_within(command, INSPECT_TIMEOUT) {
+            Ok(output) => {
+                if output.status.success()
+                    && let Some(container) = parse_answer(name, &String::from_utf8_lossy(&output.stdout))?
+                {
+                    return Ok(container);
+                }
+                let stderr = String::from_utf8_lossy(&output.stderr);
+                let reason = stderr.lines().last().unwrap_or("no answer").to_owned();
+                Miss::UnknownContainer { runtime, reason }
             }
+            // This runtime is not installed.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Err(error) if error.kind() == ErrorKind::TimedOut => Miss::TimedOut { runtime, error },
+            Err(error) => Miss::CannotRun { runtime, error },
         };
-        if output.status.success()
-            && let Some(container) = parse_answer(name, &String::from_utf8_lossy(&output.stdout))?
-        {
-            return Ok(container);
-        }
-        let error = String::from_utf8_lossy(&output.stderr);
-        errors += &format!("; {runtime}: {}", error.lines().last().unwrap_or("no answer"));
+        misses.push(miss);
     }
+    Err(not_found(name, &misses))
+}
 
-    let message = format!("there is no network namespace, process or container {name:?}{errors}");
-    Err(if have_all_answered {
+/// Returns the error for a container that no runtime has described. The container may still exist if a
+/// runtime has not answered.
+fn not_found(name: &str, misses: &[Miss]) -> CommandError {
+    let mut parts = vec![format!("there is no network namespace, process or container {name:?}")];
+    parts.extend(misses.iter().map(Miss::to_string));
+    let message = parts.join("; ");
+    if misses.iter().all(|miss| matches!(miss, Miss::UnknownContainer { .. })) {
         CommandError::NoSuchContainer(message)
     } else {
         CommandError::failed(message)
-    })
+    }
 }
 
-/// Parses an answer in [`INSPECT_FORMAT`]. `None` if it is incomplete. Fails if the container is not running.
+/// Parses an answer in [`INSPECT_FORMAT`]. `None` if its first line is incomplete.
+///
+/// # Errors
+/// Returns an error if the container is not running, or if its process ID or its labels are malformed.
 fn parse_answer(name: &str, answer: &str) -> CommandResult<Option<Container>> {
     let (first_line, labels) = answer.split_once('\n').unwrap_or((answer, ""));
-    let words: Vec<_> = first_line.split_whitespace().collect();
-    match words[..] {
-        // A container that is not running has the process ID 0.
-        [_, "0", ..] => Err(CommandError::failed(format!(
+    let mut words = first_line.split_whitespace();
+    let (Some(id), Some(process_id)) = (words.next(), words.next()) else { return Ok(None) };
+    let process_id = parse_running_process(name, process_id)?;
+    let Some(container_name) = words.next() else { return Ok(None) };
+    let host_name: String = words.collect();
+
+    Ok(Some(Container {
+        id: id.to_owned(),
+        netns: namespace_of_process(process_id),
+        names: dns_names(container_name, &host_name),
+        labels: parse_labels(name, labels)?,
+    }))
+}
+
+/// Parses the process ID of the container `name`. Runtimes report 0 for a container that is not running.
+fn parse_running_process(name: &str, process_id: &str) -> CommandResult<u32> {
+    match process_id.parse() {
+        Ok(0) => Err(CommandError::failed(format!(
             "the container {name} is not running, so it has no address. `weave attach` needs a running container"
         ))),
-        [id, process_id, container_name, ref host @ ..] => {
-            let absolute_host_name = format!("{}.", host.concat().trim_end_matches('.'));
-            Ok(Some(Container {
-                id: id.to_owned(),
-                netns: namespace_of_process(process_id),
-                names: vec![container_name.trim_start_matches('/').to_owned(), absolute_host_name],
-                // A container without labels has `null`.
-                labels: serde_json::from_str(labels).unwrap_or_default(),
-            }))
-        }
-        _ => Ok(None),
+        Ok(process_id) => Ok(process_id),
+        Err(error) => Err(CommandError::failed(format!(
+            "cannot read the process ID {process_id:?} of the container {name}: {error}"
+        ))),
     }
+}
+
+/// Parses the labels of the container `name`. Runtimes report `null` for a container without labels.
+fn parse_labels(name: &str, json: &str) -> CommandResult<ContainerLabels> {
+    let labels: Option<ContainerLabels> = serde_json::from_str(json).map_err(|error| {
+        CommandError::failed(format!("cannot read the labels of the container {name}: {error}"))
+    })?;
+    Ok(labels.unwrap_or_default())
+}
+
+/// Returns the container's name without Docker's leading slash and, if it has one, its absolute host name.
+fn dns_names(container_name: &str, host_name: &str) -> Vec<String> {
+    let mut names = vec![container_name.trim_start_matches('/').to_owned()];
+    let host_name = host_name.trim_end_matches('.');
+    if !host_name.is_empty() {
+        names.push(format!("{host_name}."));
+    }
+    names
 }
 
 fn inspect_command(runtime: &str, name: &str) -> Command {
@@ -91,7 +141,7 @@ fn inspect_command(runtime: &str, name: &str) -> Command {
 /// Runs a program and returns its output. Kills it after `limit`.
 fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    // The labels of a container may not fit into a pipe, and the program cannot end until they are read.
+    // The output may not fit into a pipe, and the program cannot end until it is read.
     let stdout = read_in_thread(child.stdout.take());
     let stderr = read_in_thread(child.stderr.take());
 
@@ -100,8 +150,7 @@ fn output_within(mut command: Command, limit: Duration) -> io::Result<Output> {
         if started.elapsed() > limit {
             child.kill()?;
             child.wait()?;
-            let message = format!("no answer within {limit:?}; name the container's process ID instead");
-            return Err(io::Error::new(ErrorKind::TimedOut, message));
+            return Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {limit:?}")));
         }
         std::thread::sleep(INSPECT_POLL_INTERVAL);
     }

@@ -40,6 +40,28 @@ fn second_runtime_is_asked_if_the_first_does_not_know_the_container() {
 }
 
 #[test]
+fn null_means_no_labels_and_malformed_labels_are_an_error() {
+    let parse = |labels: &str| parse_answer("web", &format!("4f2a 4711 /web shop\n{labels}\n"));
+    assert!(parse("null").unwrap().unwrap().labels.is_empty());
+    for labels in ["", r#"{"app": "#, r#"{"app": 1}"#, "[]"] {
+        let error = parse(labels).err().expect(labels).to_string();
+        assert!(error.starts_with("cannot read the labels of the container web"), "{error}");
+    }
+}
+
+#[test]
+fn process_id_that_is_no_number_is_an_error() {
+    let error = parse_answer("web", "4f2a self /web shop\nnull\n").err().unwrap().to_string();
+    assert!(error.starts_with("cannot read the process ID \"self\""), "{error}");
+}
+
+#[test]
+fn container_without_host_name_has_only_its_name() {
+    let container = parse_answer("web", "4f2a 4711 /web \nnull\n").unwrap().unwrap();
+    assert_eq!(container.names, ["web"]);
+}
+
+#[test]
 fn runtime_that_hangs_is_given_up() {
     let mut command = Command::new("sleep");
     command.arg("60");
