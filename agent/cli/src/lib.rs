@@ -101,15 +101,18 @@ pub fn run(launch: Launch, check: Check, begin_node_report: BeginNodeReport) -> 
 
     let given = Vec::from_iter(std::env::args_os());
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
-    let extended = args::with_extra(given.clone(), &extra.to_string_lossy());
-    let words = extended.clone().unwrap_or(given);
+    let extended = args::with_extra(&given, &extra.to_string_lossy());
+    let words = extended.as_ref().unwrap_or(&given).clone();
 
     let backend = LocalBackend { launch, check };
     let run = |err: &mut dyn Write| {
-        let Some(words) = extended else {
-            let _ =
-                writeln!(err, "weave: EXTRA_ARGS has a quote that is not closed: write it as for a shell");
-            return Exit::Usage;
+        let words = match extended {
+            Ok(words) => words,
+            Err(error) => {
+                // A closed standard error must not change the exit status.
+                let _ = writeln!(err, "weave: {error}");
+                return Exit::Usage;
+            }
         };
         run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
     };

@@ -504,6 +504,13 @@ fn empty_environment_variables_are_ignored() {
 }
 
 #[test]
+fn error_of_an_option_with_optional_value_names_the_variable() {
+    let refused = launched_with(&[("WEAVE_NO_DNS", "flase")]);
+    assert!(refused.contains("--no-dns[=<SWITCH>]"), "{refused}");
+    assert!(refused.contains("comes from the environment variable WEAVE_NO_DNS"), "{refused}");
+}
+
+#[test]
 fn variable_0_disables_a_switch_and_errors_name_the_variable() {
     assert!(launched_with(&[("NO_MASQ_LOCAL", "0")]).contains("no_masq_local: Some(false)"));
     let refused = launched_with(&[("IPALLOC_RANGE", "10.32.0.0")]);
@@ -624,16 +631,20 @@ fn completions_name_the_commands() {
 #[test]
 fn extra_args_apply_only_to_launch_with_kubernetes() {
     let args = |line: &str| line.split(' ').map(Into::into).collect::<Vec<OsString>>();
-    let extra = |line: &str| args::with_extra(args(line), " --log-level=debug  --conn-limit=9 ").unwrap();
+    let extra = |line: &str| args::with_extra(&args(line), " --log-level=debug  --conn-limit=9 ").unwrap();
     assert_eq!(
         extra("weave launch --kubernetes"),
         args("weave launch --kubernetes --log-level=debug --conn-limit=9")
     );
     assert_eq!(extra("weave launch"), args("weave launch"));
     assert_eq!(extra("weave status"), args("weave status"));
-    let last = |extra| args::with_extra(args("weave launch --kubernetes"), extra)?.pop();
-    assert_eq!(last("--password 'two words'"), Some("two words".into()));
-    assert_eq!(last("--password 'two words"), None);
+    for line in ["weave connect launch --kubernetes", "weave --run-dir launch reset --kubernetes"] {
+        assert_eq!(extra(line), args(line));
+    }
+    assert!(extra("weave --local --run-dir /r launch --kubernetes").ends_with(&args("--conn-limit=9")));
+    let launch = |extra| args::with_extra(&args("weave launch --kubernetes"), extra);
+    assert_eq!(launch("--password 'two words'").unwrap().pop(), Some("two words".into()));
+    assert!(launch("--password 'two words").is_err());
 }
 
 #[test]

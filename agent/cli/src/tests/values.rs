@@ -81,7 +81,7 @@ fn lists_may_have_blanks_and_choices_capitals() {
         settings_of(&["--trusted-subnets=10.0.0.0/8,fd00::/8", "--methods=quic", "--log-level=warn"]),
     );
     let words = ["weave", "launch", "--kubernetes"].map(OsString::from).to_vec();
-    let words = args::with_extra(words, "\u{feff}--encrypt\r\n--resume\r\n").unwrap();
+    let words = args::with_extra(&words, "\u{feff}--encrypt\r\n--resume\r\n").unwrap();
     assert_eq!(words[3..], ["--encrypt", "--resume"]);
 }
 
