@@ -8,7 +8,7 @@ use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
 use weave_status::peers::reachable_peers;
 use weave_status::render::Table;
 
-use super::client::{AgentClient, ClientError};
+use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 
@@ -46,12 +46,8 @@ fn request_policies(agent: &AgentClient, fleet: &Fleet) -> CommandResult<Cluster
     let mut cluster = ClusterState::default();
     for containers in fleet.containers.chunks(ADDRESSES_PER_REQUEST) {
         let addresses = containers.iter().map(|container| container.address.to_string()).collect();
-        let mut part = match agent.policies(PodSelection::Named(addresses)) {
-            Ok(objects) => objects.cluster,
-            // This agent enforces no policies.
-            Err(ClientError::Refused(_)) => break,
-            Err(error) => return Err(error.into()),
-        };
+        let Some(objects) = agent.enforced_policies(PodSelection::Named(addresses))? else { break };
+        let mut part = objects.cluster;
         part.pods.append(&mut cluster.pods);
         cluster = part;
     }
