@@ -5,90 +5,175 @@
 use crate::OptionSpec;
 use crate::resolve::{MESH_POLICIES, Resolved};
 use crate::sources::{Decision, Source, SourcedValue};
-use crate::table::{POLICY_DIR, Setting};
+use crate::table::{MULTICAST, POLICY_DIR, Setting};
 use crate::values::{OFF, SWITCH_OFF, SWITCH_ON};
 
-/// An option that has an effect only while another one has a certain value.
-struct Condition {
-    name: &'static str,
-    other: &'static str,
-    needed: &'static str,
+/// An option that has an effect only while a requirement is met.
+struct Dependency {
+    /// clap derives this name from a field, so a test checks that it exists.
+    option: &'static str,
+    requirement: Requirement,
 }
 
-const CONDITIONS: [Condition; 7] = [
-    Condition { name: "multicast-rate", other: "multicast", needed: SWITCH_ON },
-    Condition { name: "no-policies", other: "policy-dir", needed: OFF },
-    Condition { name: "kube-peers", other: "kubernetes", needed: SWITCH_ON },
-    Condition { name: "reclaim-after", other: "kubernetes", needed: SWITCH_ON },
-    Condition { name: "api-server", other: "kubernetes", needed: SWITCH_ON },
-    Condition { name: "dns-ttl", other: "no-dns", needed: SWITCH_OFF },
-    Condition { name: "dns-ttl", other: "kubernetes", needed: SWITCH_OFF },
+const DEPENDENCIES: [Dependency; 7] = [
+    Dependency { option: "multicast-rate", requirement: Requirement::Multicast },
+    Dependency { option: OptionSpec::NO_POLICIES.name, requirement: Requirement::NoPolicyDir },
+    Dependency { option: "kube-peers", requirement: Requirement::Kubernetes },
+    Dependency { option: "reclaim-after", requirement: Requirement::Kubernetes },
+    Dependency { option: "api-server", requirement: Requirement::Kubernetes },
+    Dependency { option: "dns-ttl", requirement: Requirement::Dns },
+    Dependency { option: "dns-ttl", requirement: Requirement::NoKubernetes },
 ];
+
+#[derive(Clone, Copy)]
+enum Requirement {
+    Multicast,
+    Kubernetes,
+    NoKubernetes,
+    Dns,
+    NoPolicyDir,
+}
+
+impl Requirement {
+    /// Returns the name of the option that decides whether the requirement is met.
+    const fn deciding_option(self) -> &'static str {
+        match self {
+            Self::Multicast => MULTICAST.name,
+            Self::Kubernetes | Self::NoKubernetes => "kubernetes",
+            Self::Dns => "no-dns",
+            Self::NoPolicyDir => POLICY_DIR.name,
+        }
+    }
+
+    /// Returns whether this value of the deciding option meets the requirement.
+    fn is_met_by(self, value: &str) -> bool {
+        match self {
+            Self::Multicast | Self::Kubernetes => value == SWITCH_ON,
+            Self::NoKubernetes | Self::Dns => value == SWITCH_OFF,
+            // The mesh's policies are no directory. They overrule the option, which has a warning of its own.
+            Self::NoPolicyDir => value == OFF || value == MESH_POLICIES,
+        }
+    }
+}
 
 impl Resolved {
     /// Returns a warning for each option or variable that has no effect.
     pub fn ignored_options(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        for (name, decision) in &self.decisions {
-            let ignored = decision.overruled.iter().filter(|own| is_ignored(name, decision, own));
-            warnings.extend(ignored.map(|own| overruled_warning(name, decision, own)));
+        for (option, decision) in &self.decisions {
+            for lost in &decision.overruled {
+                let overruled = Overruled { option, decision, lost };
+                if overruled.is_misleading() {
+                    warnings.push(overruled.warning());
+                }
+            }
         }
 
-        warnings.extend(CONDITIONS.iter().filter_map(|condition| self.unmet_condition_warning(condition)));
+        warnings.extend(DEPENDENCIES.iter().filter_map(|dependency| self.unmet_warning(dependency)));
         warnings
     }
 
-    /// Returns a warning if the operator has set an option whose condition is not met.
-    fn unmet_condition_warning(&self, condition: &Condition) -> Option<String> {
-        let &Condition { name, other, needed } = condition;
-        let found = self.decisions.get(other)?.chosen.value.as_str();
-        // The mesh's policies overrule an option, which has a warning of its own.
-        let is_met = found == needed || found == MESH_POLICIES;
-        if is_met || !is_changed_by_operator(self.decisions.get(name)?) {
+    /// Returns a warning if the operator has set an option whose requirement is not met.
+    fn unmet_warning(&self, dependency: &Dependency) -> Option<String> {
+        let &Dependency { option, requirement } = dependency;
+        if !is_changed_by_operator(self.decisions.get(option)?) {
             return None;
         }
-        Some(format!("--{name} has no effect, because {other} is {found}: remove it"))
+
+        let deciding_option = requirement.deciding_option();
+        let value = &self.decisions.get(deciding_option)?.chosen.value;
+        if requirement.is_met_by(value) {
+            return None;
+        }
+        Some(format!("--{option} has no effect, because {deciding_option} is {value}: remove it"))
     }
 }
 
 /// Returns whether an option or a variable has replaced the default by another value.
 fn is_changed_by_operator(decision: &Decision) -> bool {
-    let Some(default) = decision.overruled.last() else { return false };
-    decision.chosen.source.is_explicit() && default.value != decision.chosen.value
+    let default = decision.all().find(|candidate| candidate.source == Source::Default);
+    decision.chosen.source.is_explicit()
+        && default.is_some_and(|default| default.value != decision.chosen.value)
 }
 
-/// Returns whether the operator could believe that an overruled value is in force.
-fn is_ignored(name: &str, decision: &Decision, own: &SourcedValue) -> bool {
-    let is_surprising = match decision.chosen.source {
-        Source::LastGood | Source::Mesh | Source::Password | Source::Cluster => true,
-        // Manifests and packages set variables to defaults and paths, which an option is meant to replace.
-        Source::Option => Setting::named(name).is_some_and(|setting| own.value != setting.default),
-        Source::Default | Source::Token | Source::UnlockedMesh | Source::Variable | Source::Joining => false,
-    };
-    is_surprising && own.source.is_explicit() && own.value != decision.chosen.value
+/// A value of an option that has lost against a stronger source.
+struct Overruled<'a> {
+    option: &'a str,
+    decision: &'a Decision,
+    lost: &'a SourcedValue,
 }
 
-fn overruled_warning(name: &str, decision: &Decision, own: &SourcedValue) -> String {
-    let SourcedValue { value, source } = &decision.chosen;
-    let given = as_given(name, decision, own);
-    let stronger = if value == MESH_POLICIES { value.clone() } else { format!("{name}={value}") };
-    let warning =
-        format!("{given} has no effect, because {} has {stronger}: remove it", source.description());
-    match Setting::named(name) {
-        Some(setting) if setting.is_shared() && *source == Source::Mesh => {
-            format!("{warning}, or {}", setting.advice_for_member(&own.value))
+/// How a warning quotes the overruled value and the one in force.
+struct Wording {
+    lost: String,
+    chosen: String,
+}
+
+impl Overruled<'_> {
+    /// Returns whether the operator could believe that the value is in force.
+    fn is_misleading(&self) -> bool {
+        let Self { option, decision, lost } = self;
+        let is_surprising = match decision.chosen.source {
+            Source::LastGood | Source::Mesh | Source::Password | Source::Cluster => true,
+            // Manifests and packages set variables to defaults and paths, which an option is meant to replace.
+            Source::Option => Setting::named(option).is_some_and(|setting| lost.value != setting.default),
+            Source::Default | Source::Token | Source::UnlockedMesh | Source::Variable | Source::Joining => {
+                false
+            }
+        };
+        is_surprising && lost.source.is_explicit() && lost.value != decision.chosen.value
+    }
+
+    fn warning(&self) -> String {
+        let Wording { lost, chosen } =
+            if self.option == POLICY_DIR.name { self.policy_wording() } else { self.usual_wording() };
+        let source = self.decision.chosen.source;
+        let warning =
+            format!("{lost} has no effect, because {} has {chosen}: remove it", source.description());
+        match Setting::named(self.option) {
+            Some(setting) if setting.is_shared() && source == Source::Mesh => {
+                format!("{warning}, or {}", setting.advice_for_member(&self.lost.value))
+            }
+            Some(_) | None => warning,
         }
-        Some(_) | None => warning,
+    }
+
+    /// Quotes the overruled value as the operator has given it: as an option or as a variable.
+    fn usual_wording(&self) -> Wording {
+        let Self { option, decision, lost } = self;
+        let as_given = match &decision.variable {
+            Some(variable) if lost.source == Source::Variable => format!("{variable}={}", lost.value),
+            Some(_) | None => format!("--{option}={}", lost.value),
+        };
+        Wording { lost: as_given, chosen: format!("{option}={}", decision.chosen.value) }
+    }
+
+    /// `--policy-dir` has two values that are no directory. Its default is given as `--no-policies`, and
+    /// [`MESH_POLICIES`] describes itself.
+    fn policy_wording(&self) -> Wording {
+        let mut wording = self.usual_wording();
+        if self.lost.value == POLICY_DIR.default {
+            wording.lost = format!("--{}", OptionSpec::NO_POLICIES.name);
+        }
+        if self.decision.chosen.value == MESH_POLICIES {
+            wording.chosen = MESH_POLICIES.to_owned();
+        }
+        wording
     }
 }
 
-/// Returns the option or the variable with which the operator has given a value.
-fn as_given(name: &str, decision: &Decision, own: &SourcedValue) -> String {
-    if name == POLICY_DIR.name && own.value == POLICY_DIR.default {
-        return format!("--{}", OptionSpec::NO_POLICIES.name);
-    }
-    match &decision.variable {
-        Some(variable) if own.source == Source::Variable => format!("{variable}={}", own.value),
-        Some(_) | None => format!("--{name}={}", own.value),
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resolve::tests::resolved;
+
+    #[test]
+    fn dependencies_name_only_options_that_exist() {
+        let decisions = resolved(&[], None).decisions;
+        for Dependency { option, requirement } in DEPENDENCIES {
+            for name in [option, requirement.deciding_option()] {
+                assert!(decisions.contains_key(name), "`weave launch` has no option --{name}");
+            }
+        }
     }
 }
