@@ -49,22 +49,57 @@ impl ObjectKind {
 
 const WORKLOAD: ObjectKind = ObjectKind::Workload(&["spec", "template"]);
 
+/// The kind of a list of any objects, and the suffix of a list of one kind, such as `PodList`.
+const LIST: &str = "List";
+const LIST_API_VERSION: &str = "v1";
+
+/// Kubernetes gives its core API group the empty name.
+const CORE_GROUP: &str = "";
+
+/// An `apiVersion`: `GROUP/VERSION`, or only the version for the core group.
 #[derive(Clone, Copy)]
-struct KnownKind {
-    kind: &'static str,
-    version: &'static str,
-    handling: Handling,
+struct ApiVersion<'a> {
+    text: &'a str,
+    group: &'a str,
 }
 
-impl KnownKind {
-    const fn new(kind: &'static str, version: &'static str, read_as: ObjectKind) -> Self {
-        Self { kind, version, handling: Handling::Read(read_as) }
+impl<'a> ApiVersion<'a> {
+    fn parse(text: &'a str) -> Self {
+        let group = text.split_once('/').map_or(CORE_GROUP, |(group, _version)| group);
+        Self { text, group }
+    }
+
+    /// Returns whether the group belongs to Kubernetes. Other projects have kinds with the same names, but
+    /// their groups always have a dot. A group that resembles one in [`KINDS`] counts as misspelt.
+    fn is_kubernetes(self) -> bool {
+        !self.group.contains('.')
+            || self.group.ends_with(".k8s.io")
+            || KINDS.iter().any(|known| resembles(self.group, known.group()))
+    }
+
+    fn unknown(self, expected: &'static str) -> ObjectError {
+        ObjectError::UnknownVersion { version: self.text.to_owned(), expected }
     }
 }
 
-/// The kinds that are read, with their API version.
-const KINDS: [KnownKind; 15] = [
-    KnownKind { kind: "List", version: "v1", handling: Handling::List },
+struct KnownKind {
+    kind: &'static str,
+    api_version: &'static str,
+    read_as: ObjectKind,
+}
+
+impl KnownKind {
+    const fn new(kind: &'static str, api_version: &'static str, read_as: ObjectKind) -> Self {
+        Self { kind, api_version, read_as }
+    }
+
+    fn group(&self) -> &'static str {
+        ApiVersion::parse(self.api_version).group
+    }
+}
+
+/// The kinds that are read. A kind has a row for each API version, and errors suggest the first.
+static KINDS: [KnownKind; 14] = [
     KnownKind::new("Pod", "v1", ObjectKind::Pod),
     KnownKind::new("Namespace", "v1", ObjectKind::Namespace),
     KnownKind::new("Node", "v1", ObjectKind::Node),
@@ -94,75 +129,114 @@ const JSON_PATCH: Handling =
     Handling::Note("a document that is a JSON patch: check the output of `kubectl kustomize` instead");
 const FOREIGN_POLICY: Handling = Handling::Note("a policy that weave does not enforce");
 
-/// Returns what to do with an object. `kind` and `version` are empty if it has none, because
-/// Kubernetes treats a missing field like an empty one.
-pub(super) fn classify(object: &Value, kind: &str, version: &str) -> Result<Handling, ObjectError> {
-    let group = group_of(version);
-    if group == "kustomize.config.k8s.io" || (kind == "Kustomization" && version.is_empty()) {
+/// Returns what to do with an object, given its fields `kind` and `apiVersion`.
+pub(super) fn classify(
+    object: &Value,
+    kind: Option<&str>,
+    api_version: Option<&str>,
+) -> Result<Handling, ObjectError> {
+    let api_version = api_version.map(ApiVersion::parse);
+    if is_kustomization(kind, api_version) {
         return Ok(Handling::Note(KUSTOMIZATION));
     }
-    if kind.is_empty() {
-        return classify_without_kind(object);
-    }
-
-    if kind.ends_with("List") && object["items"].is_array() {
+    let Some(kind) = kind else { return classify_without_kind(object) };
+    if is_list(object, kind, api_version) {
         return Ok(Handling::List);
     }
+    if let Some(known) = KINDS.iter().find(|known| known.kind == kind) {
+        return classify_known_kind(object, known, api_version);
+    }
 
-    let similar =
-        KINDS.iter().find(|known| resembles(kind, known.kind) || resembles(item_kind(kind), known.kind));
-    match similar {
-        None => classify_unknown_kind(object, kind, version),
-        Some(known) if known.kind == kind => classify_known_kind(object, known, version),
-        Some(_) if !is_kubernetes_group(group) => Ok(skipped(object, kind, version)),
-        Some(known) if known.kind == item_kind(kind) => Ok(Handling::List),
-        Some(known) => Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected: known.kind }),
+    // Other projects may name their kinds as they like, so only those of Kubernetes can be misspelt.
+    if api_version.is_none_or(ApiVersion::is_kubernetes) {
+        refuse_misspelt(object, kind, api_version)?;
+    }
+    Ok(skipped(object, kind, api_version))
+}
+
+fn is_kustomization(kind: Option<&str>, api_version: Option<ApiVersion<'_>>) -> bool {
+    match api_version {
+        Some(api_version) => api_version.group == "kustomize.config.k8s.io",
+        None => kind == Some("Kustomization"),
     }
 }
 
-/// Decides by the version whether an object with the exact name of a known kind is of that kind.
-fn classify_known_kind(object: &Value, known: &KnownKind, version: &str) -> Result<Handling, ObjectError> {
-    let group = group_of(version);
-    let is_kubernetes = is_kubernetes_group(group);
-    let is_known_version =
-        version.is_empty() || KINDS.iter().any(|other| other.kind == known.kind && other.version == version);
-    // All versions of a workload have the same template, and other projects copy it.
-    let has_usual_template =
-        group == group_of(known.version) || group == "extensions" || (!is_kubernetes && has_template(object));
-    let is_usual_workload =
-        matches!(known.handling, Handling::Read(ObjectKind::Workload(_))) && has_usual_template;
-
-    if is_known_version || is_usual_workload {
-        Ok(known.handling)
-    } else if is_kubernetes {
-        Err(ObjectError::UnknownVersion { version: version.to_owned(), expected: known.version })
+/// Returns whether an object is a list. Without an array of items, only the known lists of Kubernetes count.
+fn is_list(object: &Value, kind: &str, api_version: Option<ApiVersion<'_>>) -> bool {
+    let Some(item_kind) = kind.strip_suffix(LIST) else { return false };
+    if object["items"].is_array() {
+        true
+    } else if kind == LIST {
+        api_version.is_none_or(|api_version| api_version.text == LIST_API_VERSION)
     } else {
-        Ok(skipped(object, known.kind, version))
+        api_version.is_none_or(ApiVersion::is_kubernetes) && known_names().any(|name| name == item_kind)
     }
 }
 
-/// Skips an object whose kind resembles no known one, unless it was meant as a policy of Kubernetes.
-fn classify_unknown_kind(object: &Value, kind: &str, version: &str) -> Result<Handling, ObjectError> {
+fn known_names() -> impl Iterator<Item = &'static str> {
+    [LIST].into_iter().chain(KINDS.iter().map(|known| known.kind))
+}
+
+/// Decides by the API version whether an object with the exact name of a known kind is of that kind.
+fn classify_known_kind(
+    object: &Value,
+    known: &KnownKind,
+    api_version: Option<ApiVersion<'_>>,
+) -> Result<Handling, ObjectError> {
+    let Some(api_version) = api_version else { return Ok(Handling::Read(known.read_as)) };
+    if is_readable(object, known, api_version) {
+        Ok(Handling::Read(known.read_as))
+    } else if api_version.is_kubernetes() {
+        Err(api_version.unknown(known.api_version))
+    } else {
+        Ok(skipped(object, known.kind, Some(api_version)))
+    }
+}
+
+/// Returns whether an object of this API version has the fields of the known kind.
+fn is_readable(object: &Value, known: &KnownKind, api_version: ApiVersion<'_>) -> bool {
+    let ObjectKind::Workload(_) = known.read_as else {
+        return KINDS.iter().any(|row| row.kind == known.kind && row.api_version == api_version.text);
+    };
+    if api_version.is_kubernetes() {
+        // All versions of a workload have the same template, also those in the former group `extensions`.
+        [known.group(), "extensions"].contains(&api_version.group)
+    } else {
+        // Other projects copy the template.
+        has_template(object)
+    }
+}
+
+/// Returns an error if an object of Kubernetes that is not read was probably meant as one that is.
+fn refuse_misspelt(
+    object: &Value,
+    kind: &str,
+    api_version: Option<ApiVersion<'_>>,
+) -> Result<(), ObjectError> {
+    // The kind is right, so `is_list` has rejected the version.
+    if kind == LIST
+        && let Some(api_version) = api_version
+    {
+        return Err(api_version.unknown(LIST_API_VERSION));
+    }
+
+    let unknown_kind = |expected| ObjectError::UnknownKind { kind: kind.to_owned(), expected };
+    let similar = known_names().find(|name| resembles(kind, name) || resembles(item_kind(kind), name));
+    if let Some(name) = similar {
+        return Err(unknown_kind(name));
+    }
+
     // Kubernetes has these policies, too, but weave does not enforce them.
     let is_admin_policy = item_kind(kind).ends_with("AdminNetworkPolicy");
-    if is_kubernetes_group(group_of(version)) && !is_admin_policy && resembles_policy(object, kind) {
-        let expected = "NetworkPolicy or ClusterNetworkPolicy";
-        return Err(ObjectError::UnknownKind { kind: kind.to_owned(), expected });
+    if !is_admin_policy && resembles_policy(object, kind) {
+        return Err(unknown_kind("NetworkPolicy or ClusterNetworkPolicy"));
     }
-    Ok(skipped(object, kind, version))
-}
-
-/// Returns whether an API group belongs to Kubernetes. Other projects have kinds with the same names, but
-/// their groups always have a dot. A group that resembles one in [`KINDS`] counts as misspelt.
-fn is_kubernetes_group(group: &str) -> bool {
-    !group.contains('.')
-        || group.ends_with(".k8s.io")
-        || KINDS.iter().any(|known| resembles(group, group_of(known.version)))
+    Ok(())
 }
 
 /// Returns `Pod` for both `PodList` and `Pod`.
 fn item_kind(kind: &str) -> &str {
-    kind.strip_suffix("List").unwrap_or(kind)
+    kind.strip_suffix(LIST).unwrap_or(kind)
 }
 
 fn classify_without_kind(document: &Value) -> Result<Handling, ObjectError> {
@@ -179,27 +253,23 @@ pub(super) fn resembles_object(document: &Value) -> bool {
     let has_group = document["apiVersion"].as_str().is_some_and(|version| version.contains('/'));
     has_group
         || document["metadata"]["name"].is_string()
-        || resembles_policy(document, "")
+        || has_policy_fields(document)
         || document["items"].as_array().is_some_and(|items| items.iter().any(resembles_object))
 }
 
 /// Returns the note for an object of a kind that is not read, or [`Handling::Ignore`] if it needs none.
-fn skipped(object: &Value, kind: &str, version: &str) -> Handling {
+fn skipped(object: &Value, kind: &str, api_version: Option<ApiVersion<'_>>) -> Handling {
     if resembles_policy(object, kind) || ["AuthorizationPolicy", "EgressFirewall"].contains(&kind) {
         FOREIGN_POLICY
     } else if contains_policy(object) {
         Handling::Note("an object with a policy in it")
     } else if has_template(object) {
         Handling::Note("a workload of an unknown kind")
-    } else if version.is_empty() && !resembles_object(object) {
+    } else if api_version.is_none() && !resembles_object(object) {
         NO_MANIFEST
     } else {
         Handling::Ignore
     }
-}
-
-fn group_of(version: &str) -> &str {
-    version.split_once('/').map_or("", |(group, _)| group)
 }
 
 fn has_template(object: &Value) -> bool {
@@ -208,9 +278,12 @@ fn has_template(object: &Value) -> bool {
 
 fn resembles_policy(object: &Value, kind: &str) -> bool {
     let kind = kind.to_ascii_lowercase();
+    ["networkpolic", "netpol"].iter().any(|part| kind.contains(part)) || has_policy_fields(object)
+}
+
+fn has_policy_fields(object: &Value) -> bool {
     let spec = &object["spec"];
-    ["networkpolic", "netpol"].iter().any(|part| kind.contains(part))
-        || !spec["podSelector"].is_null()
+    !spec["podSelector"].is_null()
         || ["policyTypes", "ingress", "egress"].iter().any(|field| spec[field].is_array())
 }
 

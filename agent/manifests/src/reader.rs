@@ -33,6 +33,10 @@ struct ObjectType<'a> {
     version: &'a str,
 }
 
+fn non_empty(field: &str) -> Option<&str> {
+    if field.is_empty() { None } else { Some(field) }
+}
+
 /// What identifies an object in a cluster.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ObjectKey {
@@ -134,7 +138,7 @@ impl Reader {
         object_type: ObjectType<'_>,
     ) -> Result<(), ObjectError> {
         let ObjectType { kind, version } = object_type;
-        let read_as = match kinds::classify(&object, kind, version)? {
+        let read_as = match kinds::classify(&object, non_empty(kind), non_empty(version))? {
             Handling::List => return self.add_list(file, object, object_type),
             Handling::Read(read_as) => Some(read_as),
             Handling::Note(reason) => {
