@@ -12,6 +12,7 @@ use weave_kernel::names::Mac;
 use weave_nftables::{Batch, Element as RawElement, TableFamily, Verdict, octets};
 use weave_proto::Ipv6Range;
 
+pub(crate) use self::set::Feature;
 pub use self::set::Set;
 
 /// The name of both tables.

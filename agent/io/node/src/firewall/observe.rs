@@ -15,11 +15,12 @@ pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelErro
     observe_except(netfilter, &[])
 }
 
-/// Reads the agent's tables, but assumes that the sets [`Set::OF_PEERS`] are as `desired`. They are long in a
-/// large mesh.
+/// Reads the agent's tables, but assumes that the sets with [`Set::is_per_peer`] are as `desired`. They are
+/// long in a large mesh.
 pub(crate) fn observe_local(netfilter: &Netlink, desired: &Ruleset) -> Result<ObservedRuleset, KernelError> {
-    let mut observed = observe_except(netfilter, &Set::OF_PEERS)?;
-    for set in Set::OF_PEERS {
+    let per_peer: Vec<Set> = Set::ALL.into_iter().filter(|set| set.is_per_peer()).collect();
+    let mut observed = observe_except(netfilter, &per_peer)?;
+    for set in per_peer {
         observed.sets.insert(set, desired.encoded(set).collect());
     }
     Ok(observed)

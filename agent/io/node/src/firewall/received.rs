@@ -1,8 +1,9 @@
 //! Adds up the packets that each peer has sent to this node by VXLAN: the accepted and the dropped ones.
 //!
-//! The kernel counts them for each element of [`Set::COUNTED`]. It looks up accepted packets there anyway, and a packet
-//! matches only one element. If another peer gets the addresses, the element is replaced and its count is lost. So the sums
-//! are kept here. Otherwise a sum would decrease, and Prometheus would see a counter reset and count the remainder again.
+//! The kernel counts them for each element of some sets: see [`Set::is_counted`]. It looks up accepted
+//! packets there anyway, and a packet matches only one element. If another peer gets the addresses, the
+//! element is replaced and its count is lost. So the sums are kept here. Otherwise a sum would decrease, and
+//! Prometheus would see a counter reset and count the remainder again.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -32,7 +33,7 @@ impl VxlanTraffic {
         netfilter: &Netlink,
     ) -> Result<BTreeMap<PeerName, PeerTraffic>, KernelError> {
         let mut elements = Vec::new();
-        for set in Set::COUNTED {
+        for set in Set::ALL.into_iter().filter(|set| set.is_counted()) {
             let listed = nftables::unsorted_elements(netfilter, set.id())?;
             elements.extend(listed.into_iter().map(|element| (set, element)));
         }

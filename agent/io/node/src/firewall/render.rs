@@ -28,7 +28,7 @@ pub use self::flow_log::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 pub(crate) use self::inputs::SkeletonInputs;
 use super::drop_reason::DropReason;
 use super::dynamic_sets::DynamicSet;
-use super::elements::{Set, TABLE};
+use super::elements::{Feature, Set, TABLE};
 
 impl SkeletonInputs {
     /// Returns both tables without the elements of their sets.
@@ -85,16 +85,11 @@ impl SkeletonInputs {
     }
 
     fn uses(&self, set: Set) -> bool {
-        if self.ipv6.is_none() && Set::OF_IPV6.contains(&set) {
-            return false;
-        }
-        if !self.has_translations && Set::OF_TRANSLATIONS.contains(&set) {
-            return false;
-        }
-        if self.no_masquerade.is_empty() && Set::OF_NO_MASQUERADE.contains(&set) {
-            return false;
-        }
-        true
+        set.needed_features().iter().all(|feature| match feature {
+            Feature::Ipv6 => self.ipv6.is_some(),
+            Feature::Translations => self.has_translations,
+            Feature::NoMasquerade => !self.no_masquerade.is_empty(),
+        })
     }
 }
 

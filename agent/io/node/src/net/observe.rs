@@ -38,7 +38,8 @@ mod routes;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     /// The objects whose number does not depend on the peers. That leaves out the routes, neighbours and
-    /// forwarding entries of tunnel devices, and the elements of [`firewall::elements::Set::OF_PEERS`].
+    /// forwarding entries of tunnel devices, and the elements of sets with
+    /// [`firewall::elements::Set::is_per_peer`].
     Local,
     /// All objects.
     Complete,

@@ -3,13 +3,33 @@
 //! A *block* is one of 256 equal parts of the pods' range. The *quote* of an ICMP error is the start of the packet
 //! that caused the error. The *guard* is the anti-spoofing filter at the pods' ports.
 
+use weave_nftables::KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
+use weave_nftables::TableFamily::{Bridge, Inet};
 use weave_nftables::{KeyField, Layer, MapValue, SetId, TableFamily};
 
 use super::TABLE;
 
-/// Where the source address is in an IPv4 header, and where its last four bytes are in an IPv6 header.
+// Lengths and positions in headers, in bytes.
+const MAC_LEN: u32 = 6;
+const ETHER_TYPE_LEN: u32 = 2;
+const IPV4_LEN: u32 = 4;
+const IPV6_LEN: u32 = 16;
+const ICMP_HEADER_LEN: u32 = 8;
 const IPV4_SOURCE_AT: u32 = 12;
-const IPV6_SOURCE_END_AT: u32 = 20;
+const IPV4_DESTINATION_AT: u32 = 16;
+const IPV6_SOURCE_AT: u32 = 8;
+
+/// A frame's destination, source and type.
+const ETHERNET_HEADER: KeyField = Raw { layer: Layer::Link, offset: 0, length: 2 * MAC_LEN + ETHER_TYPE_LEN };
+/// A frame's source and type.
+const SENDER: KeyField = Raw { layer: Layer::Link, offset: MAC_LEN, length: MAC_LEN + ETHER_TYPE_LEN };
+const IPV4_SOURCE: KeyField = Raw { layer: Layer::Network, offset: IPV4_SOURCE_AT, length: IPV4_LEN };
+/// The end of an IPv6 source address. A pod's IPv6 address ends with its IPv4 address.
+const IPV6_SOURCE_END: KeyField =
+    Raw { layer: Layer::Network, offset: IPV6_SOURCE_AT + IPV6_LEN - IPV4_LEN, length: IPV4_LEN };
+/// The destination address in the quote of an ICMP error.
+const QUOTED_DESTINATION: KeyField =
+    Raw { layer: Layer::Transport, offset: ICMP_HEADER_LEN + IPV4_DESTINATION_AT, length: IPV4_LEN };
 
 // The sizes of sets. With a size, the kernel uses a faster hash table, but a full set refuses elements.
 /// More than the largest mesh has.
@@ -23,287 +43,212 @@ const ARP_RECEIVERS: u32 = 2;
 /// The agent has only a few ports of each protocol.
 const MAX_AGENT_PORTS: u32 = 8;
 
-/// A set of the agent's tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Set {
+/// Declares [`Set`], [`Set::ALL`] and the [`Properties`] from one list, so that none of them can lack a set.
+macro_rules! sets {
+    ($($(#[$doc:meta])* $set:ident => $properties:expr,)+) => {
+        /// A set of the agent's tables.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Set {
+            $($(#[$doc])* $set,)+
+        }
+
+        impl Set {
+            /// All sets, in the order in which the tables declare them.
+            pub const ALL: [Self; [$(stringify!($set)),+].len()] = [$(Self::$set),+];
+
+            const fn properties(self) -> Properties {
+                match self {
+                    $(Self::$set => const { $properties },)+
+                }
+            }
+        }
+    };
+}
+
+sets! {
     /// Port, Ethernet header and source address of each pod's IPv4 packets.
-    Frames,
+    Frames => Properties::new(Bridge, "frames", &[Device, ETHERNET_HEADER, IPV4_SOURCE]),
     /// Port, MAC and IP address of each pod, for its ARP messages.
-    Pods,
+    Pods => Properties::new(Bridge, "pods", &[Device, Mac, Ipv4]),
     /// Port and MAC address of each pod. With it, the guard distinguishes forged MAC addresses from forged IP
     /// addresses.
-    PortMacs,
+    PortMacs => Properties::new(Bridge, "port_macs", &[Device, Mac]),
     /// Port and IP address of each pod. With it, the guard recognises a pod's ARP messages from a new MAC
     /// address.
-    PortAddresses,
+    PortAddresses => Properties::new(Bridge, "port_addresses", &[Device, Ipv4]),
     /// The ports of pods. With it, the guard distinguishes unknown ports from forged MAC addresses.
-    Ports,
+    Ports => Properties::new(Bridge, "ports", &[Device]),
     /// The address of each pod twice: as the source of an ICMP error, and as the destination of the packet
     /// that it quotes. A rule cannot compare two fields in another way. IPv6 uses the last 32 bits of both.
-    OwnQuotes,
+    OwnQuotes => Properties::new(Inet, "own_quotes", &[IPV4_SOURCE, QUOTED_DESTINATION]),
     /// IPv4 underlay addresses of peers.
-    Peers4,
-    /// IPv6 underlay addresses of peers.
-    Peers6,
+    Peers4 => Properties::new(Inet, "peers4", &[Ipv4]).size(MAX_PEERS).per_peer(),
+    /// IPv6 underlay addresses of peers. Unlike [`Set::Peers4`], it has no size: the kernel's fastest hash
+    /// table takes only keys of four bytes, so a size would gain less here.
+    Peers6 => Properties::new(Inet, "peers6", &[Ipv6]).per_peer(),
     /// IPv4 underlay addresses of peers in the networks of `--no-masquerade`, also of those that may send no
     /// VXLAN.
-    Masqueraded4,
+    Masqueraded4 => Properties::new(Inet, "masqueraded4", &[Ipv4]).per_peer().needs(&[Feature::NoMasquerade]),
     /// [`Set::Masqueraded4`] for IPv6.
-    Masqueraded6,
+    Masqueraded6 => Properties::new(Inet, "masqueraded6", &[Ipv6]).per_peer().needs(&[Feature::NoMasquerade]),
     /// MAC address of each peer, and the first and last address of each network (see `sources.rs`) in its
     /// ranges, for the inner source addresses of VXLAN packets.
-    Sources,
+    Sources => Properties::new(Inet, "sources", &[SENDER, IPV4_SOURCE, IPV4_SOURCE]).counted().per_peer(),
     /// MAC address of each peer and the first address of each whole block in its ranges. These
     /// addresses are also in [`Set::Sources`], but one lookup finds them here.
-    Blocks,
+    Blocks => Properties::new(Inet, "blocks", &[SENDER, IPV4_SOURCE]).size(MAX_BLOCKS).counted().per_peer(),
     /// MAC address of each peer. The elements count the VXLAN packets that are dropped for not being in
     /// [`Set::Sources`].
-    Senders,
-    /// Addresses of this node's external pods.
-    ExternalPods,
+    Senders => Properties::new(Inet, "senders", &[Mac]).counted().per_peer(),
+    /// Addresses of this node's external pods. The kernel's name, `guests`, is an older word for them. It
+    /// stays, because released versions use it.
+    ExternalPods => Properties::new(Inet, "guests", &[Ipv4]),
     /// A map from the agent's devices to the chains for packets that arrive by them.
-    Origins,
+    Origins => Properties::new(Inet, "origins", &[Device]).size(ORIGIN_DEVICES).map_to(MapValue::Verdict),
     /// The destinations that ARP messages of pods may have: the bridge's address and the broadcast address.
-    Receivers,
+    Receivers => Properties::new(Bridge, "receivers", &[Mac]).size(ARP_RECEIVERS),
     /// The UDP ports of the agents.
-    AgentPorts,
+    AgentPorts => Properties::new(Inet, "agent_ports", &[Port]).size(MAX_AGENT_PORTS),
     /// The agent's TCP ports for status and metrics.
-    HttpPorts,
+    HttpPorts => Properties::new(Inet, "http_ports", &[Port]).size(MAX_AGENT_PORTS),
     /// The IPv4 address and the TCP port of each other agent that accepts links by TCP.
-    Listeners,
+    Listeners => Properties::new(Inet, "listeners", &[Ipv4, Port]).per_peer(),
     /// The node's own address in the overlay, after `weave hide`.
-    Hidden,
+    Hidden => Properties::new(Inet, "hidden", &[Ipv4]),
     /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is
     /// hidden.
-    Nodes,
+    Nodes => Properties::new(Inet, "nodes", &[Ipv4]).per_peer(),
     /// A map from further addresses of containers to those of their interfaces.
-    Translations,
+    Translations => Properties::new(Inet, "translations", &[Ipv4])
+        .map_to(MapValue::Data(Ipv4))
+        .needs(&[Feature::Translations]),
     /// [`Set::Translations`] for IPv6.
-    Translations6,
+    Translations6 => Properties::new(Inet, "translations6", &[Ipv6])
+        .map_to(MapValue::Data(Ipv6))
+        .needs(&[Feature::Ipv6, Feature::Translations]),
     /// Each value of [`Set::Translations`] twice: as source and as destination.
-    Hairpins,
+    Hairpins => Properties::new(Inet, "hairpins", &[Ipv4, Ipv4]).needs(&[Feature::Translations]),
     /// [`Set::Hairpins`] for IPv6.
-    Hairpins6,
+    Hairpins6 => Properties::new(Inet, "hairpins6", &[Ipv6, Ipv6])
+        .needs(&[Feature::Ipv6, Feature::Translations]),
     /// [`Set::Pods`] for IPv6: the source of each pod's packets.
-    Pods6,
+    Pods6 => Properties::new(Bridge, "pods6", &[Device, Mac, Ipv6]).needs(&[Feature::Ipv6]),
     /// [`Set::Sources`] for IPv6, by the last 32 bits of the addresses.
-    Sources6,
+    Sources6 => Properties::new(Inet, "sources6", &[SENDER, IPV6_SOURCE_END, IPV6_SOURCE_END])
+        .counted()
+        .per_peer()
+        .needs(&[Feature::Ipv6]),
     /// [`Set::Blocks`] for IPv6, by the same bits.
-    Blocks6,
+    Blocks6 => Properties::new(Inet, "blocks6", &[SENDER, IPV6_SOURCE_END])
+        .size(MAX_BLOCKS)
+        .counted()
+        .per_peer()
+        .needs(&[Feature::Ipv6]),
     /// [`Set::Hidden`] for IPv6.
-    Hidden6,
+    Hidden6 => Properties::new(Inet, "hidden6", &[Ipv6]).needs(&[Feature::Ipv6]),
     /// [`Set::Nodes`] for IPv6.
-    Nodes6,
+    Nodes6 => Properties::new(Inet, "nodes6", &[Ipv6]).per_peer().needs(&[Feature::Ipv6]),
     /// [`Set::Listeners`] for IPv6.
-    Listeners6,
+    Listeners6 => Properties::new(Inet, "listeners6", &[Ipv6, Port]).per_peer().needs(&[Feature::Ipv6]),
 }
 
 impl Set {
-    /// All sets.
-    pub const ALL: [Self; 31] = [
-        Self::Frames,
-        Self::Pods,
-        Self::PortMacs,
-        Self::PortAddresses,
-        Self::Ports,
-        Self::OwnQuotes,
-        Self::Peers4,
-        Self::Peers6,
-        Self::Masqueraded4,
-        Self::Masqueraded6,
-        Self::Sources,
-        Self::Blocks,
-        Self::Senders,
-        Self::ExternalPods,
-        Self::Origins,
-        Self::Receivers,
-        Self::AgentPorts,
-        Self::HttpPorts,
-        Self::Listeners,
-        Self::Hidden,
-        Self::Nodes,
-        Self::Translations,
-        Self::Translations6,
-        Self::Hairpins,
-        Self::Hairpins6,
-        Self::Pods6,
-        Self::Sources6,
-        Self::Blocks6,
-        Self::Hidden6,
-        Self::Nodes6,
-        Self::Listeners6,
-    ];
-
-    /// The sets that exist only if pods have IPv6.
-    pub const OF_IPV6: [Self; 8] = [
-        Self::Hairpins6,
-        Self::Pods6,
-        Self::Blocks6,
-        Self::Sources6,
-        Self::Hidden6,
-        Self::Nodes6,
-        Self::Listeners6,
-        Self::Translations6,
-    ];
-
-    /// The sets that exist only without Kubernetes.
-    pub const OF_TRANSLATIONS: [Self; 4] =
-        [Self::Translations, Self::Translations6, Self::Hairpins, Self::Hairpins6];
-
-    /// The sets that exist only with `--no-masquerade`.
-    pub const OF_NO_MASQUERADE: [Self; 2] = [Self::Masqueraded4, Self::Masqueraded6];
-
-    /// The sets whose elements count the packets from peers. The keys start with the peer's MAC address.
-    pub const COUNTED: [Self; 5] =
-        [Self::Blocks, Self::Blocks6, Self::Sources, Self::Sources6, Self::Senders];
-
-    /// The sets that grow with the number of peers.
-    pub const OF_PEERS: [Self; 13] = [
-        Self::Masqueraded4,
-        Self::Masqueraded6,
-        Self::Blocks6,
-        Self::Peers4,
-        Self::Peers6,
-        Self::Sources,
-        Self::Blocks,
-        Self::Senders,
-        Self::Nodes,
-        Self::Sources6,
-        Self::Nodes6,
-        Self::Listeners,
-        Self::Listeners6,
-    ];
-
     /// Returns the set's name in the kernel.
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Frames => "frames",
-            Self::Pods => "pods",
-            Self::PortMacs => "port_macs",
-            Self::PortAddresses => "port_addresses",
-            Self::Ports => "ports",
-            Self::OwnQuotes => "own_quotes",
-            Self::Peers4 => "peers4",
-            Self::Peers6 => "peers6",
-            Self::Masqueraded4 => "masqueraded4",
-            Self::Masqueraded6 => "masqueraded6",
-            Self::Sources => "sources",
-            Self::Blocks => "blocks",
-            Self::Senders => "senders",
-            Self::ExternalPods => "guests",
-            Self::Origins => "origins",
-            Self::Receivers => "receivers",
-            Self::AgentPorts => "agent_ports",
-            Self::HttpPorts => "http_ports",
-            Self::Hidden => "hidden",
-            Self::Nodes => "nodes",
-            Self::Translations => "translations",
-            Self::Translations6 => "translations6",
-            Self::Hairpins => "hairpins",
-            Self::Hairpins6 => "hairpins6",
-            Self::Pods6 => "pods6",
-            Self::Sources6 => "sources6",
-            Self::Blocks6 => "blocks6",
-            Self::Hidden6 => "hidden6",
-            Self::Nodes6 => "nodes6",
-            Self::Listeners => "listeners",
-            Self::Listeners6 => "listeners6",
-        }
-    }
-
-    /// Describes the set for the kernel.
-    pub fn description(self) -> weave_nftables::Set {
-        use KeyField::{Device, Ipv4, Ipv6, Mac, Port, Raw};
-        let ethernet_header = Raw { layer: Layer::Link, offset: 0, length: 14 };
-        // This is a frame's source and its type.
-        let sender = Raw { layer: Layer::Link, offset: 6, length: 8 };
-        // This is the IPv4 source address, or the end of the IPv6 one.
-        let address_offset = if Self::OF_IPV6.contains(&self) { IPV6_SOURCE_END_AT } else { IPV4_SOURCE_AT };
-        let address = Raw { layer: Layer::Network, offset: address_offset, length: 4 };
-        let quoted_destination = Raw { layer: Layer::Transport, offset: 24, length: 4 };
-
-        let (key, size) = match self {
-            Self::Frames => (vec![Device, ethernet_header, address], None),
-            Self::Pods => (vec![Device, Mac, Ipv4], None),
-            Self::PortMacs => (vec![Device, Mac], None),
-            Self::PortAddresses => (vec![Device, Ipv4], None),
-            Self::Ports => (vec![Device], None),
-            Self::OwnQuotes => (vec![address, quoted_destination], None),
-            Self::Peers4 => (vec![Ipv4], Some(MAX_PEERS)),
-            Self::ExternalPods | Self::Hidden | Self::Nodes | Self::Masqueraded4 | Self::Translations => {
-                (vec![Ipv4], None)
-            }
-            Self::Peers6 | Self::Hidden6 | Self::Nodes6 | Self::Masqueraded6 | Self::Translations6 => {
-                (vec![Ipv6], None)
-            }
-            Self::Pods6 => (vec![Device, Mac, Ipv6], None),
-            Self::Sources | Self::Sources6 => (vec![sender, address, address], None),
-            Self::Blocks | Self::Blocks6 => (vec![sender, address], Some(MAX_BLOCKS)),
-            Self::Listeners => (vec![Ipv4, Port], None),
-            Self::Listeners6 => (vec![Ipv6, Port], None),
-            Self::Hairpins => (vec![Ipv4, Ipv4], None),
-            Self::Hairpins6 => (vec![Ipv6, Ipv6], None),
-            Self::Senders => (vec![Mac], None),
-            Self::Origins => (vec![Device], Some(ORIGIN_DEVICES)),
-            Self::Receivers => (vec![Mac], Some(ARP_RECEIVERS)),
-            Self::AgentPorts | Self::HttpPorts => (vec![Port], Some(MAX_AGENT_PORTS)),
-        };
-
-        let value = if self == Self::Origins {
-            Some(MapValue::Verdict)
-        } else if matches!(self, Self::Translations | Self::Translations6) {
-            // An address is translated to one of the same family.
-            Some(MapValue::Data(key[0]))
-        } else {
-            None
-        };
-        weave_nftables::Set {
-            size,
-            value,
-            has_counters: Self::COUNTED.contains(&self),
-            ..weave_nftables::Set::new(self.name(), key)
-        }
+        self.properties().name
     }
 
     /// Returns the table family of the set's table.
     pub const fn table_family(self) -> TableFamily {
-        match self {
-            Self::Frames
-            | Self::Pods
-            | Self::Pods6
-            | Self::PortMacs
-            | Self::PortAddresses
-            | Self::Ports
-            | Self::Receivers => TableFamily::Bridge,
-            Self::OwnQuotes
-            | Self::Peers4
-            | Self::Peers6
-            | Self::Masqueraded4
-            | Self::Masqueraded6
-            | Self::Sources
-            | Self::Blocks
-            | Self::Senders
-            | Self::ExternalPods
-            | Self::Origins
-            | Self::AgentPorts
-            | Self::HttpPorts
-            | Self::Hidden
-            | Self::Nodes
-            | Self::Sources6
-            | Self::Blocks6
-            | Self::Hidden6
-            | Self::Nodes6
-            | Self::Listeners
-            | Self::Listeners6
-            | Self::Translations
-            | Self::Translations6
-            | Self::Hairpins
-            | Self::Hairpins6 => TableFamily::Inet,
-        }
+        self.properties().table_family
+    }
+
+    /// Returns whether the set's elements count the packets from peers. The keys of such a set start with the
+    /// peer's MAC address.
+    pub const fn is_counted(self) -> bool {
+        self.properties().is_counted
+    }
+
+    /// Returns whether the set grows with the number of peers.
+    pub const fn is_per_peer(self) -> bool {
+        self.properties().is_per_peer
+    }
+
+    /// Returns the features that must all be on for the set to exist.
+    pub(crate) const fn needed_features(self) -> &'static [Feature] {
+        self.properties().needed_features
+    }
+
+    /// Describes the set for the kernel.
+    pub fn description(self) -> weave_nftables::Set {
+        let Properties { name, key, size, value, is_counted, .. } = self.properties();
+        let plain = weave_nftables::Set::new(name, key.to_vec());
+        weave_nftables::Set { size, value, has_counters: is_counted, ..plain }
     }
 
     /// Returns how requests to the kernel name the set.
     pub(crate) const fn id(self) -> SetId<'static> {
         SetId { table_family: self.table_family(), table: TABLE, set: self.name() }
+    }
+}
+
+/// An optional part of the firewall that has sets of its own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Feature {
+    /// Pods have IPv6.
+    Ipv6,
+    /// Further addresses of containers are translated. That is only done without Kubernetes.
+    Translations,
+    /// `--no-masquerade` names a network.
+    NoMasquerade,
+}
+
+/// Everything in which one set differs from another. The methods of [`Set`] explain the fields.
+#[derive(Clone, Copy)]
+struct Properties {
+    table_family: TableFamily,
+    name: &'static str,
+    key: &'static [KeyField],
+    /// The most elements. `None` for a set without a limit.
+    size: Option<u32>,
+    /// `None` unless the set is a map.
+    value: Option<MapValue>,
+    is_counted: bool,
+    is_per_peer: bool,
+    needed_features: &'static [Feature],
+}
+
+impl Properties {
+    const fn new(table_family: TableFamily, name: &'static str, key: &'static [KeyField]) -> Self {
+        Self {
+            table_family,
+            name,
+            key,
+            size: None,
+            value: None,
+            is_counted: false,
+            is_per_peer: false,
+            needed_features: &[],
+        }
+    }
+
+    const fn size(self, size: u32) -> Self {
+        Self { size: Some(size), ..self }
+    }
+
+    const fn map_to(self, value: MapValue) -> Self {
+        Self { value: Some(value), ..self }
+    }
+
+    const fn counted(self) -> Self {
+        Self { is_counted: true, ..self }
+    }
+
+    const fn per_peer(self) -> Self {
+        Self { is_per_peer: true, ..self }
+    }
+
+    const fn needs(self, needed_features: &'static [Feature]) -> Self {
+        Self { needed_features, ..self }
     }
 }
