@@ -52,6 +52,19 @@ struct Update {
     changed: BTreeSet<PeerName>,
 }
 
+/// The work that a snapshot is waiting for.
+enum NextStep {
+    UpToDate,
+    /// The first update begins at once, because no earlier one delays it.
+    BeginFirst,
+    /// A later update begins at this time or after it.
+    BeginAt(Instant),
+    /// The steps of an update follow each other without delay.
+    Continue {
+        begun: Instant,
+    },
+}
+
 /// The present state of the mesh. Links are always up to date, the snapshot may be older.
 #[derive(Clone, Copy)]
 pub(crate) struct MeshView<'a> {
@@ -90,17 +103,35 @@ impl MeshSnapshot {
         self.outdated = true;
     }
 
-    /// Returns when the next step of an update is due. `None` if nothing has changed.
+    /// Returns the time for which the caller must set a timer.
+    ///
+    /// `None` if the snapshot is up to date, and also before the first update. That one needs no timer,
+    /// because the topology begins it when it is created.
     pub(crate) fn due(&self) -> Option<Instant> {
-        match &self.update {
-            Some(update) => Some(update.begun),
-            None if self.outdated => self.next_update,
-            None => None,
+        match self.next_step() {
+            NextStep::UpToDate | NextStep::BeginFirst => None,
+            NextStep::BeginAt(earliest) => Some(earliest),
+            NextStep::Continue { begun } => Some(begun),
         }
     }
 
+    /// Returns whether the caller should call [`Self::advance`] now.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.update.is_some() || (self.outdated && self.next_update.is_none_or(|next| next <= now))
+        match self.next_step() {
+            NextStep::UpToDate => false,
+            NextStep::BeginAt(earliest) => earliest <= now,
+            NextStep::BeginFirst | NextStep::Continue { .. } => true,
+        }
+    }
+
+    fn next_step(&self) -> NextStep {
+        if let Some(update) = &self.update {
+            NextStep::Continue { begun: update.begun }
+        } else if self.outdated {
+            self.next_update.map_or(NextStep::BeginFirst, NextStep::BeginAt)
+        } else {
+            NextStep::UpToDate
+        }
     }
 
     /// Does the next step of an update. After the last one, returns the peers whose links, route, relays or
@@ -164,11 +195,14 @@ impl MeshSnapshot {
     /// Applies a peer's advertisement to the graph. Returns the number of links that this has read.
     fn read_links(&mut self, me: PeerName, peer: PeerName, peers: &Peers, update: &mut Update) -> usize {
         let links = peers.advertisement(peer).map_or(&[][..], |theirs| &theirs.links);
+        // `set_links` needs sorted names. The links are sorted already, because an advertisement with
+        // unsorted ones is refused on receipt: see `peers::defect_of_links`.
         let mut reported: Vec<PeerName> =
             links.iter().map(|link| link.peer).filter(|&other| other != me).collect();
         // For the link between `me` and `peer`, this peer's own links decide, not the advertisement.
         if self.graph.has_link(me, peer) {
-            reported.insert(reported.partition_point(|&other| other < me), me);
+            let sorted_position = reported.partition_point(|&other| other < me);
+            reported.insert(sorted_position, me);
         }
 
         let relinked = self.graph.set_links(peer, &reported, |&other| {
