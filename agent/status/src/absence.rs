@@ -96,8 +96,12 @@ impl<'a> MarkSettings<'a> {
 
     /// Returns the mark of a member. If it has both, "often off" counts.
     fn mark_of(&self, member: &MemberStatus) -> Option<AbsenceMark> {
-        let invitation = member.invitation.as_deref().unwrap_or_default();
-        if self.often_off_peers.contains(&member.name) || self.often_off_invitations.contains(invitation) {
+        if self.often_off_peers.contains(&member.name) {
+            return Some(AbsenceMark::OftenOff);
+        }
+
+        let invitation = member.invitation.as_deref()?;
+        if self.often_off_invitations.contains(invitation) {
             return Some(AbsenceMark::OftenOff);
         }
         let seconds = self.temporary_invitations.get(invitation)?.parse().ok()?;
@@ -169,6 +173,22 @@ pub fn excused(status: &Status) -> BTreeMap<PeerName, Excuse> {
 mod tests {
     use super::*;
     use crate::samples::{nickname, peer};
+
+    #[test]
+    fn empty_item_marks_no_member_without_invitation() {
+        let founder = MemberStatus {
+            name: peer(1),
+            nickname: nickname(1),
+            admitted_at: 0,
+            invitation: None,
+            has_admin_key: true,
+        };
+        let mut mesh =
+            MembershipStatus { locked: true, members: vec![founder], ..MembershipStatus::default() };
+        mesh.settings.insert(OFTEN_OFF.name.to_owned(), "00000002,".to_owned());
+        mesh.settings.insert(TEMPORARY.name.to_owned(), ":90".to_owned());
+        assert!(marks(&mesh).is_empty());
+    }
 
     #[test]
     fn new_mark_keeps_only_those_that_are_in_use() {
