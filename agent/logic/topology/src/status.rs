@@ -100,6 +100,7 @@ impl Topology {
         if let Some(error) = &entry.last_error {
             status.info = error.text.clone();
             status.other_secret = error.is_other_secret();
+            status.revoked = error.is_revoked();
             status.unanswered = error.kind == ReasonKind::Lost(ConnectionLoss::Unanswered);
         }
         Some(status)
@@ -125,6 +126,7 @@ impl Topology {
         if let Some(error) = &tcp.last_error {
             status.info = format!("{target}: {error}");
             status.other_secret = error.is_other_secret();
+            status.revoked = error.is_revoked();
         }
         Some(status)
     }

@@ -218,6 +218,17 @@ fn link_that_the_other_end_refuses_is_never_published() {
 }
 
 #[test]
+fn status_marks_the_dial_to_a_revoked_peer() {
+    let start = now();
+    let mut topology = Topology::new(Config { targets: vec![target(2)], ..config() }, 1, start);
+    drain(&mut topology);
+    let up = LinkUp { dial: Some(DialId(1)), ..link_up(1, Direction::Outbound, 2, 3, 4) };
+    topology.note_refused_link(&up, Reason::new(ReasonKind::Revoked(RefusalCode::NotMember), "gone"), start);
+    let connections = topology.connections(start);
+    assert!(connections[0].outbound && connections[0].revoked, "{connections:?}");
+}
+
+#[test]
 fn link_is_withdrawn_if_the_restarted_peer_refuses_its_replacement() {
     let mut now = now();
     let mut topology = Topology::new(config(), 1, now);
