@@ -107,17 +107,18 @@ Examples:
   weave rmpeer 7a:3f:00:00:00:07";
 
 pub(super) fn connect(agent: &AgentClient, args: &ConnectArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let done = agent.execute(&Request::Connect { peers: texts(&args.peers), replace: args.replace })?;
+    let done =
+        agent.execute(&Request::Connect { peers: target_texts(&args.peers), replace: args.replace })?;
     print_done(&done, args.output, terminal)
 }
 
 pub(super) fn forget(agent: &AgentClient, args: &ForgetArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let done = agent.execute(&Request::Forget { peers: texts(&args.peers) })?;
+    let done = agent.execute(&Request::Forget { peers: target_texts(&args.peers) })?;
     print_done(&done, args.output, terminal)
 }
 
 pub(super) fn token(agent: &AgentClient, args: &TokenArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let done = agent.execute(&Request::Token { addresses: texts(&args.addresses) })?;
+    let done = agent.execute(&Request::Token { addresses: target_texts(&args.addresses) })?;
     if !args.output.json {
         print_unit_note(terminal);
     }
@@ -135,7 +136,7 @@ pub(super) fn print_unit_note(terminal: &mut Terminal<'_>) {
     }
 }
 
-pub(super) fn texts(targets: &[List<Target>]) -> Vec<String> {
+pub(super) fn target_texts(targets: &[List<Target>]) -> Vec<String> {
     targets.iter().flatten().map(ToString::to_string).collect()
 }
 
@@ -181,16 +182,27 @@ enum Removal<'a> {
     Failed { failed: Failure, peer: &'a str },
 }
 
-impl<'a> Removal<'a> {
-    /// Returns an error if the agent has neither removed the peer nor refused that.
-    fn new(peer: &'a str, result: Result<Done, ClientError>) -> Result<Self, ClientError> {
+/// Returns the removals that the agent has made or refused, and the error of the first request without a
+/// response.
+fn sort_results(
+    peers: &[String],
+    results: Vec<Result<Done, ClientError>>,
+) -> (Vec<Removal<'_>>, Option<ClientError>) {
+    let mut removals = Vec::new();
+    let mut unanswered = None;
+    for (peer, result) in peers.iter().zip(results) {
         match result {
-            Ok(done) => Ok(Self::Done { done, peer }),
-            Err(ClientError::Refused(failed)) => Ok(Self::Failed { failed, peer }),
-            Err(error) => Err(error),
+            Ok(done) => removals.push(Removal::Done { done, peer }),
+            Err(ClientError::Refused(failed)) => removals.push(Removal::Failed { failed, peer }),
+            Err(error) => {
+                unanswered.get_or_insert(error);
+            }
         }
     }
+    (removals, unanswered)
+}
 
+impl Removal<'_> {
     fn print(&self, terminal: &mut Terminal<'_>) -> CommandResult {
         match self {
             Self::Done { done, .. } => terminal.print_line(&done.message)?,
@@ -217,19 +229,19 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
 
     let status = agent.status()?;
     let peers = split_lists(&status, &args.peers);
-    let mut removals = Vec::new();
-    for (peer, result) in peers.iter().zip(request_removals(agent, &peers)) {
-        let removal = Removal::new(peer, result)?;
-        if !args.output.json {
-            removal.print(terminal)?;
-        }
-        removals.push(removal);
-    }
+    let (removals, unanswered) = sort_results(&peers, request_removals(agent, &peers));
 
+    // A removal cannot be undone, so each known result is printed, also if another request got no response.
     if args.output.json {
         terminal.print_json(&removals)?;
     } else {
+        for removal in &removals {
+            removal.print(terminal)?;
+        }
         print_return_note(&status, &removals, terminal)?;
+    }
+    if let Some(error) = unanswered {
+        return Err(error.into());
     }
     match removals.iter().map(Removal::exit).max() {
         None | Some(Exit::Done) => Ok(()),
@@ -265,3 +277,19 @@ After each step, wait until the agents of all nodes have logged \"mesh secret ch
   2. Swap the two lines.
   3. Delete the second line, on all nodes within an hour.
 In Kubernetes, or without such a file, follow \"Change the mesh secret\" in docs/tasks/operate.md.";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_without_a_response_hides_no_later_result() {
+        let peers = ["first".to_owned(), "second".to_owned()];
+        let refusal = ClientError::Refused(Failure::new(FailureCode::Denied, "no"));
+        let results = vec![Err(ClientError::NoAnswer("weave.sock".into())), Err(refusal)];
+
+        let (removals, unanswered) = sort_results(&peers, results);
+        assert!(matches!(removals.as_slice(), [Removal::Failed { peer: "second", .. }]));
+        assert!(matches!(unanswered, Some(ClientError::NoAnswer(_))));
+    }
+}

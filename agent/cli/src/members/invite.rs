@@ -18,7 +18,7 @@ use super::outcome::{Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
-use crate::peers::{print_unit_note, texts};
+use crate::peers::{print_unit_note, target_texts};
 use crate::terminal::{JsonArgs, Terminal};
 
 /// The most admitted members that a line names. The JSON has all.
@@ -112,7 +112,7 @@ fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -
     let request = MembersRequest::Invite {
         seconds: args.lifetime.into(),
         uses,
-        addresses: texts(&args.addresses),
+        addresses: target_texts(&args.addresses),
         mark,
     };
     let MembersAnswer::Invited { invitation, command } = agent.members(request)? else {
