@@ -169,14 +169,19 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     Ok(changed)
 }
 
-/// Removes the accept rules. Returns the removed rules, as text for the operator.
-pub(crate) fn remove_accepts(netfilter: &Netlink) -> io::Result<Vec<String>> {
-    let mut removed = Vec::new();
+/// Removes the accept rules, and adds their descriptions to `removed`. Continues after an error, and returns the
+/// first.
+pub(crate) fn remove_accepts(netfilter: &Netlink, removed: &mut Vec<String>) -> io::Result<()> {
+    let mut result = Ok(());
     for family in [IpFamily::V4, IpFamily::V6] {
-        removed.extend(remove_nft(netfilter, family)?);
-        removed.extend(remove_legacy(family)?);
+        match remove_nft(netfilter, family) {
+            Ok(description) => removed.extend(description),
+            Err(error) => result = result.and(Err(error)),
+        }
+        let legacy_result = remove_legacy(family, removed);
+        result = result.and(legacy_result);
     }
-    Ok(removed)
+    result
 }
 
 /// Removes the accept rules from the table of `iptables-nft`, and describes them. `None` if it has none.
@@ -196,29 +201,24 @@ fn remove_nft(netfilter: &Netlink, family: IpFamily) -> io::Result<Option<String
     Ok(Some(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD")))
 }
 
-/// Removes the accept rules with `iptables-legacy`, and describes each. Fails if one of them remains.
-fn remove_legacy(family: IpFamily) -> io::Result<Vec<String>> {
+/// Like [`remove_accepts`], for the rules of `iptables-legacy` in one family.
+fn remove_legacy(family: IpFamily, removed: &mut Vec<String>) -> io::Result<()> {
     if !iptables_legacy::has_filter_table(family) {
-        return Ok(Vec::new());
+        return Ok(());
     }
     let program = legacy_program(family);
     // If this program does not work, the agent has added no rules with it.
-    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Ok(Vec::new()) };
+    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Ok(()) };
 
-    let mut removed = Vec::new();
-    let mut failure = None;
+    let mut result = Ok(());
     for line in listed.lines().filter(|line| has_our_comment(line)) {
         let rule = line.trim_start_matches("-A ").trim_end();
         match run(program, Operation::Delete(rule)) {
             Ok(_) => removed.push(format!("the rule {rule} of {program}")),
-            // A rule that cannot be deleted must not keep the others.
-            Err(error) => failure = Some(error),
+            Err(error) => result = result.and(Err(error)),
         }
     }
-    match failure {
-        Some(error) => Err(error),
-        None => Ok(removed),
-    }
+    result
 }
 
 /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.

@@ -147,11 +147,8 @@ fn device_deletion(name: &str) -> Step {
 }
 
 fn remove_accept_rules(netfilter: &Netlink, report: &mut ResetReport) {
-    match firewall::accept_rules::remove_accepts(netfilter) {
-        Ok(removed) => report.removed.extend(removed),
-        Err(error) => {
-            report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error })
-        }
+    if let Err(error) = firewall::accept_rules::remove_accepts(netfilter, &mut report.removed) {
+        report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error });
     }
 }
 

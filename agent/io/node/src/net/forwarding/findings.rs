@@ -72,7 +72,7 @@ impl Findings {
     }
 
     fn remove_accept_rules(&mut self, kernel: &Kernel) {
-        if let Err(error) = accept_rules::remove_accepts(&kernel.netfilter) {
+        if let Err(error) = accept_rules::remove_accepts(&kernel.netfilter, &mut Vec::new()) {
             self.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
         }
     }
