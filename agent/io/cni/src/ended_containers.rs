@@ -63,13 +63,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Some(_) => {}
             }
         }
-        let moved_back = self.without_sharing_endpoints(on_node)?;
+        let moved_back = self.without_sharing_endpoints(on_node);
 
         // A newer interface is on the node because Docker has not moved it into its container yet.
         let mut created_before = self.now();
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
         let freed = self.detach_without_veth(without_veth).await;
-        freed.and(self.detach_all(moved_back, &created_before).await)
+        freed.and(self.detach_all(moved_back?, &created_before).await)
     }
 
     /// Leaves out the endpoints that use the interface of another one. Their own is always on the node.
