@@ -3,6 +3,7 @@
 //! The tests of paths cannot show that: their packets begin and end at nodes, and only those of pods are
 //! forwarded. So the node sends test packets as a pod would, and the tested peers send some as if to a pod.
 
+use std::io;
 use std::net::Ipv4Addr;
 
 use tokio::task::spawn_blocking;
@@ -24,12 +25,7 @@ impl FirewallTest {
     pub(super) async fn start(node: &NodeNetwork, ipv6: Option<Ipv6Range>) -> Option<Self> {
         let snapshot = node.probe_firewalls().await?;
         let arrivals = match snapshot.test_address {
-            Some(address) => {
-                let Ok(Ok(probe)) = spawn_blocking(move || ArrivalProbe::start(address, ipv6)).await else {
-                    return None;
-                };
-                Some(probe)
-            }
+            Some(address) => Some(probe_step(move || ArrivalProbe::start(address, ipv6)).await?),
             None => None,
         };
         Some(Self { snapshot, arrivals })
@@ -43,7 +39,7 @@ impl FirewallTest {
     /// Returns the result. `None` if the kernel's counters cannot be read.
     pub(super) async fn finish(mut self) -> Option<FirewallCheck> {
         if let Some(arrivals) = self.arrivals {
-            let Ok(Ok(dropped_families)) = spawn_blocking(|| arrivals.finish()).await else { return None };
+            let dropped_families = probe_step(|| arrivals.finish()).await?;
             for family in dropped_families {
                 self.snapshot.add_dropped_arrival(family);
             }
@@ -52,6 +48,13 @@ impl FirewallTest {
         let drops = self.snapshot.blockages.iter().map(describe).collect();
         Some(FirewallCheck { closes_node: self.snapshot.closes_node, drops })
     }
+}
+
+/// Runs a blocking step of the probe. After an error, logs it and returns `None`, so that the paths are still
+/// tested.
+async fn probe_step<T: Send + 'static>(step: impl FnOnce() -> io::Result<T> + Send + 'static) -> Option<T> {
+    let result = spawn_blocking(step).await.unwrap_or_else(|error| Err(error.into()));
+    result.inspect_err(|error| tracing::warn!(%error, "cannot test the node's firewalls")).ok()
 }
 
 fn describe(blockage: &Blockage) -> FirewallDrop {
