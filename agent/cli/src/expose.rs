@@ -58,7 +58,7 @@ firewall: published ports and the node's other addresses stay open, and containe
 
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
-    let named = named_or(&[own], agent, args, own)?;
+    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
     let named_extra: Vec<_> = named.iter().copied().filter(|&address| address != own).collect();
     add_all_or_none(agent, &named_extra, &extra)?;
     if named.contains(&own) {
@@ -71,6 +71,7 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
 fn add_all_or_none(agent: &AgentClient, addresses: &[IpAddr], present: &[IpAddr]) -> Result<(), ClientError> {
     let mut added = Vec::new();
     for &address in addresses {
+        // A request that fails can still have added its address, for example if only the response is late.
         if !present.contains(&address) {
             added.push(address);
         }
@@ -88,7 +89,7 @@ fn add_all_or_none(agent: &AgentClient, addresses: &[IpAddr], present: &[IpAddr]
 pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
     let all = [vec![own], extra].concat();
-    let named = named_or(&all, agent, args, own)?;
+    let named = named_addresses(agent, args, own)?.unwrap_or_else(|| all.clone());
     let (present, absent): (Vec<_>, Vec<_>) = named.into_iter().partition(|address| all.contains(address));
     // An absent address is no error, because scripts for Weave Net repeat the command.
     for address in absent {
@@ -123,29 +124,34 @@ fn has_dns(agent: &AgentClient) -> bool {
     agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some())
 }
 
-/// Returns the addresses on the command line, or `default` if there are none. `net:default` stands for the
-/// node's `own` address.
-fn named_or(
-    default: &[IpAddr],
+/// Returns the addresses on the command line. `None` if it has none. `net:default` stands for the node's `own`
+/// address.
+fn named_addresses(
     agent: &AgentClient,
     args: &ExposeArgs,
     own: IpAddr,
-) -> CommandResult<Vec<IpAddr>> {
+) -> CommandResult<Option<Vec<IpAddr>>> {
     if args.addresses.is_empty() {
-        return Ok(default.to_vec());
+        return Ok(None);
     }
-    let to_address = |choice| if let AddressChoice::Fixed(address) = choice { address } else { own };
-    Ok(address::choices(&args.addresses, agent)?.into_iter().map(to_address).collect())
+    let mut addresses = Vec::new();
+    for choice in address::choices(&args.addresses, agent)? {
+        addresses.push(match choice {
+            AddressChoice::Fixed(address) => address,
+            AddressChoice::Any => own,
+        });
+    }
+    Ok(Some(addresses))
 }
 
 /// One line of `--json`.
 #[derive(Serialize)]
-struct NodeAddress {
+struct JsonLine {
     address: IpAddr,
 }
 
 fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let with_details = addresses.into_iter().map(|address| (address, NodeAddress { address }));
+    let with_details = addresses.into_iter().map(|address| (address, JsonLine { address }));
     address::print(with_details, args.output, terminal)
 }
 

@@ -177,7 +177,7 @@ impl<'a> Admission<'a> {
         let takes_reports = self.report_count < MAX_REPORTS;
 
         let mut files = vec![PollFd::new(stop_pipe, PollFlags::IN)];
-        let ipsec = self.shortcut.as_ref().and_then(Shortcut::ipsec);
+        let ipsec = self.shortcut.as_ref().and_then(Shortcut::ipsec_changes);
         if let Some(ipsec) = ipsec {
             files.push(PollFd::new(ipsec, PollFlags::IN));
         }

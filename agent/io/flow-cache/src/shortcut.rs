@@ -6,6 +6,9 @@
 //!   uplink ── unwrap ─┬─ firewall, IPsec, UDP, VXLAN ───┬─ weave-vx ── repeat ── …
 //!                     └─ lease: removes the same headers ┘
 //! ```
+//! `witness`, `wrapped`, `unwrap` and `repeat` are the BPF programs at these points. A *lease* lets them repeat, for 100 ms,
+//! what the kernel has done with one packet.
+//!
 //! A lease belongs to an *outer flow*: the VXLAN packets to or from one peer that have the same source port. `weave-vx` has few source
 //! ports, so short connections share these leases. Their inner packets take the ordinary way. If the inner flow has a lease, too,
 //! `repeat` and `unwrap` apply both, and the packet passes directly between the pod and the uplink.
@@ -88,15 +91,15 @@ impl Shortcut {
     }
 
     /// Returns what becomes readable when [`Self::suspend`] must be called.
-    pub(crate) fn ipsec(&self) -> Option<&Notifications> {
+    pub(crate) fn ipsec_changes(&self) -> Option<&Notifications> {
         self.ipsec.as_ref().ok().map(|ipsec| &ipsec.changes)
     }
 
     /// Ends the shortcut of all peers, also within their leases, until an uplink passes the checks again.
     pub(crate) fn suspend(&self, programs: &mut Programs) -> Result<()> {
         let suspended = programs.update_node(Node::close_shortcut);
-        if let Some(ipsec) = self.ipsec() {
-            ipsec.discard();
+        if let Some(changes) = self.ipsec_changes() {
+            changes.discard();
         }
         suspended
     }
@@ -122,11 +125,12 @@ impl Shortcut {
             return Ok(());
         }
         ensure!(self.permits.len() < MAX_PEERS, "there are too many busy peers, and some have no shortcut");
+        // Without the device, the report is an old one, and no packet needs a permit.
         let Some(vxlan) = Device::named(VXLAN) else { return Ok(()) };
 
         let uplink = uplink::index_for(devices.netlink(), &vxlan, peer);
         if let Some(uplink) = uplink {
-            self.review(uplink, devices, programs, now);
+            self.update_uplink(uplink, devices, programs, now);
             programs.insert_peer(peer, &PeerEntry::new(uplink))?;
         }
         let expires_at = now + PERMIT_LIFETIME;
@@ -140,7 +144,7 @@ impl Shortcut {
         self.reviews.clear();
         let uplinks: Vec<u32> = self.permits.values().filter_map(|permit| permit.uplink).collect();
         for uplink in uplinks {
-            self.review(uplink, devices, programs, now);
+            self.update_uplink(uplink, devices, programs, now);
         }
 
         for (&peer, permit) in &mut self.permits {
@@ -187,11 +191,12 @@ impl Shortcut {
     }
 
     /// Gives an uplink its programs if it passes the checks, and takes them away otherwise. Does so once per tick.
-    fn review(&mut self, uplink: u32, devices: &mut Devices, programs: &mut Programs, now: Instant) {
+    fn update_uplink(&mut self, uplink: u32, devices: &mut Devices, programs: &mut Programs, now: Instant) {
         if self.reviews.contains_key(&uplink) {
             return;
         }
-        let opened = self.check(uplink, devices, programs).and_then(|device| open(&device, programs, now));
+        let opened =
+            self.suitable_uplink(uplink, devices, programs).and_then(|device| open(&device, programs, now));
         let review = match opened {
             Ok(()) => Review::Open,
             Err(error) => {
@@ -205,7 +210,7 @@ impl Shortcut {
     }
 
     /// Returns the uplink with this index, or an error with the first requirement that is not met.
-    fn check(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Device> {
+    fn suitable_uplink(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Device> {
         const UNREADABLE: &str = "cannot read the IPsec policies";
         let ipsec = self.ipsec.as_ref().map_err(|error| anyhow!("{UNREADABLE}: {error}"))?;
         ensure!(!ipsec.has_policies().context(UNREADABLE)?, "the node has IPsec policies");

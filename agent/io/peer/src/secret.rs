@@ -16,7 +16,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use weave_os::random::random_bytes;
-use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim as without_mark};
+use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 use weave_proto::name::bytes_to_hex;
 use zeroize::Zeroizing;
 
@@ -174,7 +174,7 @@ impl Secrets {
     }
 
     fn contains(&self, secret: &str) -> bool {
-        self.texts.iter().any(|own| without_mark(own) == without_mark(secret))
+        self.texts.iter().any(|own| trim(own) == trim(secret))
     }
 
     /// Returns the secrets in the format of the file.
@@ -200,7 +200,7 @@ impl Secrets {
 
         let mut warnings = Vec::new();
         for (number, text) in (1..).zip(self.texts.iter()) {
-            if let Some(weakness) = Weakness::find(without_mark(text)) {
+            if let Some(weakness) = Weakness::find(trim(text)) {
                 warnings.push(format!(
                     "secret {number} of {origin} {weakness}: a host that can reach this port can guess it; use the \
                      output of `openssl rand -base64 32`"
@@ -235,12 +235,12 @@ impl fmt::Debug for Secrets {
 
 /// Returns whether a line has no secret, because it is empty or begins with `#`.
 fn is_comment(line: &str) -> bool {
-    let line = without_mark(line);
+    let line = trim(line);
     line.is_empty() || line.starts_with('#')
 }
 
 fn has_blanks_after_mark(secret: &str) -> bool {
-    secret.strip_prefix(BOM).unwrap_or(secret) != without_mark(secret)
+    secret.strip_prefix(BOM).unwrap_or(secret) != trim(secret)
 }
 
 /// Returns a new random secret in the format of the file.

@@ -14,6 +14,8 @@ use weave_router::QueryResult;
 use weave_settings::table::FLOW_READERS;
 use weave_state_files::identity::Identity;
 
+const NOT_AUTHENTIC: &str = "its answer is not authentic: a node in between may have changed it";
+
 /// Returns true if the answer can show with whom a node or its containers communicate.
 pub const fn shows_connections(query: &Query) -> bool {
     matches!(
@@ -59,19 +61,22 @@ impl LogAccess {
         query: &Query,
         timeout: Duration,
     ) -> QueryResult {
-        let peer_key = if shows_connections(query) { self.key_of_other_member(peer) } else { None };
-        let Some(peer_key) = peer_key else {
+        if !shows_connections(query) {
+            return event_loop.ask(peer, query, timeout).await;
+        }
+        let Some(peer_key) = self.key_of_other_member(peer) else {
+            // If the other peer has a locked list, it refuses the unsigned query.
             return event_loop.ask(peer, query, timeout).await;
         };
 
         let key = AnswerKey::generate().ok_or_else(|| internal("cannot create a key for the answer"))?;
         let signed = key.sign_query(&self.identity, peer, serde_json::to_string(query).map_err(internal)?);
-        let sealed = event_loop.ask(peer, &Query::Signed(signed.clone()), timeout).await?;
-        key.open(&self.identity, &signed, &peer_key, sealed.trim_matches('"'))
-            .ok_or_else(|| internal("its answer is not authentic: a node in between may have changed it"))
+        let json = event_loop.ask(peer, &Query::Signed(signed.clone()), timeout).await?;
+        let sealed: String = serde_json::from_str(&json).map_err(|_| internal(NOT_AUTHENTIC))?;
+        key.open(&self.identity, &signed, &peer_key, &sealed).ok_or_else(|| internal(NOT_AUTHENTIC))
     }
 
-    /// Returns `None` also if the mesh is not locked.
+    /// Returns the key that must sign the answer. `None` unless `peer` is another member of a locked mesh.
     fn key_of_other_member(&self, peer: PeerName) -> Option<PeerKey> {
         let view = self.members.borrow();
         let list = view.list.as_ref()?;
@@ -85,6 +90,8 @@ impl LogAccess {
     /// never leaves the node.
     pub fn check(&self, from: PeerName, signed: Option<&SignedQuery>) -> Result<(), Failure> {
         let list = self.members.borrow().list.clone();
+        // A mesh without a list trusts all peers with its secret. A node that waits for its first list has no
+        // link on which a query could arrive.
         let Some(list) = list else { return Ok(()) };
         if !list.locked.value || from == self.identity.name() {
             return Ok(());
@@ -112,7 +119,7 @@ impl LogAccess {
     pub fn seal(&self, query: &SignedQuery, answer: String) -> QueryResult {
         let sealed = signed_query::seal(&self.identity, query, answer)
             .ok_or_else(|| Failure::new(FailureCode::Invalid, "the query's key for the answer is invalid"))?;
-        Ok(format!("\"{sealed}\""))
+        serde_json::to_string(&sealed).map_err(internal)
     }
 }
 

@@ -22,7 +22,7 @@ use std::path::Path;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use aws_lc_rs::hmac;
-use weave_os::text::{BOM, trim as without_mark};
+use weave_os::text::{BOM, trim};
 use zeroize::Zeroizing;
 
 use super::{PUBLIC_SECRET, Secrets};
@@ -121,7 +121,7 @@ impl Secrets {
                 continue;
             }
             if text.starts_with(BOM) {
-                texts.push(without_mark(text).to_owned());
+                texts.push(trim(text).to_owned());
             } else {
                 texts.push(format!("{BOM}{text}"));
             }
