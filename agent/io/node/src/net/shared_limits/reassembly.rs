@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn timeouts_count_for_one_minute() {
-        let (mut timeouts, start) = (ReassemblyTimeouts::default(), Instant::now());
+        let mut timeouts = ReassemblyTimeouts::default();
+        let start = Instant::now();
         let readings = [(0, 500), (30, 520), (60, 550), (90, 550), (120, 550)];
         let recent =
             readings.map(|(seconds, count)| timeouts.add(count, start + Duration::from_secs(seconds)));
