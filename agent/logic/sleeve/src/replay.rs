@@ -60,6 +60,7 @@ impl ReplayWindow {
         self.next
     }
 
+    #[inline]
     fn advance_to(&mut self, counter: u64) {
         let newest_word = self.next.saturating_sub(1) / WORD_BITS;
         let new_words = counter / WORD_BITS - newest_word;
