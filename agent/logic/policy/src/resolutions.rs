@@ -43,6 +43,9 @@ pub struct DnsAnswer {
     pub name: DomainName,
     /// The names to which the answer's CNAME records lead from there.
     pub aliases: Vec<DomainName>,
+    /// Whether a CNAME record leads to a name that is missing in `aliases`, because it has characters that a
+    /// [`DomainName`] cannot have.
+    pub has_unusual_alias: bool,
     /// The longest TTL of these CNAME records, in seconds.
     pub alias_ttl: u32,
     /// The addresses, each with its TTL in seconds.

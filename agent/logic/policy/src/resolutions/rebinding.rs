@@ -25,7 +25,7 @@ pub struct PodNetwork {
 
 impl PodNetwork {
     /// Returns whether an answer must not open the address for `name`. The owner of each name in the CNAME
-    /// chain can choose the address.
+    /// chain can choose the address. No name of a pod or a Service has unusual characters.
     pub(super) fn refuses_answer(
         &self,
         answer: &DnsAnswer,
@@ -36,12 +36,15 @@ impl PodNetwork {
         self.refuses(name, address, ipv6)
             || self.refuses(&answer.name, address, ipv6)
             || answer.aliases.iter().any(|alias| self.refuses(alias, address, ipv6))
+            || (answer.has_unusual_alias && self.contains(address, ipv6))
     }
 
     /// Returns whether the name is an outside one, and the address is in the pods' range of either family.
     pub(super) fn refuses(&self, name: &DomainName, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
+        self.contains(address, ipv6) && !name.is_below(&self.domain) && !name.is_below(KUBERNETES_DOMAIN)
+    }
+
+    fn contains(&self, address: IpAddr, ipv6: Option<Ipv6Range>) -> bool {
         self.range.contains(to_ipv4(ipv6, address))
-            && !name.is_below(&self.domain)
-            && !name.is_below(KUBERNETES_DOMAIN)
     }
 }

@@ -66,6 +66,7 @@ fn answer(pod: Ipv4Addr, host: &str, address: IpAddr, ttl: u32) -> DnsAnswer {
         pod: pod.into(),
         name: name(host),
         aliases: Vec::new(),
+        has_unusual_alias: false,
         alias_ttl: 0,
         addresses: vec![(address, ttl)],
     }
@@ -228,6 +229,7 @@ fn only_names_of_the_mesh_open_addresses_of_pods() {
         answer(PODS[0], "not-mesh.example.com", db, 0),
         DnsAnswer { aliases: vec![inside.name.clone()], ..outside.clone() },
         DnsAnswer { aliases: vec![name("example.org")], ..inside.clone() },
+        DnsAnswer { has_unusual_alias: true, ..inside.clone() },
         outside.clone(),
     ] {
         assert_eq!(resolutions.learn(&refused, MIN_TTL, 100), []);

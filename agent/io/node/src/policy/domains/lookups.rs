@@ -70,13 +70,17 @@ impl Lookups {
             return Vec::new();
         };
         let lookups = self.0.entry(pod).or_default();
-        let mut messages = Vec::new();
-        if let TransportSlice::Udp(udp) = &transport {
-            let flow = Flow { resolver, pod_port: udp.destination_port() };
-            messages.extend(lookups.receive_datagram(flow, udp.payload()));
-        } else if let TransportSlice::Tcp(tcp) = &transport {
-            messages = lookups.receive_segment(Flow { resolver, pod_port: tcp.destination_port() }, tcp);
-        }
+        let messages = match &transport {
+            TransportSlice::Udp(udp) => {
+                let flow = Flow { resolver, pod_port: udp.destination_port() };
+                Vec::from_iter(lookups.receive_datagram(flow, udp.payload()))
+            }
+            TransportSlice::Tcp(tcp) => {
+                let flow = Flow { resolver, pod_port: tcp.destination_port() };
+                lookups.receive_segment(flow, tcp)
+            }
+            TransportSlice::Icmpv4(_) | TransportSlice::Icmpv6(_) | TransportSlice::Igmp(_) => Vec::new(),
+        };
         messages.iter().filter_map(|message| answer(pod, message)).collect()
     }
 
@@ -164,17 +168,22 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
 
     let mut owner = &query.name;
     let mut aliases = Vec::new();
+    let mut has_unusual_alias = false;
     let mut alias_ttl = 0;
     for _ in 0..MAX_ALIASES {
         let Some((alias, ttl)) = alias_of(owner, message) else { break };
-        aliases.extend(DomainName::from_labels(alias.iter()));
+        match DomainName::from_labels(alias.iter()) {
+            Some(name) => aliases.push(name),
+            None => has_unusual_alias = true,
+        }
         owner = alias;
         alias_ttl = ttl.max(alias_ttl);
     }
 
     let of_owner = message.answers.iter().filter(|record| record.name == *owner);
     let addresses = of_owner.filter_map(|record| Some((record.data.ip_addr()?, record.ttl))).collect();
-    Some(DnsAnswer { pod, name: DomainName::from_labels(query.name.iter())?, aliases, alias_ttl, addresses })
+    let name = DomainName::from_labels(query.name.iter())?;
+    Some(DnsAnswer { pod, name, aliases, has_unusual_alias, alias_ttl, addresses })
 }
 
 /// Returns the name to which the message's CNAME record for `name` leads, and its TTL.

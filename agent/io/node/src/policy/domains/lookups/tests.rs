@@ -92,6 +92,7 @@ fn only_the_first_answer_to_the_pods_question_counts() {
         pod: POD.into(),
         name: "www.example.com".parse().unwrap(),
         aliases: Vec::new(),
+        has_unusual_alias: false,
         alias_ttl: 0,
         addresses,
     };
@@ -110,6 +111,18 @@ fn failure_and_loop_of_aliases_give_no_address() {
     for answer in [failure, message(7, "www.example.com", circle)] {
         assert!(numbers(after_question().handle_to_pod(&to_pod(&answer))).is_empty());
     }
+}
+
+#[test]
+fn alias_that_no_policy_can_name_is_reported() {
+    let unusual = Name::from_labels([&b"a+b"[..], b"example", b"net"]).unwrap();
+    let records = vec![
+        Record::from_rdata(name("www.example.com"), 30, RData::CNAME(CNAME(unusual.clone()))),
+        Record::from_rdata(unusual, 30, IpAddr::from([192, 0, 2, 1]).into()),
+    ];
+    let answers = after_question().handle_to_pod(&to_pod(&message(7, "www.example.com", records)));
+    assert!(answers[0].has_unusual_alias);
+    assert_eq!(numbers(answers), [1]);
 }
 
 proptest! {
