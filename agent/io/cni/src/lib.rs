@@ -53,6 +53,7 @@ pub mod conflist;
 mod del;
 pub mod descriptions;
 mod device;
+mod directory;
 mod docker_names;
 mod ended_containers;
 pub mod endpoints;

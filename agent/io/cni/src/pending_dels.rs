@@ -13,6 +13,7 @@ use tokio::io::unix::AsyncFd;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PENDING_DELS, PendingDel};
 
 use super::del::DetachRequest;
+use super::directory::complete_files;
 use super::{AddressAllocator, Cni, PortManager};
 
 /// Bytes per read of inotify events. One event has at most 272.
@@ -94,20 +95,11 @@ pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> 
 
 /// Returns the attachments with a pending DEL.
 fn pending_keys(dir: &Path) -> std::io::Result<Vec<AttachmentKey>> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
+    let paths = match complete_files(dir) {
+        Ok(paths) => paths,
         Err(error) if MISSING.contains(&error.kind()) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut paths = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        // The name of a file that is invalid, or is still being written, starts with a dot.
-        if !entry.file_name().as_encoded_bytes().starts_with(b".") {
-            paths.push(entry.path());
-        }
-    }
-    paths.sort();
 
     let mut keys = Vec::new();
     for path in paths {

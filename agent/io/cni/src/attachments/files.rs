@@ -9,6 +9,7 @@ use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PendingDel};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Attachment;
+use crate::directory::complete_files;
 
 /// The place of the files in the data directory. Released versions have written there, so the name must stay.
 const DIRECTORY: &str = "cni/records";
@@ -27,6 +28,8 @@ pub enum FileError {
     Remove { key: AttachmentKey, error: io::Error },
     #[error("cannot list the files of attachments in {}: {error}", dir.display())]
     List { dir: PathBuf, error: io::Error },
+    #[error("cannot read the file of an attachment, {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
 }
 
 impl From<FileError> for CniError {
@@ -48,7 +51,7 @@ impl AttachmentFiles {
         Self { dir: data_dir.join(DIRECTORY), notes: Notes::default() }
     }
 
-    /// Makes the status warn while the directory cannot be read.
+    /// Makes the status warn while the directory, or a file in it, cannot be read.
     pub(crate) fn reporting_to(self, notes: &Notes) -> Self {
         Self { notes: notes.clone(), ..self }
     }
@@ -73,7 +76,8 @@ impl AttachmentFiles {
 
     /// Returns an attachment. `None` if its file is missing or invalid: DEL then searches for the veth pair.
     pub(crate) fn get(&self, key: &AttachmentKey) -> Option<Attachment> {
-        read(&self.path(key)).filter(|attachment| attachment.key == *key)
+        let attachment = read(&self.path(key)).inspect_err(|error| tracing::warn!("{error}")).ok()??;
+        (attachment.key == *key).then_some(attachment)
     }
 
     /// Removes the file of an attachment, if there is one.
@@ -88,37 +92,39 @@ impl AttachmentFiles {
         self.try_list().unwrap_or_default()
     }
 
-    /// Returns all attachments that have a file. Logs a warning for a file that cannot be read, and leaves it
-    /// out. Sets or ends the warning about the directory.
+    /// Returns all attachments that have a readable file. Sets or ends the warning about the others.
     ///
     /// # Errors
     /// Returns an error if the directory exists and cannot be read.
     pub(crate) fn try_list(&self) -> Result<Vec<Attachment>, FileError> {
-        let paths = self.file_paths().map_err(|error| FileError::List { dir: self.dir.clone(), error });
-        let warning = paths.as_ref().err().map(|error| {
-            format!("{error}; containers may lose their labels or their network until that is repaired")
-        });
-        self.notes.set(ProblemKind::UnreadAttachments, warning);
-        Ok(paths?.iter().filter_map(|path| read(path)).collect())
-    }
-
-    fn file_paths(&self) -> io::Result<Vec<PathBuf>> {
-        let entries = match std::fs::read_dir(&self.dir) {
-            Ok(entries) => entries,
+        let paths = match complete_files(&self.dir) {
+            Ok(paths) => paths,
             // The first write creates the directory.
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                let error = FileError::List { dir: self.dir.clone(), error };
+                let warning = format!(
+                    "{error}; containers may lose their labels or their network until that is repaired"
+                );
+                self.notes.set(ProblemKind::UnreadAttachments, Some(warning));
+                return Err(error);
+            }
         };
 
-        let mut paths = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            // The name of a file that is still being written starts with a dot.
-            if !entry.file_name().as_encoded_bytes().starts_with(b".") {
-                paths.push(entry.path());
+        let mut attachments = Vec::new();
+        let mut warning = None;
+        for path in paths {
+            match read(&path) {
+                Ok(attachment) => attachments.extend(attachment),
+                Err(error) => {
+                    warning = Some(format!(
+                        "{error}; restart its container, or remove the file if the container is gone"
+                    ));
+                }
             }
         }
-        Ok(paths)
+        self.notes.set(ProblemKind::UnreadAttachments, warning);
+        Ok(attachments)
     }
 
     fn path(&self, key: &AttachmentKey) -> PathBuf {
@@ -126,14 +132,11 @@ impl AttachmentFiles {
     }
 }
 
-fn read(path: &Path) -> Option<Attachment> {
+/// Reads an attachment. `None` if its file is missing or empty.
+fn read(path: &Path) -> Result<Option<Attachment>, FileError> {
     match std::fs::read(path).and_then(|bytes| parse(&bytes)) {
-        Ok(attachment) => attachment,
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read the file of an attachment");
-            None
-        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map_err(|error| FileError::Read { path: path.to_owned(), error }),
     }
 }
 
@@ -164,6 +167,23 @@ mod tests {
 
         std::fs::remove_file(&files.dir).unwrap();
         assert!(files.try_list().unwrap().is_empty(), "a missing directory is empty");
+        assert!(!notes.has(ProblemKind::UnreadAttachments));
+    }
+
+    #[test]
+    fn damaged_file_is_a_warning_until_it_is_removed() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let notes = Notes::default();
+        let files = AttachmentFiles::new(data_dir.path()).reporting_to(&notes);
+        std::fs::create_dir_all(&files.dir).unwrap();
+        let damaged = files.dir.join("container");
+
+        std::fs::write(&damaged, "{").unwrap();
+        assert!(files.try_list().unwrap().is_empty());
+        assert!(notes.has(ProblemKind::UnreadAttachments));
+
+        std::fs::remove_file(&damaged).unwrap();
+        assert!(files.try_list().unwrap().is_empty());
         assert!(!notes.has(ProblemKind::UnreadAttachments));
     }
 

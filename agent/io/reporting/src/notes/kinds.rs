@@ -181,7 +181,7 @@ kinds! {
     Some("WeaveAddresses") => {
         /// The addresses of containers that have ended cannot be freed.
         EndedContainers: Warning,
-        /// The directory with the files of attachments cannot be read.
+        /// The file of an attachment, or the directory with these files, cannot be read.
         UnreadAttachments: Warning,
     }
     Some("WeaveMigration") => {
