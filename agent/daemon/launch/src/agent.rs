@@ -107,7 +107,7 @@ impl Agent {
                 Ok(Exit::Stop)
             }
             Some(()) = self.rejoin.recv() => Ok(Exit::NewIdentity),
-            ended = self.tasks.next() => match ended {
+            ended = next_exit(&mut self.tasks, &mut self.awaited_tasks) => match ended {
                 Some(ended) => ended.result,
                 None => bail!("a task failed: see the log above"),
             },
@@ -127,18 +127,24 @@ impl Agent {
         let mut stored = Ok(());
         let end = async {
             while self.awaited_tasks > 0
-                && let Some(ended) = self.tasks.next().await
+                && let Some(ended) = next_exit(&mut self.tasks, &mut self.awaited_tasks).await
             {
-                match ended.at_shutdown {
-                    AtShutdown::Abort => continue,
-                    AtShutdown::Wait => {}
-                    AtShutdown::WaitAndCheck => stored = ended.result.map(drop),
+                if ended.at_shutdown == AtShutdown::WaitAndCheck {
+                    stored = ended.result.map(drop);
                 }
-                self.awaited_tasks -= 1;
             }
         };
         // Peers that do not respond in time notice by their own timeout.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, end).await;
         stored
     }
+}
+
+/// Waits until a task ends. If it is an awaited one, there is one fewer to wait for.
+async fn next_exit(tasks: &mut TaskGroup<TaskExit>, awaited_tasks: &mut usize) -> Option<TaskExit> {
+    let ended = tasks.next().await?;
+    if ended.at_shutdown != AtShutdown::Abort {
+        *awaited_tasks -= 1;
+    }
+    Some(ended)
 }
