@@ -46,6 +46,13 @@ pub struct NodeSpec {
     pub options: HostOptions,
 }
 
+impl NodeSpec {
+    /// Returns the addresses of all pods in each family.
+    pub(crate) fn pod_ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
+        std::iter::once(self.mesh_range).chain(self.options.ipv6.map(Cidr::from))
+    }
+}
+
 /// How the kernel reaches a peer's pods.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerSpec {

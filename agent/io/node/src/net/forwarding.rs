@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weave_nftables::IpFamily;
 
-pub(super) use self::findings::ranges;
-use self::findings::{Findings, passed_chains};
+use self::findings::Findings;
+use self::inspection::{foreign_chains, inspect_and_repair};
 use super::forward_probe;
 use super::kernel::Kernel;
 use crate::firewall::advice::Blockage;
@@ -19,6 +19,7 @@ use crate::firewall::foreign::{self, FilterHook, ForeignChain};
 use crate::spec::NodeSpec;
 
 mod findings;
+mod inspection;
 
 /// Least time between two probes after changed rules. A reload of a firewall has dozens of transactions.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,7 +78,7 @@ impl ForeignFirewalls {
 
     fn needs_new_probe(&self, chains: &[ForeignChain], now: Instant) -> bool {
         let is_old = self.probed_at.is_none_or(|time| now >= time + RESULT_LIFETIME);
-        let has_expired = is_old && self.findings.can_become_wrong_unnoticed();
+        let has_expired = is_old && self.findings.may_be_stale();
         self.chains() != chains || self.is_probe_due(now) || has_expired
     }
 
@@ -100,7 +101,7 @@ impl ForeignFirewalls {
 
     /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
-        let Ok(chains) = passed_chains(kernel) else {
+        let Ok(chains) = foreign_chains(kernel) else {
             // Transactions of another program can interrupt the listing. The next check repeats it.
             self.is_outdated = true;
             return;
@@ -113,11 +114,11 @@ impl ForeignFirewalls {
     /// Probes in any case. `None` if it stays unknown what the firewalls do: their chains cannot be listed, or
     /// test packets were lost.
     pub(super) fn snapshot(&mut self, kernel: &mut Kernel, spec: &NodeSpec) -> Option<FirewallSnapshot> {
-        let chains = passed_chains(kernel).ok()?;
+        let chains = foreign_chains(kernel).ok()?;
         self.probe(kernel, spec, chains);
 
         let input_chains = foreign::input_chains(&kernel.netfilter).ok()?;
-        if !self.findings.shows_if_pods_are_separated() {
+        if !self.findings.is_pod_verdict_known() {
             return None;
         }
         let untested = self.findings.untested_blockages(spec);
@@ -130,7 +131,7 @@ impl ForeignFirewalls {
     }
 
     fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
-        let findings = Findings::probe(kernel, spec, chains);
+        let findings = inspect_and_repair(kernel, spec, chains);
         for reason in findings.warnings.iter().filter(|warning| !self.warnings().contains(warning)) {
             tracing::warn!(%reason, "found a conflict with another firewall");
         }

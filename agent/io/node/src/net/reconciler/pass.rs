@@ -1,7 +1,7 @@
 //! A *pass* of the reconciler: makes the kernel match the *spec*, the desired network of the node.
 //!
 //! A pass reads the kernel's state, plans the steps to the desired state, and executes them. It repeats this until
-//! no step is left. Then it checks whether firewalls ([`forwarding`]) or routes ([`overlap`]) of other programs
+//! no step is left. Then it checks whether firewalls ([`forwarding`](crate::net::forwarding)) or routes ([`overlap`]) of other programs
 //! affect pods.
 //!
 //! In a large mesh, nearly all objects belong to peers, and reading them takes long. So while the peers'
@@ -17,13 +17,14 @@ use weave_kernel::KernelError;
 
 use super::Reconciler;
 use super::known::KnownPeerObjects;
+use super::schedule::FinishedPass;
 use crate::net::channels::{BridgeState, publish};
 use crate::net::error::Problem;
 use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
 use crate::net::watch::WatchFilter;
-use crate::net::{desired, forwarding, overlap};
+use crate::net::{desired, overlap};
 use crate::spec::NodeSpec;
 
 /// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
@@ -81,12 +82,12 @@ impl Reconciler {
         if scope == Scope::Complete {
             // Each change of an overlapping route triggers a complete pass.
             self.find_overlapping_routes(&spec);
-            self.schedule.on_complete_pass(Instant::now(), spec.peers.len());
         }
         self.watch_overlapping_routes();
 
         self.health.set_problems(problems);
-        self.schedule.on_pass(Instant::now(), self.health.is_applied());
+        let pass = FinishedPass { scope, peers: spec.peers.len(), is_applied: self.health.is_applied() };
+        self.schedule.on_pass(pass, Instant::now());
         self.publish_health();
         Ok(())
     }
@@ -94,7 +95,7 @@ impl Reconciler {
     /// Updates the warnings about other programs' routes that overlap the range. After an error, the old ones stay.
     fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
         let mut found = Vec::new();
-        for range in forwarding::ranges(spec) {
+        for range in spec.pod_ranges() {
             match overlap::overlapping_routes(spec.options.names, range) {
                 Ok(routes) => found.extend(routes),
                 Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),

@@ -6,16 +6,14 @@
 //! A *complete* pass also reads the objects of all peers, which other passes skip. The *generation* is the number of the last
 //! nftables transaction. A *MAC check* reads the new MAC addresses that the guard has seen pods use.
 //!
-//! The reconciler sleeps until `next_check` or `next_mac_check`. If both are due, it calls, in this order:
-//!
-//! 1. `on_check`;
-//! 2. if it runs a pass: `on_complete_pass` if that was complete, and then `on_pass`;
-//! 3. `on_mac_check`.
+//! The reconciler sleeps until `next_check` or `next_mac_check`.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weave_proto::Backoff;
+
+use crate::net::observe::Scope;
 
 /// Time between two reads of the number of the last nftables transaction.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,6 +36,16 @@ const MAC_INTERVAL: Duration = Duration::from_millis(50);
 const NEW_POD_LIFETIME: Duration = Duration::from_secs(1);
 /// Delays of the next pass after failures.
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
+
+/// What the time of the next pass depends on.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FinishedPass {
+    pub(super) scope: Scope,
+    /// The number of peers in the desired state.
+    pub(super) peers: usize,
+    /// Whether the kernel has the desired state now.
+    pub(super) is_applied: bool,
+}
 
 pub(super) struct Schedule {
     next_generation_check: Instant,
@@ -80,8 +88,7 @@ impl Schedule {
         self.next_mac_check = self.next_mac_check.min(now + MAC_INTERVAL);
     }
 
-    /// Notes that a MAC check starts now, and schedules the next. Without a new pod, that shares the wake-up of the next check,
-    /// whose time `on_check` has set before.
+    /// Notes that a MAC check starts now, and schedules the next. Without a new pod, that shares the wake-up of the next check.
     pub(super) fn on_mac_check(&mut self, now: Instant) {
         let has_new_pod = now < self.new_pod_until;
         self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
@@ -113,19 +120,18 @@ impl Schedule {
         self.next_complete_pass <= now
     }
 
-    /// Notes the end of a complete pass for so many peers.
-    pub(super) fn on_complete_pass(&mut self, now: Instant, peers: usize) {
-        let intervals = u32::try_from(peers / PEERS_PER_INTERVAL + 1).unwrap_or(1);
-        self.next_complete_pass = now + PASS_INTERVAL * intervals;
-    }
-
-    /// Notes the end of any pass, and schedules the next. After a complete pass, `on_complete_pass` must come first. Otherwise
-    /// `next_complete_pass` is still in the past, and the next pass would be due at once.
-    pub(super) fn on_pass(&mut self, now: Instant, is_applied: bool) {
-        if is_applied {
-            self.backoff.reset();
+    /// Notes the end of a pass, and schedules the next.
+    pub(super) fn on_pass(&mut self, pass: FinishedPass, now: Instant) {
+        if pass.scope == Scope::Complete {
+            let intervals = u32::try_from(pass.peers / PEERS_PER_INTERVAL + 1).unwrap_or(u32::MAX);
+            self.next_complete_pass = now + PASS_INTERVAL * intervals;
         }
-        let delay = if is_applied { PASS_INTERVAL } else { self.backoff.next_delay() };
+        let delay = if pass.is_applied {
+            self.backoff.reset();
+            PASS_INTERVAL
+        } else {
+            self.backoff.next_delay()
+        };
         self.next_pass = self.next_complete_pass.min(now + delay);
     }
 }

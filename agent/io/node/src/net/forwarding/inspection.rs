@@ -1,0 +1,130 @@
+//! Sends test packets through other programs' firewalls, and adds or removes the agent's accept rules.
+
+use weave_kernel::KernelError;
+use weave_nftables::IpFamily;
+use weave_proto::Cidr;
+
+use super::findings::Findings;
+use crate::firewall::advice::{self, Blockage, Traffic};
+use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::overridden::overridden_rule;
+use crate::firewall::{Verdict, accept_rules};
+use crate::net::error::NetError;
+use crate::net::forward_probe;
+use crate::net::kernel::Kernel;
+use crate::spec::{ForwardAccept, NodeSpec};
+
+/// Sends test packets through the chains. Adds or removes the accept rules, as the operator has chosen, and
+/// returns what is still dropped.
+pub(super) fn inspect_and_repair(
+    kernel: &mut Kernel,
+    spec: &NodeSpec,
+    chains: Vec<ForeignChain>,
+) -> Findings {
+    let mut findings = Findings { chains, ..Findings::default() };
+    if spec.options.forward_accept == ForwardAccept::Never {
+        findings.warnings.extend(remove_accept_rules(kernel));
+    }
+    for range in spec.pod_ranges() {
+        if let Err(error) = inspect_range(kernel, spec, range, &mut findings) {
+            tracing::debug!(%error, "cannot probe whether packets are forwarded");
+            findings.is_inconclusive = true;
+        }
+    }
+
+    findings.warnings.extend(override_warning(kernel, spec, &findings));
+    findings.warnings.extend(findings.blockages.iter().map(ToString::to_string));
+    findings
+}
+
+/// Tests the packets of one family. If they are dropped, adds accept rules and tests again.
+fn inspect_range(
+    kernel: &mut Kernel,
+    spec: &NodeSpec,
+    range: Cidr,
+    findings: &mut Findings,
+) -> Result<(), NetError> {
+    let family = IpFamily::of(range.first());
+    if !findings.chains.iter().any(|chain| chain.family == family && chain.can_drop()) {
+        return Ok(());
+    }
+
+    let mut verdicts = forward_probe::probe(kernel, spec, family)?;
+    let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
+    // A firewall that drops only packets between pods does so by an explicit rule, which must hold.
+    if verdicts.to_outside == Verdict::Dropped && may_add_rules {
+        let has_added = add_accept_rules(kernel, family, &findings.chains);
+        if has_added {
+            // The new rules have changed the chains. That must not trigger another update.
+            findings.chains = foreign_chains(kernel)?;
+            verdicts = forward_probe::probe(kernel, spec, family)?;
+        }
+    }
+
+    findings.add_verdicts(spec, range, verdicts);
+    Ok(())
+}
+
+/// Removes the accept rules. Returns a warning if that fails.
+fn remove_accept_rules(kernel: &Kernel) -> Option<String> {
+    let mut removed = Vec::new();
+    let result = accept_rules::remove_accepts(&kernel.netfilter, &mut removed);
+    for rule in removed {
+        tracing::info!(%rule, "removed an accept rule from another program's firewall");
+    }
+    let error = result.err()?;
+    Some(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"))
+}
+
+/// Returns a warning if the agent's accept rules override a rule of the operator.
+fn override_warning(kernel: &Kernel, spec: &NodeSpec, findings: &Findings) -> Option<String> {
+    // What the chains could drop without the accept rules.
+    let mut prevented = Vec::new();
+    for range in spec.pod_ranges() {
+        prevented.extend(findings.possible_blockage(spec, range, Traffic::Forwarded));
+    }
+    let rule = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage))?;
+    Some(advice::override_warning(&rule, &prevented))
+}
+
+/// Returns the chains of other programs that forwarded packets and queries to the agent's DNS server pass.
+pub(super) fn foreign_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
+    let mut chains = Vec::new();
+    for &family in IpFamily::enabled(kernel.options.ipv6.is_some()) {
+        chains.extend(foreign::forward_chains(&kernel.netfilter, family)?);
+    }
+    if kernel.options.serves_dns && !kernel.options.is_hidden {
+        chains.extend(foreign::input_chains(&kernel.netfilter)?);
+    }
+    Ok(chains)
+}
+
+/// Returns a rule of the operator that is overridden by the accept rules which prevent the `blockage`.
+fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> {
+    for chain in &blockage.suspects {
+        match accept_rules::list_if_has_accepts(&kernel.netfilter, chain) {
+            Ok(Some(listing)) => {
+                if let Some(rule) = overridden_rule(&listing, blockage.names, blockage.range) {
+                    return Some(rule.to_owned());
+                }
+            }
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "cannot list the rules of iptables"),
+        }
+    }
+    None
+}
+
+/// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added
+/// any.
+fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) -> bool {
+    let added = accept_rules::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
+    let rules = added.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot add accept rules to another program's firewall");
+        Vec::new()
+    });
+    for rule in &rules {
+        tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
+    }
+    !rules.is_empty()
+}
