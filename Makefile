@@ -23,7 +23,6 @@ CARGO_AS_USER := $(AS_USER) cargo
 # ONLY selects tests of both stages by a part of their names. tests/README.md describes the tiers and the stages.
 export ONLY ?=
 export STAGE ?= $(if $(ONLY),both,short)
-$(if $(filter short long both,$(STAGE)),,$(error STAGE must be short, long or both))
 
 # Only long tests run the releases before the last one.
 LAST_RELEASE := 0.4.0
@@ -34,7 +33,7 @@ include tests/prerequisites.mk
 
 # The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
 # CHECK_MIR=1 also searches the compiled crates for calls that rustc translates wrongly.
-BUILD_RELEASE := $(if $(CHECK_MIR),RUSTC_WRAPPER="$(CURDIR)/lint/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
+BUILD_RELEASE := $(if $(filter 1,$(CHECK_MIR)),RUSTC_WRAPPER="$(CURDIR)/lint/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
 .PHONY: help demo test check build image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
         test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
@@ -60,7 +59,7 @@ demo: prerequisites ## start three nodes with six pods, kill an agent, switch of
 	@$(SPLIT_DEBUG)
 	@tests/as-root.sh target/release/demo
 
-test: build ## run the unit tests, and the tests in network namespaces (root)
+test: $(if $(WEAVE_BIN_DIR),prerequisites,build) ## run the unit tests, and the tests in network namespaces (root)
 	@tests/run.sh test
 
 check: prerequisites ## check format and clippy, and run the unit tests of the crates that differ from BASE (default: the last commit)
@@ -129,7 +128,7 @@ last-release: test-programs
 test-unit: prerequisites ## run the first half of `make test`, which needs no release build (root)
 	@PROFILES=default tests/run.sh test
 
-test-netns: build ## run the second half of `make test`: real agents in network namespaces (root)
+test-netns: $(if $(WEAVE_BIN_DIR),prerequisites,build) ## run the second half of `make test`: real agents in network namespaces (root)
 	@PROFILES=netns tests/run.sh test
 
 test-vm: build ## run the tests in virtual machines, on amd64 and arm64; needs `make release-tools` (root)
@@ -187,7 +186,7 @@ push: push-check image ## push the image to REGISTRY=host/path, and write a mani
 	@deploy/push.sh "$$REGISTRY" $(IMAGE) $(PUSHED_MANIFEST)
 
 # Reports a wrong REGISTRY before the build, which takes minutes.
-push-check:
+push-check: prerequisites
 	@deploy/push.sh "$${REGISTRY:-}"
 
 SCRIPTS = .ci/run .ci/checkout deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))

@@ -16,6 +16,7 @@ label='[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?'
 host="(localhost|$label(\.$label)+|($label(\.$label)*|\[[0-9A-Fa-f:]+\]):[0-9]+)"
 [[ $registry =~ ^$host(/[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*)*$ ]] || fail "REGISTRY=$registry is not HOST[:PORT][/PATH]. \
 HOST needs a dot or a port, PATH is in lower case, and there is no scheme or tag: $example"
+[[ ! ${registry%%/*} =~ :([0-9]+)$ ]] || ((10#${BASH_REMATCH[1]} <= 65535)) || fail "REGISTRY=$registry has a port above 65535"
 command -v skopeo > /dev/null || fail "skopeo is missing: install it, for example with \`apt install skopeo\`"
 [ $# -gt 1 ] || exit 0
 

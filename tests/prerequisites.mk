@@ -21,10 +21,10 @@ NEEDS_rpm = $(NEEDS_build) rpmbuild:rpm
 NEEDS_release = $(NEEDS_deb) $(NEEDS_rpm) $(ARM64_TOOLS) git jq:jq
 NEEDS_release-tools = root rust debian
 
-NEEDS_demo = $(NEEDS_build) $(NETWORK) $(if $(filter 1,$(KEEP)),root)
+NEEDS_demo = $(NEEDS_build) $(NETWORK) keep $(if $(filter 1,$(KEEP)),root)
 NEEDS_demo-clean = $(COMPILER) root
 
-NEEDS_test = $(NEEDS_build) $(NETWORK) $(NETWORK_TOOLS) root disk=10 \
+NEEDS_test = $(NEEDS_build) $(NETWORK) $(NETWORK_TOOLS) root selection disk=10 \
              $(addprefix kernel=,tun ipv6 xt_NFQUEUE iptable_filter iptable_nat ip_set br_netfilter sch_ingress sch_tbf)
 NEEDS_test-programs = $(COMPILER)
 NEEDS_test-cargo = $(COMPILER) namespaces disk=7
@@ -33,18 +33,18 @@ NEEDS_k8s-downloads = root debian conda=kubelet
 NEEDS_last-release = $(COMPILER) git:git $(addprefix release=,$(RELEASES))
 NEEDS_test-unit = $(NEEDS_test)
 NEEDS_test-netns = $(NEEDS_test)
-NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 $(addprefix release=,$(RELEASES))
-NEEDS_k8s-test = $(NEEDS_test-system) conda=kubelet
+NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=2 $(addprefix release=,$(RELEASES))
+NEEDS_k8s-test = $(NEEDS_test-system) conda=kubelet cache=3
 NEEDS_k8s-ci = $(NEEDS_k8s-test)
-NEEDS_k8s = $(NEEDS_test) $(SYSTEM_TOOLS) debian conda=kubelet
+NEEDS_k8s = $(NEEDS_test) $(SYSTEM_TOOLS) debian conda=kubelet cache=2 keep
 NEEDS_test-install = $(NEEDS_test) $(CNI_PLUGINS_PACKAGE) git
-NEEDS_test-image = rust root $(NETWORK) debian mmdebstrap:mmdebstrap dpkg-scanpackages:dpkg-dev disk=22
+NEEDS_test-image = rust root $(NETWORK) debian mmdebstrap:mmdebstrap dpkg-scanpackages:dpkg-dev disk=22 cache=3
 NEEDS_test-long = $(NEEDS_k8s-test) $(NEEDS_test-install) $(NEEDS_test-image) conda=kubeadm $(addprefix release=,$(OLDER_RELEASES))
 NEEDS_test-vm = $(NEEDS_test) $(SYSTEM_TOOLS) $(ARM64_TOOLS) debian
 NEEDS_test-arm64 = $(COMPILER) $(ARM64_TOOLS) qemu-aarch64:qemu-user
 NEEDS_test-all = $(NEEDS_lint) $(NEEDS_test-long) $(NEEDS_test-vm)
 
-NEEDS_check = $(COMPILER) cargo=fmt cargo=clippy git git:git disk=7
+NEEDS_check = $(COMPILER) cargo=fmt cargo=clippy git git:git base disk=7
 # Another version of clang would make other objects.
 NEEDS_bpf = clang-14:clang-14
 NEEDS_lint = $(NEEDS_check) $(NEEDS_bpf) shellcheck:shellcheck conda=actionlint
@@ -60,10 +60,12 @@ NEEDS_bench-tools = root debian busybox:busybox-static
 NEEDS_bench-instructions = $(COMPILER) valgrind:valgrind
 
 GOALS := $(MAKECMDGOALS)
+# The advice to use sudo repeats the variables of the command line.
+VARIABLES := $(if $(filter file,$(origin GOALS)),$(MAKEOVERRIDES))
 
 .PHONY: prerequisites
 prerequisites:
 ifneq ($(filter rpm,$(GOALS)),)
 	@command -v rpmbuild >/dev/null && command -v cc >/dev/null || ! command -v dnf >/dev/null || dnf install -y gcc rpm-build
 endif
-	@GOALS='$(GOALS)$(if $(filter 1,$(KEEP)), KEEP=1)' tests/prerequisites.sh $(sort $(foreach goal,$(GOALS),$(NEEDS_$(goal))))
+	@GOALS='$(subst ','\'',$(strip $(GOALS) $(VARIABLES)))' tests/prerequisites.sh $(sort $(foreach goal,$(GOALS),$(NEEDS_$(goal))))

@@ -2,20 +2,24 @@
 # Checks what a target of the Makefile needs, before anything is compiled, and names all that is missing. As root on a system with
 # apt, it installs missing packages, unless another prerequisite is missing too.
 #
-# usage: [GOALS=TARGETS-OF-MAKE] prerequisites.sh NEED...
+# usage: [GOALS=ARGUMENTS-OF-MAKE] prerequisites.sh NEED...
 #
 #   PROGRAM:PACKAGE   a program or file, and the Debian package that has it
 #   rust              the version of Cargo.toml or a newer one, and a writable `target`
 #   cargo=COMMAND     a component of Rust: clippy or fmt
 #   rust-target=CPU   Rust's standard library for another architecture
 #   disk=GIB          space for `target`, including what it already uses
+#   cache=GIB         space for downloads, likewise
 #   root              root, and with `namespaces` its right to create them
 #   namespaces        the right to create network namespaces, if need be inside a user namespace
 #   kernel=FEATURE    an entry of KERNEL_TESTS
-#   git               a clone, and not just its files
+#   git               a clone that git accepts, and not just its files
+#   base              a commit in BASE, if that is set
 #   release=VERSION   the commit of a release, unless its binaries are built already
 #   debian            a Debian mirror in apt's configuration, and its keys
 #   conda=PROGRAM     micromamba, unless the program is there already
+#   selection         usable values of STAGE, ONLY and WEAVE_BIN_DIR
+#   keep              a usable value of KEEP
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export PATH=$PATH:/usr/sbin:/sbin LC_ALL=C
@@ -47,6 +51,9 @@ missing_programs=()
 missing_packages=()
 kernel_features=()
 disk_gib=0
+cache_gib=0
+has_rust=false
+rust_components=()
 needs_root=false
 needs_namespaces=false
 has_namespaces=false
@@ -59,20 +66,43 @@ check_program() {
 }
 
 check_rust() {
-    local needed found foreign
+    local needed found tool
     needed=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-    if ! found=$(tests/as-user.sh cargo --version 2> /dev/null | cut -d' ' -f2); then
-        problems+=("Rust $needed or newer: install it from https://rustup.rs")
-    elif ! printf '%s\n' "$needed" "$found" | sort --version-sort --check=quiet; then
-        problems+=("Rust $needed or newer, and not $found: run \`rustup update\`, or install it from https://rustup.rs")
+    for tool in cargo "${RUSTC:-rustc}"; do
+        if ! found=$(tests/as-user.sh "$tool" --version 2> /dev/null | cut -d' ' -f2); then
+            problems+=("Rust $needed or newer: install it from https://rustup.rs")
+            return 0
+        elif ! printf '%s\n' "$needed" "$found" | sort --version-sort --check=quiet; then
+            problems+=("$tool $needed or newer, and not $found: run \`rustup update\`, or install Rust from https://rustup.rs")
+            return 0
+        fi
+    done
+    has_rust=true
+}
+
+# The Makefile looks for the binaries in `target/release`. If cargo wrote them elsewhere, it would run old ones.
+check_target_directory() {
+    local error foreign actual
+    if ! error=$(tests/as-user.sh mkdir -p target 2>&1); then
+        problems+=("a writable directory $PWD/target ($error)")
     fi
     foreign=$(tests/as-user.sh find target/ -maxdepth 2 ! -writable -print -quit 2> /dev/null || true)
     if [ -n "$foreign" ]; then
         problems+=("the right to write $foreign: run \`sudo chown -R $(tests/as-user.sh id -un) target\`")
     fi
-    if [ -n "${CARGO_TARGET_DIR:-}" ] && [ "$(realpath -m "$CARGO_TARGET_DIR")" != "$(realpath -m target)" ]; then
-        problems+=("cargo's results in \`target\`: unset CARGO_TARGET_DIR, or make \`target\` a link to that directory")
+    # If this fails, the build fails at once, too, and says why.
+    actual=$(tests/as-user.sh cargo metadata --no-deps --offline --format-version 1 2> /dev/null |
+        sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p') || true
+    if [ -n "$actual" ] && [ "$(realpath -m "$actual")" != "$(realpath -m target)" ]; then
+        problems+=("\`target\` as cargo's output directory, and not $actual: run \`export CARGO_TARGET_DIR=target\`, or make \`target\` a link to it")
     fi
+    if [ -n "${CARGO_BUILD_TARGET:-}" ]; then
+        problems+=("cargo's default target platform: unset CARGO_BUILD_TARGET")
+    fi
+}
+
+check_rust_component() {
+    tests/as-user.sh cargo "$1" --version &> /dev/null || problems+=("cargo $1: run \`rustup component add ${1/fmt/rustfmt}\`")
 }
 
 check_rust_target() {
@@ -81,18 +111,52 @@ check_rust_target() {
     fi
 }
 
+# Usage: check_disk DIRECTORY GIB [ENTRY...]. What the entries already use counts as a part of the needed space.
 check_disk() {
-    local place=. free_mib needed_mib=$((disk_gib * 1024))
-    [ ! -d target ] || place=target/
-    free_mib=$(df -Pm "$place" | awk 'NR == 2 { print $4 }')
-    if ((free_mib < needed_mib)) && [ -d target ]; then
-        needed_mib=$((needed_mib - $(du -sm target/ | cut -f1)))
-        # Even a complete `target` grows with the next build.
-        needed_mib=$((needed_mib > 500 ? needed_mib : 500))
-    fi
+    local directory=$1 needed_mib=$(($2 * 1024)) place=$1 free_mib used_mib
+    while [ ! -d "$place" ]; do place=$(dirname "$place"); done
+    free_mib=$(df -Pm "$place/" | awk 'NR == 2 { print $4 }')
+    ((free_mib < needed_mib)) || return 0
+
+    used_mib=$(du -scm "${@:3}" 2> /dev/null | awk 'END { print $1 }') || true
+    needed_mib=$((needed_mib - used_mib))
+    # Even a complete directory grows with the next run.
+    needed_mib=$((needed_mib > 500 ? needed_mib : 500))
     if ((free_mib < needed_mib)); then
-        problems+=("$needed_mib MiB of disk space for $PWD/target: only $free_mib MiB are free")
+        problems+=("$needed_mib MiB of disk space for $directory: only $free_mib MiB are free")
     fi
+}
+
+check_git() {
+    local error
+    if [ ! -e .git ]; then
+        problems+=("a git clone instead of a tarball")
+    elif command -v git > /dev/null && ! error=$(tests/as-user.sh git rev-parse HEAD 2>&1); then
+        problems+=("a clone that git accepts (${error%%$'\n'*}): \`git status\` says more")
+    fi
+}
+
+check_base() {
+    if [ -n "${BASE:-}" ] && ! tests/as-user.sh git cat-file -e "$BASE^{commit}" 2> /dev/null; then
+        problems+=("a commit in BASE, and not '$BASE'")
+    fi
+}
+
+check_selection() {
+    local parts part
+    if [[ ! ${STAGE:-short} =~ ^(short|long|both)$ ]]; then
+        problems+=("short, long or both in STAGE, and not '$STAGE'")
+    fi
+    if [ -n "${WEAVE_BIN_DIR:-}" ] && [[ $WEAVE_BIN_DIR != /* || ! -x $WEAVE_BIN_DIR/weave || ! -x $WEAVE_BIN_DIR/weave-net ]]; then
+        problems+=("the absolute path of a directory with weave and weave-net in WEAVE_BIN_DIR, and not '$WEAVE_BIN_DIR'")
+    fi
+    # Only the compiled tests know their names. But each part of a name is a word of the sources, so this finds typing errors.
+    IFS=' :' read -ra parts <<< "${ONLY:-}"
+    for part in "${parts[@]}"; do
+        if ! grep -rqF --include='*.rs' --exclude-dir=target -e "$part" .; then
+            problems+=("parts of the names of tests in ONLY, and not '$part'")
+        fi
+    done
 }
 
 check_rights() {
@@ -141,9 +205,9 @@ check_conda() {
 }
 
 install_packages() {
-    local names="these programs: ${missing_programs[*]}"
+    local names="${missing_programs[*]}"
     if ! command -v apt-get > /dev/null; then
-        problems+=("$names. Debian has them in: ${missing_packages[*]}")
+        problems+=("$names. Debian's packages are: ${missing_packages[*]}")
     elif [ "$EUID" != 0 ] || ((${#problems[@]} > 0)); then
         problems+=("$names. \`$WITH_SUDO\` installs them, and so does \`sudo apt install ${missing_packages[*]}\`")
     else
@@ -175,21 +239,30 @@ for need in "$@"; do
     case $need in
         *:*) check_program "${need%%:*}" "${need##*:}" ;;
         rust) check_rust ;;
-        cargo=*) tests/as-user.sh cargo "$value" --version &> /dev/null ||
-            problems+=("cargo $value: run \`rustup component add clippy rustfmt\`") ;;
+        cargo=*) rust_components+=("$value") ;;
         rust-target=*) check_rust_target "$value-unknown-linux-gnu" ;;
         disk=*) disk_gib=$((value > disk_gib ? value : disk_gib)) ;;
+        cache=*) cache_gib=$((value > cache_gib ? value : cache_gib)) ;;
         root) needs_root=true ;;
         namespaces) needs_namespaces=true ;;
         kernel=*) kernel_features+=("$value") ;;
-        git) [ -e .git ] || problems+=("a git clone instead of a tarball") ;;
+        git) check_git ;;
+        base) check_base ;;
+        selection) check_selection ;;
+        keep) [[ ${KEEP:-0} == [01] ]] || problems+=("1 or 0 in KEEP, and not '$KEEP'") ;;
         release=*) check_release "$value" ;;
         debian) check_debian ;;
         conda=*) check_conda "$value" ;;
         *) fail "unknown prerequisite: $need" ;;
     esac
 done
-check_disk
+if $has_rust; then
+    check_target_directory
+    for component in "${rust_components[@]}"; do check_rust_component "$component"; done
+fi
+check_disk "$PWD/target" "$disk_gib" target/
+check_disk "$CACHE" "$cache_gib" "$CACHE"/weave-*
+[ -w "${TMPDIR:-/tmp}" ] || problems+=("a writable directory for temporary files, and not ${TMPDIR:-/tmp}: set TMPDIR")
 check_rights
 if ((${#missing_packages[@]} > 0)); then
     install_packages

@@ -65,3 +65,27 @@ fn all_missing_prerequisites_are_named_and_nothing_is_installed() {
         assert!(errors.contains(text), "{text} is not in: {errors}");
     }
 }
+
+#[test]
+fn wrong_values_are_named_before_anything_is_compiled() {
+    // The typing error is built from two parts, because the script also searches this file.
+    let script = "STAGE='short x' ONLY=\"guard::gau$0\" WEAVE_BIN_DIR=/missing KEEP=yes BASE=no-commit SUDO_UID=0 \\
+        tests/prerequisites.sh selection keep base";
+    let output = bash(script, "rd_xq");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{output:?}");
+    for text in ["not 'short x'", "rd_xq'", "not '/missing'", "not 'yes'", "not 'no-commit'"] {
+        assert!(errors.contains(text), "{text} is not in: {errors}");
+    }
+    assert!(!errors.contains("'guard'"), "{errors}");
+}
+
+#[test]
+fn other_output_directory_of_cargo_is_refused() {
+    // Under sudo, cargo may not be on the PATH.
+    let script =
+        "PATH=$(dirname \"$0\"):$PATH SUDO_UID=0 CARGO_TARGET_DIR=/elsewhere tests/prerequisites.sh rust";
+    let output = bash(script, env!("CARGO"));
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains("and not /elsewhere"), "{output:?}");
+}

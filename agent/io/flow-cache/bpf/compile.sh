@@ -15,7 +15,11 @@ for source in *.c; do
     object=${source%.c}.o
     if [ "${1:-}" != --check ]; then
         compile "$source" > "$object"
-    elif ! compile "$source" | cmp -s - "$object"; then
+        continue
+    fi
+    # An error of the compiler ends the script here.
+    fresh=$(compile "$source" | sha256sum)
+    if [ "$fresh" != "$(sha256sum < "$object")" ]; then
         echo "$object does not come from $source: run make bpf" >&2
         exit 1
     fi

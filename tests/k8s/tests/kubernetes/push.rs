@@ -15,7 +15,7 @@ use weave_netns::{Lab, command, run_in_lab};
 /// Returns the command `make push`. It uses the image that exists.
 fn make_push(operator: &Userland, registry: &str, manifest: &Path) -> Result<Command> {
     let mut make = operator.command("make")?;
-    make.arg("-C").arg(in_repository(".")).args(["--assume-old=image", "push"]);
+    make.arg("-C").arg(in_repository(".")).args(["--assume-old=image", "--assume-old=prerequisites", "push"]);
     make.args([format!("REGISTRY={registry}"), format!("PUSHED_MANIFEST={}", manifest.display())]);
     Ok(make)
 }
@@ -100,6 +100,7 @@ fn failed_push_names_the_cause_and_keeps_the_manifest() {
             (&format!("{closed}/Team"), invalid),
             (&format!("{closed}/team:1"), invalid),
             (&format!("{closed}/my team"), invalid),
+            ("localhost:99999", "port above 65535"),
             (&closed, "cannot push to"),
             (&format!("{closed}/team/"), "connection refused"),
         ] {
