@@ -17,6 +17,7 @@ use weave_status::render;
 use super::backend::Backend;
 use super::client::{AgentClient, ClientError};
 use super::cni_files::CniDirs;
+use super::data_dir;
 use super::error::{CommandError, CommandResult, Exit};
 use super::terminal::{JsonArgs, Terminal};
 
@@ -82,10 +83,12 @@ pub(super) fn run(
     let state = agent_state(agent)?;
     let status = state.status();
 
-    // A running agent knows its range and its port better than the options do.
+    // A running agent knows its range, its port and its directory better than the options do.
     let ipam = status.and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
     let control_port = status.map_or_else(|| names.in_place_of(port), |status| status.router.port);
+    let agents_dir = status.and_then(|_| data_dir::differing_from(agent, &data_dir));
+    let data_dir = agents_dir.unwrap_or(data_dir);
     let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
     let clocks = status.map(|status| read_clocks(agent, status)).unwrap_or_default();
     let root = PathBuf::from("/");

@@ -16,6 +16,7 @@ mod client;
 mod cni_files;
 mod completion;
 mod container;
+mod data_dir;
 mod destination;
 mod dns;
 mod docker;

@@ -66,8 +66,15 @@ fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     items.extend(reset_host_dns(paths));
     let failure = paths.run_dir.join(crate::last_failure::FILE);
     items.push(ResetItem::remove_file(&failure));
-    for file in weave_store::files(&paths.data_dir) {
-        items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
+    match weave_store::files(&paths.data_dir) {
+        Ok(files) => {
+            for file in files {
+                items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
+            }
+        }
+        Err(error) => {
+            items.push(ResetItem::of_file(format!("stores in {}", paths.data_dir.display()), Err(error)))
+        }
     }
     for path in data_dir::own_entries(&paths.data_dir) {
         let (what, removed) = if path.is_dir() {

@@ -24,6 +24,7 @@ use self::departure::{Departure, end_agent, removal_advice};
 use super::backend::{Backend, LeftoverAction, ResetItem, ResetOutcome, ResetPaths};
 use super::client::AgentClient;
 use super::cni_files::{self, CniDirs};
+use super::data_dir;
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
 use super::members::{Details, Outcome, RemovedObjects, report};
@@ -133,8 +134,15 @@ fn depart(agent: &AgentClient, args: &ResetArgs, run_dir: &Path) -> CommandResul
     Ok(name.map(|name| Departure { text: removal_advice(name, is_locked), is_late: false }))
 }
 
-/// Refuses a reset that would break Weave Net, or take the admin key from other nodes.
+/// Refuses a reset that would miss the agent's state, break Weave Net, or take the admin key from other nodes.
 fn ensure_removable(agent: &AgentClient, args: &ResetArgs, paths: &ResetPaths) -> CommandResult {
+    if let Some(agents_dir) = data_dir::differing_from(agent, &args.data_dir) {
+        let agents_dir = agents_dir.display();
+        let given = args.data_dir.display();
+        return Err(CommandError::failed(format!(
+            "the agent keeps its state in {agents_dir}, not in {given}: give its directory with --data-dir. Nothing was removed"
+        )));
+    }
     // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
     if !paths.names.are_second() {
         weave_net::ensure_stopped(&args.data_dir)?;

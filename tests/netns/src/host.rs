@@ -439,7 +439,8 @@ impl Host {
         self.folder.join("netavark")
     }
 
-    fn netavark_flag(&self) -> String {
+    /// Returns the option that keeps `weave reset` away from the netavark plugins of the machine.
+    pub fn netavark_flag(&self) -> String {
         format!("--netavark-dir={}", self.netavark_dir().display())
     }
 

@@ -7,7 +7,7 @@ use weave_flow_log::{Flow, FlowReport};
 use weave_os::time::unix_time;
 use weave_policy::ClusterState;
 use weave_policy_advice::{Cluster, Denial, FlowName, Outcome, Replay, Trial};
-use weave_proto::local::control::PodSelection;
+use weave_proto::local::control::{FailureCode, PodSelection};
 use weave_proto::peer::flows::FlowFilter;
 use weave_settings::values::Since;
 use weave_status::render::Table;
@@ -137,7 +137,7 @@ fn request_cluster(agent: &AgentClient, pods: PodSelection) -> Result<Cluster, C
 fn has_multicast(agent: &AgentClient) -> Result<bool, ClientError> {
     match agent.groups() {
         Ok(_) => Ok(true),
-        Err(ClientError::Refused(_)) => Ok(false),
+        Err(ClientError::Refused(failure)) if failure.code == FailureCode::Refused => Ok(false),
         Err(error) => Err(error),
     }
 }

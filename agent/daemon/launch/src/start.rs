@@ -35,7 +35,7 @@ pub(crate) async fn start(
     locked::finish_restore(data_dir, &machine)?;
 
     // A refused first start creates no store, for example in the directory of a running Weave Net.
-    if weave_store::files(data_dir).is_empty()
+    if weave_store::files(data_dir).is_ok_and(|files| files.is_empty())
         && let Ok(empty) = Store::preview(data_dir, &machine)
     {
         StartPlan::new(own.clone(), &empty, None)?;

@@ -190,7 +190,7 @@ impl Backup {
     /// another machine, so the archives count, too.
     fn from_data_dir(key: &Identity, data_dir: &Path) -> io::Result<Self> {
         let mut last_error = None;
-        for path in file::files(data_dir) {
+        for path in file::files(data_dir)? {
             let state = match NodeState::from_store(&path) {
                 Ok(state) => state,
                 Err(error) => {

@@ -109,24 +109,33 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, StoreError> {
     }
 }
 
-/// Returns whether another process has the store open.
+/// Returns whether another process has the store open. Creates nothing.
+///
+/// It tries a shared lock for a moment, so two callers do not take each other for an agent. A directory that
+/// cannot be locked counts as unused: opening the store then reports the reason.
 pub fn is_in_use(data_dir: &Path) -> bool {
-    matches!(lock(data_dir), Err(StoreError::InUse { .. }))
+    File::open(data_dir).is_ok_and(|dir| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// Returns all files of stores in `data_dir`, for `weave reset`: the one in use, archived ones and incomplete
-/// ones. Returns none if the directory is missing or unreadable. [`lock`] reports the latter when an agent
-/// starts.
-pub fn files(data_dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(data_dir) else { return Vec::new() };
+/// Returns all files of stores in `data_dir`: the one in use, archived ones and incomplete ones.
+///
+/// # Errors
+/// Returns an error if the directory exists and cannot be read.
+pub fn files(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match std::fs::read_dir(data_dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
     let mut files = Vec::new();
-    for entry in entries.flatten() {
+    for entry in entries {
+        let entry = entry?;
         if entry.file_name().to_str().is_some_and(is_store_name) {
             files.push(entry.path());
         }
     }
     files.sort();
-    files
+    Ok(files)
 }
 
 fn is_store_name(name: &str) -> bool {
@@ -166,15 +175,15 @@ pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
 /// The result of [`open`].
 pub(super) enum Opened {
     Writable(Database),
-    /// The file can only be read, for this reason. An error of the disk can make the file system read-only.
-    ReadOnly(io::Error),
+    /// The file cannot be opened for writing, for this reason. Its disk may be full, faulty or read-only.
+    Unwritable(io::Error),
 }
 
 /// Opens the file at `path` for writing.
 pub(super) fn open(path: &Path) -> Result<Opened, StoreError> {
     match builder().open(path) {
         Ok(database) => Ok(Opened::Writable(database)),
-        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Opened::ReadOnly(error)),
+        Err(DatabaseError::Storage(StorageError::Io(error))) => Ok(Opened::Unwritable(error)),
         Err(DatabaseError::DatabaseAlreadyOpen) => Err(StoreError::InUse { path: path.to_owned() }),
         Err(error) => Err(StoreError::damaged(path, error)),
     }
@@ -231,7 +240,7 @@ fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, StoreError> {
     let copy = InMemoryBackend::new();
     copy.set_len(bytes.len() as u64)
         .and_then(|()| copy.write(0, &bytes))
-        .map_err(|error| StoreError::damaged(path, error))?;
+        .map_err(|error| StoreError::unusable(path, error))?;
     Ok(copy)
 }
 

@@ -145,9 +145,14 @@ impl Store {
     pub fn mesh_member(data_dir: &Path) -> Option<weave_proto::PeerName> {
         let found = Self::peek(data_dir)?;
         let name = found.identity?.name().ok()?;
-        let has_ring = found.ipam.state.as_ref()?.founded().is_some();
+        let has_ring = found.ipam.state.as_ref()?.universe_state().is_some();
         let is_member = has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none();
         if is_member { Some(name) } else { None }
+    }
+
+    /// Returns whether the directory has a store, readable or not.
+    pub fn exists(data_dir: &Path) -> bool {
+        data_dir.join(FILE_NAME).exists()
     }
 
     /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or
@@ -175,7 +180,7 @@ impl Store {
         migrations::check_schema(&copy, &path)?;
         let writer = match file::open(&path)? {
             file::Opened::Writable(database) => Writer::new(database),
-            file::Opened::ReadOnly(error) => Writer::read_only(copy, error),
+            file::Opened::Unwritable(error) => Writer::read_only(copy, error),
         };
         Ok(Self { presence: Presence::new(&path)?, writer: Mutex::new(writer), lock })
     }

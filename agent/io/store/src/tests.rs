@@ -222,7 +222,7 @@ fn store_from_another_machine_is_archived_and_replaced() {
     assert_eq!((new.ipam.allocations, new.peers, new.targets), (vec![], vec![], None));
     drop(store);
 
-    let mut archived = files(dir.path());
+    let mut archived = files(dir.path()).unwrap();
     archived.retain(|path| path.file_name().unwrap() != FILE_NAME);
     assert_eq!(archived.len(), 1, "{archived:?}");
     std::fs::rename(&archived[0], dir.path().join(FILE_NAME)).unwrap();
@@ -238,7 +238,7 @@ fn removed_peer_starts_with_a_new_identity_and_the_old_ring() {
     let removals = [(old.identity.name(), Removal::Decided(decision))].into();
     store
         .commit(vec![StoreOp::Ipam(weave_ipam::StoreOp::PutState(Box::new(IpamState {
-            universe: "10.32.0.0/12".parse().unwrap(),
+            range: "10.32.0.0/12".parse().unwrap(),
             phase: IpamPhase::Founded(Box::new(UniverseState {
                 founding: Founding { founders: [PeerName::from_bits([2, 0, 0, 0, 0, 7])].into(), nonce: 1 },
                 donations: Vec::new(),
@@ -400,7 +400,7 @@ fn assert_loaded(loaded: &Loaded) {
 }
 
 fn state() -> IpamState {
-    IpamState { universe: "10.32.0.0/12".parse().unwrap(), phase: IpamPhase::Electing(BTreeMap::new()) }
+    IpamState { range: "10.32.0.0/12".parse().unwrap(), phase: IpamPhase::Electing(BTreeMap::new()) }
 }
 
 fn address(last: u8) -> IpAddr {

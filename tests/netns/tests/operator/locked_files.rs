@@ -26,6 +26,25 @@ fn ensure_start_fails(host: &Host, options: &AgentOptions, reason: &str) -> Resu
 
 #[test]
 #[ignore = "needs root: make test"]
+fn reset_and_doctor_notice_that_the_agent_has_another_data_directory() {
+    run_in_lab(|lab| {
+        let [first, _second] = lab.locked_mesh(["first", "second"], &[])?;
+        let [_, bin, conf] = first.folder_flags();
+        let other = format!("--data-dir={}", first.folder().join("other").display());
+        let agents_dir = first.data_dir().display().to_string();
+
+        first
+            .ensure_fails(&["reset", "--force", &other, &bin, &conf, &first.netavark_flag()], &agents_dir)?;
+        wait_status(&first, "No problems")?;
+
+        let findings = first.try_weave(&["doctor", &other, &bin, &conf])?.output();
+        ensure!(findings.contains(&format!("state in {agents_dir}\n")), "{findings}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn admin_key_is_on_one_node_and_in_no_report() {
     run_in_lab(|lab| {
         let [first, second] = lab.locked_mesh(["first", "second"], &[])?;
