@@ -56,6 +56,9 @@ pub fn address_at(position: u128, like: IpAddr) -> IpAddr {
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl Cidr {
+    /// The pod CIDR if neither the operator nor a cluster names one.
+    pub const DEFAULT_POD_CIDR: Self = Self { first: IpAddr::V4(Ipv4Addr::new(10, 32, 0, 0)), prefix: 12 };
+
     /// Returns the block `first/prefix`.
     ///
     /// # Errors

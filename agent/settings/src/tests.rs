@@ -21,6 +21,7 @@ fn parse(args: &[&str]) -> Result<Settings, String> {
 #[test]
 fn default_settings_are_those_of_weave_net() {
     let settings = parse(&[]).unwrap();
+    assert_eq!(settings.network.range, Cidr::DEFAULT_POD_CIDR);
     assert_eq!(settings.mesh.port.get(), 6783);
     assert_eq!(settings.mesh.conn_limit, ConnLimit(NonZeroU32::new(200)));
     assert_eq!(settings.network.range.to_string(), "10.32.0.0/12");

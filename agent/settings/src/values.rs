@@ -29,6 +29,7 @@ pub use self::list::{List, ListOf, list_items};
 pub use self::name::{Url, did_you_mean, plain_name};
 pub use self::port::PortArg;
 pub(crate) use self::port::parse_port_of;
+pub use self::setting::check_pod_cidr;
 pub(crate) use self::setting::{OptionForm, SettingValue, normalise};
 pub use self::time::{Since, TimeError, parse_seconds, parse_seconds_in};
 

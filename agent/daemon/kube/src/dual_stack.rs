@@ -35,6 +35,6 @@ fn warning(nodes: &Nodes) -> Option<String> {
         if has_ipv4 { "the value off ends this warning, too" } else { "also set WEAVE_IPV6_ONLY=true" };
     Some(format!(
         "the cluster has a pod CIDR for IPv6, but pods get no IPv6 address: {}; {addition}",
-        IPV6_PREFIX.advice(prefix, false)
+        IPV6_PREFIX.advice_for_this_node(prefix)
     ))
 }

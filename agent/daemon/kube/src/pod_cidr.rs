@@ -54,12 +54,12 @@ pub(super) struct StatedCidr {
 pub(super) enum PodCidrError {
     #[error(
         "the cluster names two pod CIDRs: {} has {}, but {other_source} has {other_cidr}. To use the first, {}",
-        .first.source, .first.cidr, RANGE.advice(&.first.cidr.to_string(), false)
+        .first.source, .first.cidr, RANGE.advice_for_this_node(&.first.cidr.to_string())
     )]
     Disagreement { first: StatedCidr, other_source: String, other_cidr: Cidr },
     #[error(
         "cannot use the cluster's pod CIDR {cidr}: {reason}. To choose one, {}",
-        RANGE.advice("CIDR", false)
+        RANGE.advice_for_this_node("CIDR")
     )]
     Unusable { cidr: Cidr, reason: UnusableReason },
 }

@@ -66,7 +66,7 @@ fn overlap(range: Cidr, api_server: Option<&Service>, cidrs: &[ServiceCIDR]) -> 
     let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
     let remedy = format!(
         "choose one outside of the API server's --service-cluster-ip-range, and {}",
-        setting.advice("CIDR", false)
+        setting.advice_for_this_node("CIDR")
     );
 
     let texts = cidrs.iter().filter_map(|found| found.spec.as_ref()?.cidrs.as_ref()).flatten();

@@ -45,7 +45,7 @@ impl StartPlan {
     pub(crate) fn new(mut own: Invocation, loaded: &Loaded, restart: Option<Restart>) -> Result<Self> {
         let leaves_range_to_cluster = own.leaves_range_to_cluster();
         if leaves_range_to_cluster && let Some(state) = &loaded.ipam.state {
-            own.use_cluster_range(state.universe);
+            own.use_cluster_range(state.range);
         }
 
         let membership = locked::plan(&own.settings, loaded)?;
@@ -86,7 +86,7 @@ fn check_overlaps(settings: &Settings) -> Result<()> {
     for range in settings.network.ranges() {
         if let Some(overlap) = overlap::find(settings.names, range)? {
             let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-            bail!("{overlap}. For another range, {}", setting.advice("CIDR", false));
+            bail!("{overlap}. For another range, {}", setting.advice_for_this_node("CIDR"));
         }
     }
     Ok(())

@@ -6,8 +6,18 @@ use crate::table::{Setting, Sharing};
 impl Setting {
     /// Returns the steps that put a value in force. In a locked mesh, an option may have no effect.
     pub fn advice(&self, value: &str, is_locked: bool) -> String {
-        if !is_locked || self.sharing == Sharing::Never {
-            Deployment::of_this_node().how_to_set(self, value)
+        if is_locked { self.advice_for_locked_mesh(value) } else { self.advice_for_this_node(value) }
+    }
+
+    /// Returns the steps that give this node's own option a value.
+    pub fn advice_for_this_node(&self, value: &str) -> String {
+        Deployment::of_this_node().how_to_set(self, value)
+    }
+
+    /// Returns the steps that put a value in force in a locked mesh, whose admin node sets most settings.
+    pub fn advice_for_locked_mesh(&self, value: &str) -> String {
+        if self.sharing == Sharing::Never {
+            self.advice_for_this_node(value)
         } else if self.sharing == Sharing::Policies {
             "run `weave policy apply FOLDER` on the admin node".to_owned()
         } else {
@@ -19,7 +29,7 @@ impl Setting {
     pub fn advice_for_node_list(&self) -> String {
         match self.other_command {
             Some(advice) => advice.to_owned(),
-            None => self.advice("NODE,…", true),
+            None => self.advice_for_locked_mesh("NODE,…"),
         }
     }
 
@@ -27,7 +37,7 @@ impl Setting {
     pub(crate) fn advice_for_member(&self, value: &str) -> String {
         match self.for_single_members {
             Some(advice) => advice.to_owned(),
-            None => format!("{}, for all nodes", self.advice(value, true)),
+            None => format!("{}, for all nodes", self.advice_for_locked_mesh(value)),
         }
     }
 

@@ -105,22 +105,31 @@ impl SettingValue for Mtu {
     }
 }
 
+/// Checks that pods can have the addresses of a range.
+///
+/// # Errors
+/// Returns an error if it is no IPv4 range of a supported size, or is reserved for other uses.
+pub fn check_pod_cidr(range: Cidr) -> Result<(), ValueError> {
+    let IpAddr::V4(first) = range.first() else {
+        return Err(ValueError::Ipv6Range);
+    };
+    if !RANGE_PREFIXES.contains(&range.prefix()) {
+        return Err(ValueError::RangeSize);
+    }
+    if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
+        return Err(ValueError::ReservedRange);
+    }
+    if first >= CLASS_E_START {
+        return Err(ValueError::ClassERange);
+    }
+    Ok(())
+}
+
 /// The pod CIDR. Overlaps with the node's networks are checked at the start.
 impl SettingValue for Cidr {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
         let range: Self = trim(text).parse().map_err(ValueError::Cidr)?;
-        let IpAddr::V4(first) = range.first() else {
-            return Err(ValueError::Ipv6Range);
-        };
-        if !RANGE_PREFIXES.contains(&range.prefix()) {
-            return Err(ValueError::RangeSize);
-        }
-        if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
-            return Err(ValueError::ReservedRange);
-        }
-        if first >= CLASS_E_START {
-            return Err(ValueError::ClassERange);
-        }
+        check_pod_cidr(range)?;
         Ok(range)
     }
 

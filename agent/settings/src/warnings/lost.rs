@@ -102,7 +102,7 @@ impl Resolved {
 
     fn how_to_restore(&self, setting: &Setting, last: &str, deployment: Deployment) -> String {
         if self.settings.is_locked && setting.is_shared() {
-            setting.advice(last, true)
+            setting.advice_for_locked_mesh(last)
         } else if deployment.has_unit() && advice::is_hidden_from_unit(last) {
             format!(
                 "copy {last} to {READABLE_FOLDER}, and {}",

@@ -57,7 +57,7 @@ pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()
         bridge.has_multicast || options.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
         "containers of this node have no multicast: {}; in a locked mesh, {}",
         MULTICAST.advice_for_all("true", false),
-        MULTICAST.advice("true", true)
+        MULTICAST.advice_for_locked_mesh("true")
     );
     for name in options.keys() {
         ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
@@ -96,6 +96,6 @@ fn no_ipv6() -> String {
     format!(
         "containers of this node have no IPv6: {}; in a locked mesh, {}",
         IPV6_PREFIX.advice_for_all("auto", false),
-        IPV6_PREFIX.advice("auto", true)
+        IPV6_PREFIX.advice_for_locked_mesh("auto")
     )
 }

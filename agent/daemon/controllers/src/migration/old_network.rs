@@ -39,7 +39,7 @@ pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
         !weave_net::has_second_bridge(),
         "the pods of this node are on the bridge {}, so it needs --second-names: {}",
         names::SECOND.bridge,
-        SECOND_NAMES.advice("true", false)
+        SECOND_NAMES.advice_for_this_node("true")
     );
     Ok(weave_net::ensure_stopped(data_dir)?)
 }
@@ -58,7 +58,7 @@ pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes
         if !encrypts && is_encrypted(old.kind).await {
             let warning = format!(
                 "{old} encrypts the packets of pods, but weave does not: {}",
-                ENCRYPT.advice("true", false)
+                ENCRYPT.advice_for_this_node("true")
             );
             notes.set(ProblemKind::OldNetworkEncryption, Some(warning));
         }

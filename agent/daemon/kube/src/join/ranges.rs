@@ -5,8 +5,8 @@ use kube::Api;
 use weave_node::net::overlap;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, Names};
-use weave_settings::DEFAULT_RANGE;
 use weave_settings::table::{IPV6_PREFIX, RANGE};
+use weave_settings::values::check_pod_cidr;
 
 use super::error::{JoinError, WaitReason};
 use crate::nodes::Nodes;
@@ -34,9 +34,7 @@ impl RangeSteps<'_> {
         if let Some(object) = &found
             && let Some(decision) = Decision::read_any(object)?
         {
-            if let Err(reason) = (RANGE.normalise)(&decision.range.to_string()) {
-                return Err(DecisionError::Malformed(reason.to_string()).into());
-            }
+            check_pod_cidr(decision.range).map_err(|reason| DecisionError::Malformed(reason.to_string()))?;
             return Ok(Some(decision.range));
         }
 
@@ -49,16 +47,14 @@ impl RangeSteps<'_> {
         if let Some(reason) = universe::reason_to_wait(nodes, &self.cluster.node) {
             return Err(WaitReason::OtherAgents(reason).into());
         }
-        self.pod_cidr_for_new_mesh(nodes).await
+        Ok(Some(self.pod_cidr_for_new_mesh(nodes).await?))
     }
 
     /// Returns the cluster's pod CIDR, or else the default.
-    async fn pod_cidr_for_new_mesh(&self, nodes: &Nodes) -> Result<Option<Cidr>, JoinError> {
+    async fn pod_cidr_for_new_mesh(&self, nodes: &Nodes) -> Result<Cidr, JoinError> {
         let stated = self.cluster.stated_pod_cidrs().await?;
-        let cidr = pod_cidr::decide(&stated, nodes)?.or_else(|| DEFAULT_RANGE.parse().ok());
-        if let Some(cidr) = cidr {
-            pod_cidr::check_running_pods(cidr)?;
-        }
+        let cidr = pod_cidr::decide(&stated, nodes)?.unwrap_or(Cidr::DEFAULT_POD_CIDR);
+        pod_cidr::check_running_pods(cidr)?;
         Ok(cidr)
     }
 
@@ -70,13 +66,14 @@ impl RangeSteps<'_> {
         founding: Option<&Founding>,
     ) -> Result<(), JoinError> {
         let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
-        let mesh = founding.map(|founding| weave_ipam::universe_id(range, founding));
-        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, mesh));
+        let universe_id = founding.map(|founding| weave_ipam::universe_id(range, founding));
+        let ipv6 = ipv6_prefix.and_then(|prefix| prefix.range(range, universe_id));
         let mut ranges = vec![range];
         if let Some(ipv6) = ipv6 {
             ranges.push(ipv6.into());
         }
 
+        // A node with a ring may have running pods. A new route of another program must not keep its agent from starting.
         if !has_ring {
             for &range in &ranges {
                 self.check_other_networks(range)?;
@@ -93,7 +90,7 @@ impl RangeSteps<'_> {
         let found = overlap::find(self.names, range).map_err(|error| WaitReason::Networks(error.into()))?;
         let Some(overlap) = found else { return Ok(()) };
         let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-        Err(WaitReason::Overlap(format!("{overlap}. For another range, {}", setting.advice("CIDR", false)))
-            .into())
+        let advice = setting.advice_for_this_node("CIDR");
+        Err(WaitReason::Overlap(format!("{overlap}. For another range, {advice}")).into())
     }
 }
