@@ -206,7 +206,7 @@ impl Mesh {
             opinions: BTreeMap::new(),
         };
         let universe = Cidr::new(RANGE_START.into(), RANGE_PREFIX)?;
-        Ok(IpamState { universe, phase: IpamPhase::Checkpointed(Box::new(state)) })
+        Ok(IpamState { range: universe, phase: IpamPhase::Checkpointed(Box::new(state)) })
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
     match message {
         Message::Topology(advertisements) => check_advertisements(advertisements),
         Message::Ipam(state) => check_state(Kind::Ipam, state),
-        Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. }) => {
+        Message::Directed(IpamUnicast { body: SpaceMessage::Granted { state, .. }, .. }) => {
             check_state(Kind::Directed, state)
         }
         Message::Donations(donations) => {

@@ -47,7 +47,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
             Some((Message::Ipam(first), Message::Ipam(second)))
         }
         Message::Directed(unicast) => {
-            let SpaceMessage::SpaceGranted { token, state } = &unicast.body else { return None };
+            let SpaceMessage::Granted { token, state } = &unicast.body else { return None };
             let (first, second) = halve_state(state)?;
             Some((grant(unicast, *token, first), grant(unicast, *token, second)))
         }
@@ -78,7 +78,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
 /// Returns a grant of addresses with this state, routed like `original`.
 fn grant(original: &IpamUnicast, token: u64, state: Box<IpamState>) -> Message {
     let IpamUnicast { src, dst, hops_left, .. } = *original;
-    let body = SpaceMessage::SpaceGranted { token, state };
+    let body = SpaceMessage::Granted { token, state };
     Message::Directed(IpamUnicast { src, dst, hops_left, body })
 }
 
@@ -107,8 +107,8 @@ fn halve_state(state: &IpamState) -> Option<(Box<IpamState>, Box<IpamState>)> {
         }
     };
 
-    let first = IpamState { universe: state.universe, phase: first };
-    let second = IpamState { universe: state.universe, phase: second };
+    let first = IpamState { range: state.range, phase: first };
+    let second = IpamState { range: state.range, phase: second };
     Some((Box::new(first), Box::new(second)))
 }
 

@@ -207,7 +207,7 @@ fn lists_beyond_their_maximum_are_rejected() {
     let mut founding = founded();
     founding.donations = vec![founding.donations[0]; MAX_DONATIONS + 1];
     let too_long_ring = state(IpamPhase::Founded(Box::new(founding)));
-    let granted = directed(SpaceMessage::SpaceGranted { token: 1, state: Box::new(too_long_ring.clone()) });
+    let granted = directed(SpaceMessage::Granted { token: 1, state: Box::new(too_long_ring.clone()) });
     let mut removed = founded();
     let decision = signed_by(MAX_ACKNOWLEDGEMENTS + 1, removed.donations[0].signature);
     removed.removals.insert(numbered(1), Removal::Decided(decision));
@@ -255,7 +255,7 @@ fn the_largest_allowed_messages_fit_into_one_frame() {
     let removal = Removal::Decided(signed_by(MAX_ACKNOWLEDGEMENTS, signature));
     founding.removals = (0..1100).map(|peer| (numbered(peer), removal.clone())).collect();
     let largest = state(IpamPhase::Founded(Box::new(founding)));
-    let granted = directed(SpaceMessage::SpaceGranted { token: u64::MAX, state: Box::new(largest.clone()) });
+    let granted = directed(SpaceMessage::Granted { token: u64::MAX, state: Box::new(largest.clone()) });
     let longest = "x".repeat(MAX_POD_NAME);
 
     for message in [
@@ -296,7 +296,7 @@ fn an_allocators_state_is_divided_down_to_single_removals() {
     let removal = Removal::Decided(signed_by(2, founded().donations[0].signature));
     let removals: BTreeMap<_, _> = (20..29).map(|peer| (numbered(peer), removal.clone())).collect();
     let whole = Box::new(state(IpamPhase::Founded(Box::new(UniverseState { removals, ..founded() }))));
-    let grant = |state| Message::Directed(directed(SpaceMessage::SpaceGranted { token: 1, state }));
+    let grant = |state| Message::Directed(directed(SpaceMessage::Granted { token: 1, state }));
 
     for message in [Message::Ipam(whole.clone()), grant(whole)] {
         let (mut parts, mut removed) = (vec![message], BTreeSet::new());
@@ -306,7 +306,7 @@ fn an_allocators_state_is_divided_down_to_single_removals() {
                 continue;
             }
             let (Message::Ipam(state)
-            | Message::Directed(IpamUnicast { body: SpaceMessage::SpaceGranted { state, .. }, .. })) = part
+            | Message::Directed(IpamUnicast { body: SpaceMessage::Granted { state, .. }, .. })) = part
             else {
                 panic!("{part:?}")
             };

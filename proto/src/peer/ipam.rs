@@ -6,6 +6,8 @@
 //! Other peers pass on each [`Donation`] and each opinion on a checkpoint, so its author signs it. The author
 //! stores it before sending it.
 //!
+//! A *universe* is one first split of the range among its founders, with all donations since.
+//!
 //! *Space* means free addresses. A peer that needs some asks another one with a `SpaceMessage`.
 
 use std::collections::BTreeMap;
@@ -15,7 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::UniverseId;
 use super::checkpoint::CheckpointState;
-pub use super::ownership::*;
+pub use super::ownership::{
+    Accepted, Ballot, Candidacy, Decision, Donation, Electorate, Founding, HeirProposal,
+    MAX_ACKNOWLEDGEMENTS, Removal, RemovalOpinion, Signature, UniverseState, Vote,
+};
 use crate::{Cidr, PeerName};
 
 /// The most donations in a state. Further ones are refused. A donation takes up to 135 bytes, so all fit into
@@ -28,16 +33,16 @@ pub const MAX_VOTERS: usize = 1024;
 /// Everything that a peer knows about the ownership of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamState {
-    /// The range that the peers share. Despite the field's name, this is not the number that identifies the
-    /// first split.
-    pub universe: Cidr,
+    /// The range that the peers share.
+    #[serde(rename = "universe")]
+    pub range: Cidr,
     /// Whether the range is split, and how.
     pub phase: IpamPhase,
 }
 
 impl IpamState {
     /// Returns the founders and the donations, or `None` before the first split.
-    pub fn founded(&self) -> Option<&UniverseState> {
+    pub fn universe_state(&self) -> Option<&UniverseState> {
         match &self.phase {
             IpamPhase::Electing(_) => None,
             IpamPhase::Founded(founded) => Some(founded),
@@ -59,15 +64,29 @@ pub enum IpamPhase {
 
 /// A request for addresses, or its reply. Peers reply at once, so requests cannot wait for each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum SpaceMessage {
-    /// Requests some of the receiver's free addresses. `token` is a random number that the reply repeats.
-    SpaceRequest { token: u64, universe: UniverseId, want: SpaceNeed },
-    /// The reply with a donation, which is in the giver's `state`. For [`SpaceNeed::Address`], also the reply
-    /// of a peer that does not own the address.
-    SpaceGranted { token: u64, state: Box<IpamState> },
+    /// Requests some of the receiver's free addresses.
+    Request {
+        /// A random number that the reply repeats.
+        token: u64,
+        /// The universe to which the sender belongs.
+        universe: UniverseId,
+        /// What the sender needs.
+        want: SpaceNeed,
+    },
+    /// The reply with a donation. For [`SpaceNeed::Address`], also the reply of a peer that does not own the
+    /// address.
+    Granted {
+        /// That of the request.
+        token: u64,
+        /// The giver's state, which has the donation.
+        state: Box<IpamState>,
+    },
     /// The reply without a donation.
-    SpaceDenied { token: u64 },
+    Denied {
+        /// That of the request.
+        token: u64,
+    },
 }
 
 /// How many addresses a peer needs, and why.

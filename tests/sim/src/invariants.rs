@@ -95,17 +95,17 @@ pub(crate) fn revoked_peers_are_refused(world: &World, node: NodeIndex) {
 pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) {
     let disk = &world.machine(node).disk;
     let stored = disk.ipam_state();
-    let is_stored = |state: &IpamState| match stored.and_then(IpamState::founded).zip(state.founded()) {
-        Some(_) if matches!(state.phase, IpamPhase::Checkpointed(_)) => stored == Some(state),
-        // The stored state may have a vote already.
-        Some((stored, sent)) => stored.donations == sent.donations,
-        None => stored.map_or_else(|| state.founded().is_none(), |stored| stored == state),
-    };
+    let is_stored =
+        |state: &IpamState| match stored.and_then(IpamState::universe_state).zip(state.universe_state()) {
+            Some(_) if matches!(state.phase, IpamPhase::Checkpointed(_)) => stored == Some(state),
+            // The stored state may have a vote already.
+            Some((stored, sent)) => stored.donations == sent.donations,
+            None => stored.map_or_else(|| state.universe_state().is_none(), |stored| stored == state),
+        };
     let holds = match output {
         Output::Send { message: Message::Ipam(state), .. } => is_stored(state),
         Output::Send {
-            message:
-                Message::Directed(IpamUnicast { src, body: SpaceMessage::SpaceGranted { state, .. }, .. }),
+            message: Message::Directed(IpamUnicast { src, body: SpaceMessage::Granted { state, .. }, .. }),
             ..
         } => {
             *src != world.name_of(node)
@@ -113,7 +113,7 @@ pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) 
                 || stored.is_some_and(|it| has_voted_since(it, state))
         }
         Output::Send { message: Message::Donations(donations), .. } => {
-            let (me, universe) = (world.name_of(node), stored.and_then(IpamState::founded));
+            let (me, universe) = (world.name_of(node), stored.and_then(IpamState::universe_state));
             let mut own = donations.iter().filter(|donation| donation.giver == me);
             own.all(|donation| universe.is_some_and(|it| it.donations.contains(donation)))
         }

@@ -183,7 +183,7 @@ impl LoneRouter {
             }),
             opinions: BTreeMap::new(),
         };
-        IpamState { universe: self.range, phase: IpamPhase::Checkpointed(Box::new(state)) }
+        IpamState { range: self.range, phase: IpamPhase::Checkpointed(Box::new(state)) }
     }
 
     fn run_for(&mut self, time: Duration) {

@@ -88,7 +88,7 @@ pub(super) fn router(
         // The usual advice includes `weave reset`, which would cut this node's pods off.
         Err(RestoreError::Range { stored, given }) if settings.kubernetes.kubernetes => bail!(
             "the mesh keeps its pod CIDR {stored}, but this agent is configured with {given}: {}",
-            RANGE.advice(&stored.to_string(), false)
+            RANGE.advice_for_this_node(&stored.to_string())
         ),
         result => result?,
     };

@@ -68,7 +68,7 @@ pub(super) async fn join(
 
     let range = pod_cidr.unwrap_or(settings.network.range);
     // The store may be from a former cluster with another range. A new peer has a new store.
-    let has_other_range = loaded.ipam.state.as_ref().is_some_and(|state| state.universe != range);
+    let has_other_range = loaded.ipam.state.as_ref().is_some_and(|state| state.range != range);
     if has_other_range && is_unregistered && can_become_new_peer(has_pods())? {
         return Ok(ControlFlow::Break(Exit::NewIdentity));
     }

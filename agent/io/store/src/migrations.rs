@@ -128,5 +128,5 @@ pub(super) fn decode_state(row: Value) -> serde_json::Result<IpamState> {
     let phase =
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: BTreeMap::new() }));
     // The field `universe` of the row is the range of addresses.
-    Ok(IpamState { universe: Deserialize::deserialize(&row["universe"])?, phase })
+    Ok(IpamState { range: Deserialize::deserialize(&row["universe"])?, phase })
 }

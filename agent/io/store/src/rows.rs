@@ -56,7 +56,7 @@ pub struct Loaded {
 impl Loaded {
     /// Returns the first split of the range. `None` if this peer does not know one yet.
     pub fn founding(&self) -> Option<&Founding> {
-        Some(&self.ipam.state.as_ref()?.founded()?.founding)
+        Some(&self.ipam.state.as_ref()?.universe_state()?.founding)
     }
 }
 

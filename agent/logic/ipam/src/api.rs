@@ -69,7 +69,7 @@ pub struct Restored {
 impl Restored {
     /// Returns the heir of this node's peer, which has this `name`, if it was removed.
     pub fn heir_of(&self, name: PeerName) -> Option<PeerName> {
-        match self.state.as_ref()?.founded()?.removals.get(&name) {
+        match self.state.as_ref()?.universe_state()?.removals.get(&name) {
             Some(Removal::Decided(decision)) if decision.in_force => Some(decision.heir),
             Some(_) | None => self.removed.filter(|(peer, _)| *peer == name).map(|(_, heir)| heir),
         }

@@ -29,7 +29,7 @@ pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
 /// Returns a hash of the state, to compare it with that of another peer.
 pub fn digest(state: &IpamState) -> u64 {
     let mut encoder = Encoder::default();
-    encoder.put_cidr(state.universe);
+    encoder.put_cidr(state.range);
     match &state.phase {
         IpamPhase::Electing(candidacies) => {
             encoder.put_number(TAG_ELECTING);

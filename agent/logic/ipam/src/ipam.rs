@@ -232,7 +232,7 @@ impl Ipam {
             Phase::Electing(election) => IpamPhase::Electing(election.candidacies.clone()),
             Phase::Founded(founded) => founded.phase(),
         };
-        IpamState { universe: self.config.range, phase }
+        IpamState { range: self.config.range, phase }
     }
 
     /// Returns a hash of the state. It is equal on peers with the same state.
@@ -430,9 +430,9 @@ impl Ipam {
 impl Phase {
     fn restore(config: &Config, state: Option<IpamState>, now: Instant) -> Result<Self, RestoreError> {
         if let Some(state) = &state
-            && state.universe != config.range
+            && state.range != config.range
         {
-            return Err(RestoreError::Range { stored: state.universe, given: config.range });
+            return Err(RestoreError::Range { stored: state.range, given: config.range });
         }
         let role = voter_role(config);
         let election = |candidacies| Self::Electing(Box::new(Election::new(config.me, role, candidacies)));

@@ -28,7 +28,7 @@ struct Request {
 
 impl ReturnLinks {
     pub(crate) fn on_received(&mut self, link: LinkId, unicast: &IpamUnicast) {
-        let SpaceMessage::SpaceRequest { token, .. } = unicast.body else { return };
+        let SpaceMessage::Request { token, .. } = unicast.body else { return };
         if self.0.len() == MAX_REQUESTS {
             self.0.pop_front();
         }
@@ -38,7 +38,7 @@ impl ReturnLinks {
     /// Forgets the request that a message answers, and returns its link.
     pub(crate) fn take(&mut self, message: &Message) -> Option<LinkId> {
         let Message::Directed(IpamUnicast { dst, body, .. }) = message else { return None };
-        let (SpaceMessage::SpaceGranted { token, .. } | SpaceMessage::SpaceDenied { token }) = body else {
+        let (SpaceMessage::Granted { token, .. } | SpaceMessage::Denied { token }) = body else {
             return None;
         };
         let at = self.0.iter().position(|request| request.sender == *dst && request.token == *token)?;

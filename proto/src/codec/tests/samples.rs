@@ -32,9 +32,9 @@ use crate::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 /// The messages in golden files, with the names of the files. Add a line for each new form.
 pub(super) fn pinned() -> Vec<(&'static str, Message)> {
     let stranger = Hello { range: None, universe: None, founders: None, ..hello() };
-    let granted = SpaceMessage::SpaceGranted { token: 7, state: Box::new(electing()) };
+    let granted = SpaceMessage::Granted { token: 7, state: Box::new(electing()) };
     let request =
-        |want| SpaceMessage::SpaceRequest { token: 7, universe: UniverseId(0x1122_3344_5566_7788), want };
+        |want| SpaceMessage::Request { token: 7, universe: UniverseId(0x1122_3344_5566_7788), want };
     let messages = vec![
         ("hello", Message::Hello(hello())),
         ("hello_without_options", Message::Hello(stranger)),
@@ -54,7 +54,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directed_address", Message::Directed(directed(request(SpaceNeed::Address([10, 32, 0, 9].into()))))),
         ("directed_leftover", Message::Directed(directed(request(SpaceNeed::Leftover)))),
         ("directed_granted", Message::Directed(directed(granted))),
-        ("directed_denied", Message::Directed(directed(SpaceMessage::SpaceDenied { token: 7 }))),
+        ("directed_denied", Message::Directed(directed(SpaceMessage::Denied { token: 7 }))),
         ("terms", Message::Terms(EncryptionTerms { allows_plaintext: true })),
         ("introduction", Message::Introduction(Introduction { step: 3 })),
         (
@@ -203,7 +203,7 @@ pub(super) fn directed(body: SpaceMessage) -> IpamUnicast {
 }
 
 pub(super) fn state(phase: IpamPhase) -> IpamState {
-    IpamState { universe: "10.32.0.0/12".parse().unwrap(), phase }
+    IpamState { range: "10.32.0.0/12".parse().unwrap(), phase }
 }
 
 pub(super) fn labels() -> Listing<NodeLabels> {
@@ -469,14 +469,14 @@ fn any_directed() -> impl Strategy<Value = SpaceMessage> {
         any::<u64>().prop_map(|owned| SpaceNeed::Balance { owned }),
     ];
     prop_oneof![
-        (any::<u64>(), any::<u64>(), want).prop_map(|(token, universe, want)| SpaceMessage::SpaceRequest {
+        (any::<u64>(), any::<u64>(), want).prop_map(|(token, universe, want)| SpaceMessage::Request {
             token,
             universe: UniverseId(universe),
             want,
         }),
         (any::<u64>(), any_state())
-            .prop_map(|(token, state)| SpaceMessage::SpaceGranted { token, state: Box::new(state) }),
-        any::<u64>().prop_map(|token| SpaceMessage::SpaceDenied { token }),
+            .prop_map(|(token, state)| SpaceMessage::Granted { token, state: Box::new(state) }),
+        any::<u64>().prop_map(|token| SpaceMessage::Denied { token }),
     ]
 }
 
@@ -485,7 +485,7 @@ fn any_state() -> impl Strategy<Value = IpamState> {
         btree_map(any_name(), any_candidacy(), 0..5).prop_map(IpamPhase::Electing),
         any_founded().prop_map(|founded| IpamPhase::Founded(Box::new(founded))),
     ];
-    (any_cidr(), phase).prop_map(|(universe, phase)| IpamState { universe, phase })
+    (any_cidr(), phase).prop_map(|(universe, phase)| IpamState { range: universe, phase })
 }
 
 fn any_founding() -> impl Strategy<Value = Founding> {

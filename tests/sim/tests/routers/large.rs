@@ -80,7 +80,7 @@ fn peers_that_start_together_make_few_links_versions_donations_and_commits() {
     let links: usize = world.nodes().map(|node| world.links(node)).sum();
     let versions: u64 = routers().map(|router| router.topology().own_advertisement().version.0).sum();
     let state = routers().next().expect("it runs").ipam().state();
-    let donations = state.founded().expect("the range is split").donations.len();
+    let donations = state.universe_state().expect("the range is split").donations.len();
     let counts = format!("{links} ends of links, {versions} versions, {donations} donations");
     assert!(links <= 8 * MANY && versions <= 7 * MANY as u64 && donations <= 2 * MANY, "{counts}");
 }

@@ -301,7 +301,7 @@ fn check_init(init: &IpallocInit) -> Result<()> {
 /// Returns the mesh that this node belongs to.
 fn universe(loaded: &Loaded) -> Option<UniverseId> {
     let state = loaded.ipam.state.as_ref()?;
-    Some(weave_ipam::universe_id(state.universe, &state.founded()?.founding))
+    Some(weave_ipam::universe_id(state.range, &state.universe_state()?.founding))
 }
 
 #[cfg(test)]

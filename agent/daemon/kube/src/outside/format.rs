@@ -59,7 +59,7 @@ mod tests {
         let roster = Roster {
             addresses: [(machine, vec![range.into()])].into(),
             nicknames: [(machine, Nickname::lossy("vm"))].into(),
-            ring: IpamState { universe: range, phase: IpamPhase::Electing(BTreeMap::new()) },
+            ring: IpamState { range, phase: IpamPhase::Electing(BTreeMap::new()) },
         };
         let mut object: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
         assert_eq!(read(&object), Some(roster));

@@ -95,7 +95,7 @@ fn newest_state_and_digest_replace_older_ones_but_requests_and_news_add_up() {
 fn donations_add_up_after_the_state_that_replaces_them() {
     let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] };
     let donation =
-        |number| Donation { number, giver: name(1), block: state(0).universe, taker: name(2), signature };
+        |number| Donation { number, giver: name(1), block: state(0).range, taker: name(2), signature };
     let mut queue = SendQueue::default();
     queue.push(Message::Donations(vec![donation(1)]));
     queue.push(Message::Ipam(Box::new(state(1))));
@@ -112,8 +112,7 @@ fn donations_add_up_after_the_state_that_replaces_them() {
 #[test]
 fn announcement_does_not_overtake_a_held_donation() {
     let signature = Signature { key: PeerKey([1; 32]), r: [0; 32], s: [0; 32] };
-    let donation =
-        Donation { number: 1, giver: name(1), block: state(0).universe, taker: name(2), signature };
+    let donation = Donation { number: 1, giver: name(1), block: state(0).range, taker: name(2), signature };
     let pods = announcement_to(Vec::new());
     let mut queue = SendQueue::default();
     queue.push(Message::Donations(vec![donation]));
@@ -228,10 +227,10 @@ fn advertisement(number: u16, version: u64, links: u16) -> Advertisement {
 
 fn state(number: u8) -> IpamState {
     let universe = weave_proto::Cidr::host(std::net::Ipv4Addr::new(10, 32, 0, number).into());
-    IpamState { universe, phase: IpamPhase::Electing(BTreeMap::new()) }
+    IpamState { range: universe, phase: IpamPhase::Electing(BTreeMap::new()) }
 }
 
 fn request(token: u64) -> IpamUnicast {
-    let body = SpaceMessage::SpaceRequest { token, universe: UniverseId(1), want: SpaceNeed::Share };
+    let body = SpaceMessage::Request { token, universe: UniverseId(1), want: SpaceNeed::Share };
     IpamUnicast { src: name(1), dst: name(2), hops_left: 1, body }
 }

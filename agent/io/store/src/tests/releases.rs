@@ -244,8 +244,8 @@ fn stores_with_the_unsigned_ring_open_and_their_peers_work_together() {
 
     // A new node in Kubernetes starts from the first split.
     let (state, identity) = (other.state(), Identity::generate(PeerUid(1)).unwrap());
-    let (me, mode) = (identity.name(), Mode::Decided(state.founded().unwrap().founding.clone()));
-    let config = Config { me, signer: Arc::new(identity), range: state.universe, mode, alone: false };
+    let (me, mode) = (identity.name(), Mode::Decided(state.universe_state().unwrap().founding.clone()));
+    let config = Config { me, signer: Arc::new(identity), range: state.range, mode, alone: false };
     let mut new = Ipam::new(config, weave_ipam::Restored::default(), 1, now).unwrap();
     new.handle_gossip(*name, state, now).unwrap();
     assert_eq!(new.ranges(), other.ranges());

@@ -57,7 +57,7 @@ fn digest_depends_on_each_donation_and_removal() {
 fn founded(donations: Vec<Donation>, removals: BTreeMap<PeerName, Removal>) -> IpamState {
     let founding = Founding { founders: BTreeSet::from([name(1)]), nonce: 1 };
     let founded = UniverseState { founding, donations, removals };
-    IpamState { universe: range("10.32.0.0/12"), phase: IpamPhase::Founded(Box::new(founded)) }
+    IpamState { range: range("10.32.0.0/12"), phase: IpamPhase::Founded(Box::new(founded)) }
 }
 
 fn name(index: u8) -> PeerName {

@@ -89,7 +89,7 @@ impl Ipam {
         let want = SpaceNeed::Address(STATE_PROBE);
         if let Some(probe) = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now) {
             let state = Box::new(self.state());
-            self.send(heir, SpaceMessage::SpaceGranted { token: UNREQUESTED_TOKEN, state });
+            self.send(heir, SpaceMessage::Granted { token: UNREQUESTED_TOKEN, state });
             self.send_request(probe);
         }
         None

@@ -56,8 +56,8 @@ impl Ipam {
 
     /// Returns true if the state has the same first split as this peer.
     pub fn is_same_universe(&self, state: &IpamState) -> bool {
-        let Some(founded) = state.founded() else { return false };
-        self.universe_id() == Some(hash::universe_id(state.universe, &founded.founding))
+        let Some(founded) = state.universe_state() else { return false };
+        self.universe_id() == Some(hash::universe_id(state.range, &founded.founding))
     }
 
     /// Adds the donations that `from` has sent in place of its state.
@@ -96,22 +96,22 @@ impl Ipam {
         now: Instant,
     ) -> Result<(), RejectedUpdate> {
         let result = match body {
-            SpaceMessage::SpaceRequest { token, universe, want } => {
+            SpaceMessage::Request { token, universe, want } => {
                 let result = self.check_universe(universe);
                 let answer = match result {
                     Ok(()) => self.answer_space_request(from, token, want, now),
-                    Err(_) => SpaceMessage::SpaceDenied { token },
+                    Err(_) => SpaceMessage::Denied { token },
                 };
                 self.send(from, answer);
                 result
             }
-            SpaceMessage::SpaceGranted { state, .. } => {
+            SpaceMessage::Granted { state, .. } => {
                 let result = self.merge_state(*state, now);
                 // The sender may be no neighbour. Its own neighbours send it what it lacks.
                 self.effects_mut().peer_is_behind = false;
                 result
             }
-            SpaceMessage::SpaceDenied { token } => {
+            SpaceMessage::Denied { token } => {
                 self.space_requester.on_denied(from, token, now);
                 self.on_claim_denied(from, token);
                 Ok(())
@@ -132,8 +132,8 @@ impl Ipam {
     }
 
     fn merge_state(&mut self, state: IpamState, now: Instant) -> Result<(), Rejection> {
-        if state.universe != self.config.range {
-            return Err(Rejection::Range { theirs: state.universe, ours: self.config.range });
+        if state.range != self.config.range {
+            return Err(Rejection::Range { theirs: state.range, ours: self.config.range });
         }
         let theirs = match state.phase {
             IpamPhase::Electing(candidacies) => return self.merge_candidacies(candidacies),
@@ -216,9 +216,9 @@ impl Ipam {
             }
         };
         if is_granted {
-            SpaceMessage::SpaceGranted { token, state: Box::new(self.state()) }
+            SpaceMessage::Granted { token, state: Box::new(self.state()) }
         } else {
-            SpaceMessage::SpaceDenied { token }
+            SpaceMessage::Denied { token }
         }
     }
 

@@ -233,6 +233,6 @@ impl Ipam {
 
     pub(super) fn send_request(&mut self, OpenRequest { donor, token, want, .. }: OpenRequest) {
         let Some(universe) = self.universe_id() else { return };
-        self.send(donor, SpaceMessage::SpaceRequest { token, universe, want });
+        self.send(donor, SpaceMessage::Request { token, universe, want });
     }
 }

@@ -115,7 +115,7 @@ fn store_with_signatures_of_another_universe_is_refused() {
     let mut state = alone(1, now).state();
     let IpamPhase::Founded(founded) = &mut state.phase else { panic!() };
     let other = Notary { me: name(1), universe: UniverseId(1), signer: Arc::new(Named(name(1))) };
-    founded.donations.push(other.donate(1, state.universe, name(2)));
+    founded.donations.push(other.donate(1, state.range, name(2)));
     let restored = Restored { state: Some(state), ..Restored::default() };
 
     let refused = Ipam::new(config(1, Mode::Observer), restored, 0, now);
@@ -383,11 +383,11 @@ fn space_request_of_another_universe_is_denied() {
     let now = start();
     let mut ipam = alone(1, now);
     drain(&mut ipam);
-    let body = SpaceMessage::SpaceRequest { token: 5, universe: UniverseId(1), want: SpaceNeed::Share };
+    let body = SpaceMessage::Request { token: 5, universe: UniverseId(1), want: SpaceNeed::Share };
 
     ipam.handle_directed(name(2), body, now).unwrap_err();
 
-    let denied = Output::Directed { to: name(2), body: SpaceMessage::SpaceDenied { token: 5 } };
+    let denied = Output::Directed { to: name(2), body: SpaceMessage::Denied { token: 5 } };
     assert_eq!(drain(&mut ipam), [denied]);
 }
 
@@ -397,7 +397,7 @@ fn repeated_space_request_is_answered_again_without_a_second_donation() {
     let mut ipam = alone(1, now);
     let universe = ipam.universe_id().unwrap();
     drain(&mut ipam);
-    let body = SpaceMessage::SpaceRequest { token: 5, universe, want: SpaceNeed::Share };
+    let body = SpaceMessage::Request { token: 5, universe, want: SpaceNeed::Share };
 
     ipam.handle_directed(name(2), body.clone(), now).unwrap();
     let ranges = ipam.ranges();
@@ -405,7 +405,7 @@ fn repeated_space_request_is_answered_again_without_a_second_donation() {
 
     assert_eq!(ipam.ranges(), ranges);
     let granted =
-        |output: &&Output| matches!(output, Output::Directed { body: SpaceMessage::SpaceGranted { .. }, .. });
+        |output: &&Output| matches!(output, Output::Directed { body: SpaceMessage::Granted { .. }, .. });
     let outputs = drain(&mut ipam);
     assert_eq!(outputs.iter().filter(granted).count(), 2);
     assert!(matches!(outputs[0], Output::Persist(_)), "a donation is written to the disk before it is sent");

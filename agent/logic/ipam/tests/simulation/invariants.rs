@@ -176,9 +176,9 @@ fn merged_ring<'a>(rings: impl Iterator<Item = &'a Ring> + Clone) -> Option<Ring
 }
 
 pub(crate) fn ring_of(state: &IpamState) -> Option<Ring> {
-    let founded = state.founded()?;
+    let founded = state.universe_state()?;
     let founders = &founded.founding.founders;
-    let mut ring = Ring::of_shares(state.universe, equal_shares(state.universe, founders), founders).unwrap();
+    let mut ring = Ring::of_shares(state.range, equal_shares(state.range, founders), founders).unwrap();
     if let IpamPhase::Checkpointed(state) = &state.phase
         && let Base::Checkpoint(signed) = &state.base
     {
@@ -212,5 +212,5 @@ impl Signer for Trusting {
 }
 
 fn universe_of(state: &IpamState) -> Option<UniverseId> {
-    Some(universe_id(state.universe, &state.founded()?.founding))
+    Some(universe_id(state.range, &state.universe_state()?.founding))
 }

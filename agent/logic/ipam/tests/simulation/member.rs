@@ -272,7 +272,7 @@ impl Forgery {
     fn notary(&self, me: PeerName) -> Notary {
         Notary {
             me,
-            universe: universe_id(self.known.universe, &self.state.universe.founding),
+            universe: universe_id(self.known.range, &self.state.universe.founding),
             signer: Arc::new(Named(me)),
         }
     }
@@ -282,10 +282,7 @@ impl Forgery {
     }
 
     fn whole(&self) -> IpamState {
-        IpamState {
-            universe: self.known.universe,
-            phase: IpamPhase::Checkpointed(Box::new(self.state.clone())),
-        }
+        IpamState { range: self.known.range, phase: IpamPhase::Checkpointed(Box::new(self.state.clone())) }
     }
 
     /// Makes a checkpoint the base that gives the addresses of `peers` to `heir`.

@@ -209,7 +209,7 @@ fn new_peer_that_knows_the_first_split_joins_while_the_last_founder_is_off() {
     others.into_iter().for_each(|index| world.start(index));
     world.pass(Duration::from_secs(60));
     let [founder, _, voter, lost] = by_age(&world)[..] else { panic!("{}", states(&world)) };
-    let founding = world.machines[founder].state().unwrap().founded().unwrap().founding.clone();
+    let founding = world.machines[founder].state().unwrap().universe_state().unwrap().founding.clone();
     world.crash(founder);
     world.wipe(lost);
     remove(&mut world, voter, &[lost]);

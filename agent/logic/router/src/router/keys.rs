@@ -133,7 +133,7 @@ pub(super) fn givers(donations: &[Donation]) -> Vec<SignedBy> {
 
 /// Returns the signers of all signatures in a state.
 pub(super) fn signers(state: &IpamState) -> Vec<SignedBy> {
-    let Some(universe) = state.founded() else { return Vec::new() };
+    let Some(universe) = state.universe_state() else { return Vec::new() };
     let mut signers = givers(&universe.donations);
     for removal in universe.removals.values() {
         // The allocator ignores removals that are not decided.

@@ -45,7 +45,7 @@ impl Router {
             Event::IpamDiffers { link } => self.on_ipam_differs(link, now),
             // Another agent with this identity may give away the same addresses. The sender asks another
             // peer.
-            Event::Space(IpamUnicast { body: SpaceMessage::SpaceRequest { .. }, .. })
+            Event::Space(IpamUnicast { body: SpaceMessage::Request { .. }, .. })
                 if self.topology.duplicate_identity(now).is_some() => {}
             Event::Space(message) => self.on_space_message(message.src, message.body, now),
             Event::Handshake { from, message } => self.on_handshake(from, message, now),
@@ -91,7 +91,7 @@ impl Router {
     }
 
     fn on_space_message(&mut self, from: PeerName, message: SpaceMessage, now: Instant) {
-        if let SpaceMessage::SpaceGranted { state, .. } = &message
+        if let SpaceMessage::Granted { state, .. } = &message
             && let Err(rival) = self.check_signers(&keys::signers(state), now)
         {
             self.note_rejected(from, &rival);

@@ -403,7 +403,7 @@ fn forwarded_message_loses_a_hop_and_is_dropped_without_one() {
     }
     drain(&mut topology);
     let mut forward = |src: u8, dst: u8, hops_left: u8| {
-        let body = weave_proto::peer::SpaceMessage::SpaceDenied { token: 0 };
+        let body = weave_proto::peer::SpaceMessage::Denied { token: 0 };
         let directed = IpamUnicast { src: name(src), dst: name(dst), hops_left, body };
         topology.handle_message(LinkId(2), Message::Directed(directed), start).unwrap();
         drain(&mut topology)
@@ -547,7 +547,7 @@ fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
                 topology.handle_message(LinkId(link), Message::AdvertisementRequest(vec![name(about)]), *now);
         }
         Event::Directed { link, src, dst, hops_left } => {
-            let body = weave_proto::peer::SpaceMessage::SpaceDenied { token: 0 };
+            let body = weave_proto::peer::SpaceMessage::Denied { token: 0 };
             let directed = IpamUnicast { src: name(src), dst: name(dst), hops_left, body };
             let _refused = topology.handle_message(LinkId(link), Message::Directed(directed), *now);
         }

@@ -512,5 +512,5 @@ fn addr_of(number: usize) -> SocketAddr {
 }
 
 pub(crate) fn message(src: PeerName, dst: PeerName) -> IpamUnicast {
-    IpamUnicast { src, dst, hops_left: IpamUnicast::MAX_HOPS, body: SpaceMessage::SpaceDenied { token: 0 } }
+    IpamUnicast { src, dst, hops_left: IpamUnicast::MAX_HOPS, body: SpaceMessage::Denied { token: 0 } }
 }

@@ -107,7 +107,7 @@ fn removed_member_names_its_successor_despite_its_old_invitation() {
     let (peer, heir) = (old.identity.name(), PeerName::from_bits([2; 6]));
     let ring = UniverseState { founding: founding(), donations: Vec::new(), removals: Default::default() };
     let state =
-        IpamState { universe: DEFAULT_RANGE.parse().unwrap(), phase: IpamPhase::Founded(Box::new(ring)) };
+        IpamState { range: DEFAULT_RANGE.parse().unwrap(), phase: IpamPhase::Founded(Box::new(ring)) };
     store.commit(vec![StoreOp::Ipam(weave_ipam::StoreOp::PutState(Box::new(state)))]).unwrap();
     store.commit(vec![StoreOp::Ipam(weave_ipam::StoreOp::PutRemoved { peer, heir })]).unwrap();
     drop(store);

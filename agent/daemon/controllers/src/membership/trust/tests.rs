@@ -47,7 +47,7 @@ impl Node {
         let (store, mut loaded) =
             Store::open(folder, &Machine::named(self.machine)).map_err(|error| error.to_string())?;
         loaded.ipam.state = universe.map(|founding| IpamState {
-            universe: own.settings.network.range,
+            range: own.settings.network.range,
             phase: IpamPhase::Founded(Box::new(UniverseState {
                 founding,
                 donations: Vec::new(),

@@ -50,7 +50,7 @@ async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
         inputs,
     };
     let universe = "10.32.0.0/12".parse().unwrap();
-    let state = IpamState { universe, phase: IpamPhase::Electing(BTreeMap::new()) };
+    let state = IpamState { range: universe, phase: IpamPhase::Electing(BTreeMap::new()) };
     let mut blocked = Blocked::default();
     let mut tasks = TaskGroup::new("resolve");
     blocked.note_failure(&executor, "no space left".to_owned());

@@ -101,8 +101,8 @@ fn claims_cannot_fill_the_ring() {
 
     // A member may ignore the limit.
     let (universe, want) = (ipam.universe_id().unwrap(), SpaceNeed::Address([10, 32, 0, 78].into()));
-    ipam.handle_directed(name(2), SpaceMessage::SpaceRequest { token: 7, universe, want }, now).unwrap();
-    assert_eq!(directed(ipam), Some((name(2), SpaceMessage::SpaceDenied { token: 7 })));
+    ipam.handle_directed(name(2), SpaceMessage::Request { token: 7, universe, want }, now).unwrap();
+    assert_eq!(directed(ipam), Some((name(2), SpaceMessage::Denied { token: 7 })));
 }
 
 fn founded(now: Instant) -> Mesh {

@@ -31,13 +31,13 @@ proptest! {
             // The result does not matter: the allocator checks its invariants after each step.
             let _ = if directed {
                 let state = Box::new(state);
-                ipam.handle_directed(name(from), SpaceMessage::SpaceGranted { token: 1, state }, now)
+                ipam.handle_directed(name(from), SpaceMessage::Granted { token: 1, state }, now)
             } else {
                 ipam.handle_gossip(name(from), state, now)
             };
             let _ = ipam.handle_directed(
                 name(from),
-                SpaceMessage::SpaceRequest { token: second, universe, want: SpaceNeed::Balance { owned: u64::MAX } },
+                SpaceMessage::Request { token: second, universe, want: SpaceNeed::Balance { owned: u64::MAX } },
                 now,
             );
             ipam.handle_request(RequestId(2 * second), add(&second.to_string()), now);
@@ -59,7 +59,7 @@ fn states() -> impl Strategy<Value = IpamState> {
         });
     let universes = prop_oneof![9 => Just(range()), 1 => Just("fd00::/120".parse().unwrap())];
     (universes, prop_oneof![electing, founded, checkpointed()])
-        .prop_map(|(universe, phase)| IpamState { universe, phase })
+        .prop_map(|(universe, phase)| IpamState { range: universe, phase })
 }
 
 /// Generates states of one universe. Their signatures are valid, so that they are read to the end.

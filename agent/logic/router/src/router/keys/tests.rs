@@ -112,7 +112,7 @@ fn rival_cannot_donate_in_any_kind_of_message() {
                 "donations" => Message::Donations(vec![donation]),
                 "state" => Message::Ipam(state),
                 _ => {
-                    let body = SpaceMessage::SpaceGranted { token: 1, state };
+                    let body = SpaceMessage::Granted { token: 1, state };
                     Message::Directed(IpamUnicast { src: name(3), dst: name(1), hops_left: 1, body })
                 }
             };
@@ -201,10 +201,10 @@ fn rival_cannot_vote() {
         let mut opinion = notary(&router).sign_opinion(0, 1, Stance { yields: true, ..Stance::default() });
         opinion.signature.key = key;
         let before = router.ipam.state();
-        let (universe, opinions) = (before.founded().unwrap().clone(), [(name(2), opinion)].into());
+        let (universe, opinions) = (before.universe_state().unwrap().clone(), [(name(2), opinion)].into());
         let phase =
             IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base: Base::FirstSplit, opinions }));
-        let state = IpamState { universe: before.universe, phase };
+        let state = IpamState { range: before.range, phase };
         router.handle_message(MEMBER_LINK, Message::Ipam(Box::new(state)), Instant::now());
 
         assert_eq!(router.ipam.state() != before, key == GENUINE);

@@ -23,10 +23,10 @@ fn answer_to_an_unknown_peer_returns_once_on_the_link_of_its_request() {
         })
     };
     for token in 0..=256 {
-        let request = SpaceMessage::SpaceRequest { token, universe: UniverseId(1), want: SpaceNeed::Share };
+        let request = SpaceMessage::Request { token, universe: UniverseId(1), want: SpaceNeed::Share };
         assert_eq!(forward(2, 9, 3, request), Some(3));
     }
-    let mut answer = |dst, token| forward(3, 3, dst, SpaceMessage::SpaceDenied { token });
+    let mut answer = |dst, token| forward(3, 3, dst, SpaceMessage::Denied { token });
     assert_eq!([answer(8, 7), answer(9, 300)], [None, None], "nobody has asked");
     assert_eq!([answer(9, 7), answer(9, 7)], [Some(2), None]);
     assert_eq!([answer(9, 0), answer(9, 1)], [None, Some(2)], "the oldest request is forgotten");
