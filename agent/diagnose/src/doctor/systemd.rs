@@ -37,12 +37,21 @@ fn samples(names: &Names) -> [Device; 4] {
 #[derive(Clone)]
 pub(super) struct SystemdFile {
     pub(super) path: PathBuf,
-    /// Its content, followed by that of its drop-in files.
-    text: String,
+    /// The section `[Match]`, with the drop-in files.
+    conditions: Section,
+    /// The section `[Link]`, with the drop-in files.
+    link: Section,
 }
+
+/// The values of each key in a section. systemd has hundreds of keys, so they stay texts.
+type Section = BTreeMap<String, Vec<String>>;
+
+/// The words that systemd reads as true, in any case.
+const TRUE_WORDS: [&str; 6] = ["1", "yes", "y", "true", "t", "on"];
 
 impl SystemdFile {
     /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
+    /// A file that applies to several devices is returned for each.
     pub(super) fn find_applied(node: &Node, extension: &str) -> Vec<Self> {
         let paths = systemd_files(&node.root, Path::new(NETWORK_DIR), extension);
         let files: Vec<_> = paths.into_iter().filter_map(|path| Self::load(&node.root, path)).collect();
@@ -61,66 +70,49 @@ impl SystemdFile {
         for drop_in in systemd_files(root, &drop_in_dir, "conf") {
             texts.extend(read(&drop_in));
         }
-        Some(Self { path, text: texts.join("\n") })
+        let text = texts.join("\n");
+        Some(Self { path, conditions: parse_section(&text, "[Match]"), link: parse_section(&text, "[Link]") })
     }
 
     /// Returns whether a `.network` file makes systemd-networkd leave its devices alone.
     pub(super) fn is_unmanaged(&self) -> bool {
-        matches!(self.link_setting("Unmanaged"), Some("yes" | "true" | "on" | "1"))
+        let Some(value) = self.link_setting("Unmanaged") else { return false };
+        TRUE_WORDS.iter().any(|word| value.eq_ignore_ascii_case(word))
     }
 
-    /// Returns the values of each key in the sections with this header. systemd has hundreds of keys, so they
-    /// stay texts.
-    fn settings(&self, header: &str) -> BTreeMap<&str, Vec<&str>> {
-        let mut settings = BTreeMap::<_, Vec<_>>::new();
-        let mut is_in_section = false;
-        for line in self.text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
-            if line.starts_with('[') {
-                is_in_section = line == header;
-            }
-            if !is_in_section {
-                continue;
-            }
-            match line.split_once('=') {
-                // An empty value clears the earlier ones.
-                Some((key, "")) => {
-                    settings.remove(key.trim());
-                }
-                Some((key, value)) => settings.entry(key.trim()).or_default().push(value.trim()),
-                None => {}
-            }
-        }
-        settings
-    }
-
+    /// Returns the last value of a key in `[Link]`, which is the one that counts.
     fn link_setting(&self, key: &str) -> Option<&str> {
-        self.settings("[Link]").get(key)?.last().copied()
+        self.link.get(key)?.last().map(String::as_str)
     }
 
     /// Returns the settings of a `.link` file that change a device, as `KEY=VALUE`.
     pub(super) fn device_changes(&self) -> Vec<String> {
-        // These policies take precedence over the fixed values.
-        let keeps_mac = self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none");
-        let keeps_name = self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep"));
+        let mut changes = Vec::new();
+        for key in ["MACAddress", "Name", "MTUBytes"] {
+            if let Some(value) = self.link_setting(key)
+                && !self.is_overridden_by_policy(key)
+            {
+                changes.push(format!("{key}={value}"));
+            }
+        }
+        changes
+    }
 
-        let mut keys = Vec::new();
-        if !keeps_mac {
-            keys.push("MACAddress");
+    /// Returns whether systemd ignores the fixed value of a key, because a policy in the file takes precedence.
+    fn is_overridden_by_policy(&self, key: &str) -> bool {
+        match key {
+            "MACAddress" => self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none"),
+            "Name" => self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep")),
+            _ => false,
         }
-        if !keeps_name {
-            keys.push("Name");
-        }
-        keys.push("MTUBytes");
-        keys.into_iter().filter_map(|key| Some(format!("{key}={}", self.link_setting(key)?))).collect()
     }
 
     /// Returns whether the device meets all conditions of the section `[Match]`.
     fn matches(&self, device: &Device) -> bool {
-        let conditions = self.settings("[Match]");
-        if conditions.is_empty() {
+        if self.conditions.is_empty() {
             return false;
         }
-        conditions.iter().all(|(key, lists)| match *key {
+        self.conditions.iter().all(|(key, lists)| match key.as_str() {
             "Name" | "OriginalName" => is_selected(device.name, lists),
             "Kind" | "Driver" => is_selected(device.kind, lists),
             "Type" => is_selected(device.device_type, lists),
@@ -130,13 +122,39 @@ impl SystemdFile {
     }
 }
 
+/// Collects the settings of all sections with this header.
+fn parse_section(text: &str, header: &str) -> Section {
+    let mut section = Section::new();
+    let mut is_in_section = false;
+    for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+        if line.starts_with('[') {
+            is_in_section = line == header;
+        }
+        if !is_in_section {
+            continue;
+        }
+        match line.split_once('=') {
+            // An empty value clears the earlier ones.
+            Some((key, "")) => {
+                section.remove(key.trim());
+            }
+            Some((key, value)) => {
+                section.entry(key.trim().to_owned()).or_default().push(value.trim().to_owned())
+            }
+            None => {}
+        }
+    }
+    section
+}
+
 /// Returns whether the lists of patterns that a key has in `[Match]` select `value`. A list that begins with
 /// `!` excludes.
-fn is_selected(value: &str, lists: &[&str]) -> bool {
+fn is_selected(value: &str, lists: &[String]) -> bool {
     let has_value = |list: &&str| {
         list.trim_start_matches('!').split_whitespace().any(|pattern| matches_pattern(value, pattern))
     };
-    let (excluding, including): (Vec<&str>, Vec<&str>) = lists.iter().partition(|list| list.starts_with('!'));
+    let (excluding, including): (Vec<&str>, Vec<&str>) =
+        lists.iter().map(String::as_str).partition(|list| list.starts_with('!'));
     !excluding.iter().any(has_value) && (including.is_empty() || including.iter().any(has_value))
 }
 
@@ -158,4 +176,18 @@ pub(super) fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn booleans_are_read_as_systemd_reads_them() {
+        for (value, expected) in [("yes", true), ("True", true), ("Y", true), ("no", false), ("", false)] {
+            let link = parse_section(&format!("[Link]\nUnmanaged={value}"), "[Link]");
+            let file = SystemdFile { path: PathBuf::new(), conditions: Section::new(), link };
+            assert_eq!(file.is_unmanaged(), expected, "{value}");
+        }
+    }
 }
