@@ -48,7 +48,7 @@ impl FromStr for Destination {
 /// Returns the port that a URL names, or else the well-known one of its scheme.
 fn port_of_url(url: &Url<'_>) -> Result<PortArg, DestinationError> {
     let port = match (url.scheme.as_str(), url.port) {
-        ("udp", Some(port)) => &format!("{port}/udp"),
+        (protocol @ ("udp" | "sctp"), Some(port)) => &format!("{port}/{protocol}"),
         (_, Some(port)) => port,
         ("http", None) => "80",
         ("https", None) => "443",
@@ -79,5 +79,19 @@ impl Destination {
             return Err(CommandError::usage("the destination has two ports: write TO:PORT or TO PORT"));
         }
         Ok(Self { name: self.name.clone(), port: port.or(self.port) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheme_of_a_url_names_the_protocol() {
+        for protocol in ["tcp", "udp", "sctp"] {
+            let url: Destination = format!("{protocol}://db:9").parse().unwrap();
+            let plain: Destination = format!("db:9/{protocol}").parse().unwrap();
+            assert_eq!(url.port.unwrap().protocol, plain.port.unwrap().protocol);
+        }
     }
 }
