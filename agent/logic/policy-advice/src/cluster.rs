@@ -5,20 +5,19 @@
 //! between two runs. A *variant* is one set of labels and named ports among the pods of a workload.
 
 mod flows;
+mod nodes;
 mod policies;
 mod variants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::LazyLock;
 
 use weave_flow_log::{End, Flow, Workload};
 use weave_policy::{
-    ClusterState, Connection, Direction, Endpoint, Node, ObjectName, Peer, Pod, Policy, Verdict,
-    allowing_domains, evaluate,
+    ClusterState, Connection, Direction, Endpoint, ObjectName, Peer, Pod, Policy, Verdict, allowing_domains,
+    evaluate,
 };
 use weave_proto::Cidr;
-use weave_proto::addr::{address_at, position};
 use weave_proto::ipv6::Ipv6Range;
 
 use self::policies::has_changed;
@@ -30,21 +29,22 @@ pub(crate) use self::variants::{Variants, WorkloadName, group_variants};
 
 /// The label with the name of a namespace, which Kubernetes adds.
 pub(crate) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
-/// A public address that stands for many outside hosts.
+/// A public address that stands for many outside hosts. It lies in the retired range of 6to4 relays (RFC 7526), so
+/// no policy names it by chance.
 const PUBLIC_HOST: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 254);
-/// Without Kubernetes, a node without labels stands for a removed or future one.
-static UNKNOWN_NODE: LazyLock<Node> = LazyLock::new(Node::default);
 
-/// The TCP ports of each pod to which its kubelet connects, for probes and hooks. Each has the connections
-/// per hour that the probes of that pod and its replicas make.
-pub type ProbePorts = BTreeMap<ObjectName, BTreeMap<u16, u64>>;
+/// The TCP ports of each pod to which its kubelet connects, for probes and hooks.
+pub type ProbePorts = BTreeMap<ObjectName, ConnectionsPerHour>;
+
+/// For each port, the connections per hour that the probes of a pod and its replicas make.
+pub(crate) type ConnectionsPerHour = BTreeMap<u16, u64>;
 
 /// The objects of a cluster that decide on flows.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     pub(crate) state: ClusterState,
     /// The ports of probes, for each workload whose probes are known.
-    pub(crate) probes: BTreeMap<WorkloadName, BTreeMap<u16, u64>>,
+    pub(crate) probes: BTreeMap<WorkloadName, ConnectionsPerHour>,
     pub(crate) running: Variants,
     pub(crate) has_multicast: bool,
     /// The ranges from which pods get addresses. `None` for a family that they lack.
@@ -99,20 +99,6 @@ impl Cluster {
     /// first one decides.
     pub(crate) fn pod_ranges(&self) -> impl Iterator<Item = Cidr> {
         self.ipv4_range.into_iter().chain(self.ipv6_range.map(Ipv6Range::cidr))
-    }
-
-    /// Returns a node's address as policies see it. The log has a node's IPv4 address in the overlay. If pods
-    /// have only IPv6, policies see the IPv6 address that follows from it.
-    fn node_address(&self, logged: IpAddr) -> IpAddr {
-        let twin = self.ipv6_range.and_then(|range| range.address(logged));
-        match twin {
-            Some(twin) if self.ipv4_range.is_none() => twin.into(),
-            Some(_) | None => logged,
-        }
-    }
-
-    pub(crate) fn is_in_pod_range(&self, logged: IpAddr) -> bool {
-        self.pod_ranges().any(|range| range.contains(self.node_address(logged)))
     }
 
     /// Returns the cluster after manifests are applied. Each of their objects replaces the one with the same
@@ -241,50 +227,5 @@ impl Cluster {
             End::Hosts { .. } => Endpoint { address: Some(PUBLIC_HOST.into()), ..Endpoint::default() },
             End::Container { .. } | End::Many => Endpoint::default(),
         }
-    }
-
-    /// Finds a node of the log. Its host name can differ from the name of the Node, so the address counts
-    /// too.
-    fn logged_node(&self, host_name: &str, address: Option<IpAddr>) -> Option<&Node> {
-        if let Some(node) = self.state.nodes.get(host_name) {
-            return Some(node);
-        }
-        let address = address?;
-        match self.node_at(address) {
-            Some(node) => Some(node),
-            None if self.is_agent_dns(address) => Some(&UNKNOWN_NODE),
-            None => None,
-        }
-    }
-
-    /// Returns whether an agent's DNS server listens at this address. In Kubernetes, the agents have none.
-    pub(crate) fn is_agent_dns(&self, address: IpAddr) -> bool {
-        !self.is_kubernetes() && self.belongs_to_one_node(address)
-    }
-
-    /// Returns whether only one node has this address. All nodes have that of node-local DNS.
-    pub(crate) fn belongs_to_one_node(&self, address: IpAddr) -> bool {
-        self.node_at(address).is_some() || self.is_in_pod_range(address)
-    }
-
-    /// Returns whether the end is a node, with or without an agent.
-    pub(crate) fn is_node(&self, end: &End) -> bool {
-        matches!(end, End::Node { .. })
-            || matches!(end, End::Outside { address, .. } if self.node_at(*address).is_some())
-    }
-
-    /// Returns the next address that no node has.
-    pub(crate) fn unused_address_after(&self, mut address: IpAddr) -> IpAddr {
-        let used: BTreeSet<_> = self.state.nodes.values().flat_map(|node| &node.addresses).collect();
-        loop {
-            address = address_at(position(address).wrapping_add(1), address);
-            if !used.contains(&address) {
-                return address;
-            }
-        }
-    }
-
-    fn node_at(&self, address: IpAddr) -> Option<&Node> {
-        self.state.nodes.values().find(|node| node.addresses.contains(&address))
     }
 }
