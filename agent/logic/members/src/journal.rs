@@ -28,7 +28,10 @@ struct Edit {
 struct Loss {
     key: String,
     value: String,
-    /// The value under a new admin key. A member sees no commands, so any other value ends the loss.
+    /// The value that the list of a new admin key had instead. `None` after a merge.
+    ///
+    /// Members see only lists, and not the operator's commands. So they take any later change of this value as the
+    /// operator's decision, which ends the loss.
     inherited: Option<String>,
 }
 
@@ -81,6 +84,7 @@ impl Journal {
     /// Takes the settings of the other sides of a fork, and repeats this node's edits on them.
     fn merge_settings(&mut self, sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
         let has_own_side = sides.iter().any(|side| side.settings.stamp == self.last);
+        // Without a side that has this node's last settings, the edits describe none of the sides.
         if !has_own_side {
             self.edits.clear();
         }
@@ -94,6 +98,7 @@ impl Journal {
         }
 
         self.last = draft.replace_settings(merged);
+        // With one other side, the new settings are that side's plus the edits. With more, they become the base themselves.
         self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
     }
 
@@ -142,8 +147,8 @@ impl Journal {
         }
     }
 
-    /// Notes what the list of a new admin key undoes. Once values were set with the new key, only protections
-    /// count.
+    /// Notes what the list of a new admin key undoes. A value that the operator has set with the new key is no loss,
+    /// unless it turns one of the [`PROTECTIONS`] off.
     pub(crate) fn note_new_key(&mut self, former: &MemberList, list: &MemberList) {
         self.returned.extend(former.revoked.iter().map(|peer| peer.name));
 
@@ -162,7 +167,7 @@ impl Journal {
         self.losses.insert(Loss { key: key.to_owned(), value: value(lost, key).to_owned(), inherited });
     }
 
-    /// Ends the losses that a signed list has answered.
+    /// Ends the losses that do not persist in this list, and forgets returned peers that it does not have.
     pub(crate) fn end_losses(&mut self, list: &MemberList) {
         self.returned.retain(|peer| list.member(*peer).is_some());
         let values = values(list);
@@ -182,11 +187,14 @@ impl Journal {
         for member in self.returned.iter().filter_map(|peer| list.member(*peer)) {
             texts.push(format!("{} was revoked and is a member again", member.nickname));
         }
+        let present = values(list);
         for Loss { key, value: lost, .. } in &self.losses {
-            if key == POLICIES {
+            if key == POLICIES && lost.is_empty() {
+                texts.push("policies apply, although there were none".to_owned());
+            } else if key == POLICIES {
                 texts.push(format!("the policies {lost} were replaced"));
             } else {
-                texts.push(format!("{key}={lost} became {key}={}", value(&values(list), key)));
+                texts.push(format!("{key}={lost} became {key}={}", value(&present, key)));
             }
         }
         texts
