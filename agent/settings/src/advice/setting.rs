@@ -4,7 +4,7 @@ use super::Deployment;
 use crate::table::{Setting, Sharing};
 
 impl Setting {
-    /// Returns the steps that put a value in force. In a locked mesh, an option may have no effect.
+    /// Returns the steps that put a value in force, in a mesh that is locked or not.
     pub fn advice(&self, value: &str, is_locked: bool) -> String {
         if is_locked { self.advice_for_locked_mesh(value) } else { self.advice_for_this_node(value) }
     }
@@ -16,24 +16,19 @@ impl Setting {
 
     /// Returns the steps that put a value in force in a locked mesh, whose admin node sets most settings.
     pub fn advice_for_locked_mesh(&self, value: &str) -> String {
-        if self.sharing == Sharing::Never {
-            self.advice_for_this_node(value)
-        } else if self.sharing == Sharing::Policies {
-            "run `weave policy apply FOLDER` on the admin node".to_owned()
-        } else {
-            format!("run `weave set {}={value}` on the admin node", self.name)
+        if let Some(advice) = self.other_command {
+            return advice.to_owned();
+        }
+        match self.sharing {
+            Sharing::Never => self.advice_for_this_node(value),
+            Sharing::Policies => "run `weave policy apply FOLDER` on the admin node".to_owned(),
+            Sharing::Restart | Sharing::Members(_) => {
+                format!("run `weave set {}={value}` on the admin node", self.name)
+            }
         }
     }
 
-    /// Returns the step that changes a setting of a locked mesh whose value lists nodes.
-    pub fn advice_for_node_list(&self) -> String {
-        match self.other_command {
-            Some(advice) => advice.to_owned(),
-            None => self.advice_for_locked_mesh("NODE,…"),
-        }
-    }
-
-    /// Returns the step that gives one member of a locked mesh a value, and opens no other.
+    /// Returns the step that gives one member of a locked mesh a value. If only all members can get it, the text says so.
     pub(crate) fn advice_for_member(&self, value: &str) -> String {
         match self.for_single_members {
             Some(advice) => advice.to_owned(),

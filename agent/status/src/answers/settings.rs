@@ -34,7 +34,7 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
         if let Some(value) = list.settings.value.get(setting.name) {
             decision.add(&with_host_names(value, list), Source::Mesh);
         }
-        let change = setting.advice_for_node_list();
+        let change = setting.advice_for_locked_mesh("NODE,…");
         settings.insert(setting.name.to_owned(), SettingStatus { decision, change });
     }
     settings
