@@ -50,7 +50,7 @@ impl Cluster {
                 self.watch_policies(&context),
                 Box::pin(self.watch_own_pods(&context)),
                 self.check_update_strategy(&context),
-                self.check_dual_stack(&context),
+                self.watch_dual_stack(&context),
             );
             // The tasks return only when the agent stops, which also ends this future.
             std::future::pending::<()>().await;

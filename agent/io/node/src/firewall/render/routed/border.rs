@@ -16,15 +16,20 @@ use crate::firewall::render::common::{
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::render::{icmp, masquerade};
 
+/// The priority of [`entering_overlay`]: after the flow log's chain, which needs the original source, and before
+/// kube-proxy's MASQUERADE.
+const ENTERING_PRIORITY: i32 = SRCNAT - 10;
+
 /// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods'
-/// errors about the MTU between nodes. Lowers the MSS.
+/// errors about the MTU between nodes. Lowers the MSS, and keeps invalid packets, which NAT skips, from leaking a pod's address.
 ///
 /// The hook `output` would be too early: a local packet to a Service gets its destination and its new route only
 /// there.
 pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
-    let ours = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
+    let output_group = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
     let mut rules = vec![
-        rule().equals(ours, BRIDGE_GROUP.to_ne_bytes()).accept(),
+        // The other rules concern only packets that leave by a device outside the overlay.
+        rule().equals(output_group, BRIDGE_GROUP.to_ne_bytes()).accept(),
         // A container inside a pod assumes an MTU of 1,500, and many servers never get the ICMP error about their
         // large packets. So segments that leave the overlay announce no larger MSS than their pod can receive.
         rule().equals(Field::INPUT_NAME, DEVICE_PREFIX).clamp_mss(),
@@ -38,21 +43,26 @@ pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
     base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
 }
 
-/// Gives packets that enter the overlay the node's address. `None` if the node has none.
+/// Gives packets that enter the overlay the node's overlay address, to which all peers have a route. `None` until
+/// the node has such an address in each of its families.
 ///
-/// Peers have a route back to that address. The chain precedes kube-proxy's MASQUERADE, and also translates the
-/// packets that kube-proxy has marked for it. MASQUERADE can choose the underlay's address, and the ports of pods
-/// have no address for it. The kernel also deletes masqueraded connections when their output device changes, as it
-/// does with the path to a peer.
+/// The chain also translates the packets that kube-proxy has marked for MASQUERADE. It uses SNAT instead, for two reasons:
+///
+/// - MASQUERADE takes an address of the output device. A pod's port has none, so it could take the underlay's.
+/// - The kernel deletes masqueraded connections when their output device changes, as it does with the path to a peer.
 pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
     let mut rules = Vec::new();
     for family in inputs.families() {
         let address = family.address?;
         // Packets of pods keep their address, unless kube-proxy has marked them.
         rules.push(not_marked_for_masquerade(family.sent_from_range(rule())).accept());
+
+        // A pod of another node must reply through this node, so it never sees a client's own address.
         let to_tunnel = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX));
         rules.push(from_outside(to_tunnel.clone(), &family).source_nat(address));
         rules.push(marked_for_masquerade(to_tunnel).source_nat(address));
+
+        // The replies of a local pod pass this node anyway, so the operator can choose.
         let to_bridge = rule().equals(Field::OUTPUT_NAME, device(inputs.names.bridge));
         let to_port = rule().equals(Field::OUTPUT_NAME, inputs.names.port_prefix);
         for to_device in [to_bridge, to_port] {
@@ -63,7 +73,7 @@ pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
             rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
         }
     }
-    Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, SRCNAT - 10), rules))
+    Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, ENTERING_PRIORITY), rules))
 }
 
 /// Matches packets whose source is outside the mesh's range.
