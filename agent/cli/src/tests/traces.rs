@@ -2,13 +2,16 @@
 
 use super::*;
 
+/// The query by which `weave reset` learns the agent's data directory.
+const ASK_SETTINGS: &str = "ask 7a:3f:00:00:00:01 Settings";
+
 #[test]
 fn reset_is_refused_while_the_agent_runs() {
     let node = node();
     let output = node.weave(&["reset"]);
     assert_eq!(output.exit, Exit::Failed);
     assert!(output.err.contains("--force"), "{}", output.err);
-    assert_eq!(node.agent.requests(), Vec::<String>::new());
+    assert_eq!(node.agent.requests(), [ASK_SETTINGS]);
 }
 
 #[test]
@@ -25,7 +28,7 @@ fn forced_reset_stops_the_agent_and_names_the_next_step() {
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
     assert!(output.out.contains("removed bridge weave\n"), "{}", output.out);
     assert!(output.out.contains("run `weave rmpeer 7a:3f:00:00:00:01` on one of them"), "{}", output.out);
-    assert_eq!(node.agent.requests(), ["leave", "shutdown"]);
+    assert_eq!(node.agent.requests(), [ASK_SETTINGS, "leave", "shutdown"]);
     assert_eq!(backend.reset.borrow()[0].data_dir, data);
     // A second reset, without an agent, also succeeds.
     assert_eq!(weave(&backend, &args(&[])).exit, Exit::Done);
@@ -44,7 +47,7 @@ fn forced_reset_of_a_revoked_node_tries_no_handover() {
     let output = weave(&FakeBackend::default(), &args);
     assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
     assert!(output.out.ends_with("it has no addresses to hand over.\n"), "{}", output.out);
-    assert_eq!(node.agent.requests(), ["shutdown"]);
+    assert_eq!(node.agent.requests(), [ASK_SETTINGS, "shutdown"]);
 }
 
 #[test]
