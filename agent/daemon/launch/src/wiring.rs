@@ -145,7 +145,6 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     let directory = wiring.spawn_directory(settings)?;
     wiring.spawn_host_dns(settings, &directory);
-    wiring.spawn_control_socket(settings, prepared.control, members, directory);
     if settings.kubernetes.kubernetes {
         wiring.serve_pods(settings)?;
     } else {
@@ -161,7 +160,9 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
     wiring.watch_tcp_port(settings);
+    // Both servers can report that the node is ready, so they start when the sockets for runtimes exist.
     wiring.spawn_http(prepared.http_servers, &map_source);
+    wiring.spawn_control_socket(settings, prepared.control, members, directory);
 
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the
