@@ -73,19 +73,19 @@ fn measure_changes(cluster: &ClusterState, rounds: usize) -> Result<(Vec<f64>, V
     for round in 0..rounds {
         let start = Instant::now();
         let mut compiler = compiler(cluster.clone());
-        let mut applied = compiler.ruleset().clone();
+        let mut applied = compiler.compile().clone();
         netfilter::send(&socket, &nftables::replacement(&applied))?;
         loads.push(milliseconds(start));
         for change in changes_of(cluster, round)? {
             let start = Instant::now();
             compiler.update(change);
-            let ruleset = compiler.ruleset();
+            let ruleset = compiler.compile();
             ensure!(*ruleset != applied, "the change has no effect");
             let messages =
                 nftables::difference(&applied, ruleset).context("the kinds of sets have changed")?;
             netfilter::send(&socket, &messages)?;
             changes.push(milliseconds(start));
-            applied = compiler.ruleset().clone();
+            applied = compiler.compile().clone();
         }
     }
     Ok((loads, changes))
@@ -122,7 +122,7 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     attached.extend(pods.filter_map(|(name, pod)| Some((ipv4(pod)?, name.clone()))));
     let mut compiler = Compiler::new(cluster);
     compiler.set_attached(attached);
-    let messages = nftables::replacement(compiler.ruleset());
+    let messages = nftables::replacement(compiler.compile());
     node.enter(|| netfilter::send(&netfilter::open()?, &messages))?
 }
 

@@ -51,7 +51,7 @@ impl Batch {
     }
 
     /// Deletes a table with its contents if it exists.
-    pub fn clear_table(&mut self, table_family: TableFamily, name: &str) {
+    pub fn delete_table_if_exists(&mut self, table_family: TableFamily, name: &str) {
         // Creating the table first makes the deletion succeed.
         self.push(kind::TABLE, table_family, name, |_| {});
         self.delete_table(table_family, name);
@@ -63,7 +63,7 @@ impl Batch {
     where
         I: IntoIterator<Item = &'a Element>,
     {
-        self.clear_table(table.table_family, table.name);
+        self.delete_table_if_exists(table.table_family, table.name);
         self.extend_table(table, elements);
     }
 

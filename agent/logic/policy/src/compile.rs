@@ -2,7 +2,7 @@
 //!
 //! [`addresses`] knows which pod has which address. [`chains`] turns the policies of a local pod into chains,
 //! whose rules refer to [`sets`] of addresses and ports. A change updates the elements of sets at once. It
-//! only marks the local pods whose chains it affects as *outdated*, and [`Compiler::ruleset`] compiles these
+//! only marks the local pods whose chains it affects as *outdated*, and [`Compiler::compile`] compiles these
 //! again.
 //!
 //! A *sandbox* is the network namespace that the container runtime creates for a pod. A deleted pod can get a
@@ -234,14 +234,14 @@ impl Compiler {
         is_changed
     }
 
-    /// Makes [`Self::ruleset`] compile all chains and the elements of all sets again.
+    /// Makes [`Self::compile`] compile all chains and the elements of all sets again.
     fn outdate_all(&mut self) {
         self.keys.clear();
         self.outdated.extend(self.addresses.attached());
     }
 
     /// Returns the rules for all changes so far.
-    pub fn ruleset(&mut self) -> &Ruleset {
+    pub fn compile(&mut self) -> &Ruleset {
         if !self.outdated.is_empty() {
             self.compile_outdated();
         }

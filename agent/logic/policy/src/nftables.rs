@@ -44,7 +44,7 @@ mod multicast;
 mod multicast_blocks;
 
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
-pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, opening, queue_probe};
+pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, add_openings, queue_probe};
 pub use elements::range_element;
 
 /// The name of both tables.

@@ -155,7 +155,7 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         // This test's own copy of the policy compiler is not optimised.
         let mut compiler = Compiler::new(cluster.clone());
         compiler.set_attached([(server.address(), ObjectName::new(NAMESPACE, server.name()))].into());
-        let messages = nftables::replacement(compiler.ruleset());
+        let messages = nftables::replacement(compiler.compile());
         reference.enter(|| netfilter::send(&netfilter::open()?, &messages))??;
         ensure_equal(&node, &reference, "inet weave_policy", "")
     });

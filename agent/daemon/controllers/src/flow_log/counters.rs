@@ -82,7 +82,7 @@ impl InheritedTable {
     fn read(table: &'static str) -> Result<Self, KernelError> {
         let netfilter = Netlink::open_netfilter()?;
         let mut counters = Vec::new();
-        for set in CounterSet::ALL {
+        for set in CounterSet::OF_CONNECTIONS {
             for family in [IpFamily::V4, IpFamily::V6] {
                 for_each_counter(&netfilter, table, set, family, |counter| counters.push(counter))?;
             }
@@ -229,7 +229,7 @@ impl CountingTable {
         let instance = TableInstance::read(netfilter, self.name)?;
         self.handle_replacement(&instance, tally);
 
-        for set in CounterSet::ALL {
+        for set in CounterSet::OF_CONNECTIONS {
             for &family in families {
                 let mut counters = 0;
                 for_each_counter(netfilter, self.name, set, family, |counter| {

@@ -165,7 +165,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
 impl<const TESTS: usize> Drop for HookCounters<TESTS> {
     fn drop(&mut self) {
         let mut removal = Batch::new();
-        removal.clear_table(TableFamily::Inet, self.name);
+        removal.delete_table_if_exists(TableFamily::Inet, self.name);
         if let Err(error) = self.netfilter.transaction(&removal.finish()) {
             tracing::debug!(%error, table = self.name, "cannot remove a temporary table");
         }

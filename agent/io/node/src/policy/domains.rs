@@ -151,12 +151,12 @@ impl Domains {
     /// Makes the kernel enforce the compiler's rules, with their openings. Returns whether anything has
     /// changed.
     pub(super) fn apply(&self, compiler: &mut Compiler) -> io::Result<bool> {
-        if compiler.ruleset().domain_sets.is_empty() {
+        if compiler.compile().domain_sets.is_empty() {
             // Most nodes have no such policy, and need no copy of the ruleset.
-            lock(&self.shared.resolutions).set_rules(compiler.ruleset());
-            return lock(&self.shared.table).apply(compiler.ruleset());
+            lock(&self.shared.resolutions).set_rules(compiler.compile());
+            return lock(&self.shared.table).apply(compiler.compile());
         }
-        let mut ruleset = compiler.ruleset().clone();
+        let mut ruleset = compiler.compile().clone();
         // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all
         // policies.
         if self.reader.is_running() {

@@ -167,7 +167,7 @@ impl PolicyEngine {
     pub fn cover_multicast(&mut self, range: Cidr) -> io::Result<()> {
         self.multicast_range = Some(range);
         self.update_attached();
-        lock(&self.table).prepare_multicast(self.compiler.ruleset().names)
+        lock(&self.table).prepare_multicast(self.compiler.compile().names)
     }
 
     /// Sets the options for policies with domain names.
@@ -235,7 +235,7 @@ impl PolicyEngine {
             }
             Request::Containers { cluster, names, reply } => {
                 self.container_names = Some(names);
-                for change in Change::to_reach(*cluster) {
+                for change in Change::replacing_all(*cluster) {
                     self.update(change);
                 }
                 self.update_attached();
@@ -318,7 +318,7 @@ impl PolicyEngine {
             self.cut_job.request(now);
         }
         if self.startup.has_pods() {
-            self.domains.update_reader(self.compiler.ruleset());
+            self.domains.update_reader(self.compiler.compile());
         }
 
         if self.startup.may_enforce() {

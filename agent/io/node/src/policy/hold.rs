@@ -236,7 +236,7 @@ impl HoldTable {
 impl Drop for HoldTable {
     fn drop(&mut self) {
         let mut batch = Batch::new();
-        batch.clear_table(TableFamily::Inet, HOLD_TABLE);
+        batch.delete_table_if_exists(TableFamily::Inet, HOLD_TABLE);
         // A table that stays has no effect, because the kernel skips a queue without a reader.
         let _ = self.netfilter.transaction(&batch.finish());
     }

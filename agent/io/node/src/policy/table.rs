@@ -115,7 +115,7 @@ impl PolicyTable {
             Arc::make_mut(&mut applied.openings).extend(openings.iter().cloned());
         }
 
-        match nftables::opening(&openings, ipv6) {
+        match nftables::add_openings(&openings, ipv6) {
             Some(transaction) => self.netfilter.transaction(&transaction),
             None => Ok(()),
         }

@@ -51,7 +51,8 @@ pub enum CounterSet {
 
 impl CounterSet {
     /// All sets of connections. The keys come first, so that a reader knows them when it finds an excess.
-    pub const ALL: [Self; 4] = [Self::Keys, Self::SourceExcess, Self::PortExcess, Self::DestinationExcess];
+    pub const OF_CONNECTIONS: [Self; 4] =
+        [Self::Keys, Self::SourceExcess, Self::PortExcess, Self::DestinationExcess];
 
     /// Returns the set's name in the kernel.
     pub fn name(self, family: IpFamily) -> String {

@@ -41,7 +41,7 @@ pub enum Update<K, V> {
 
 impl Change {
     /// Returns the changes that replace all objects by those of `cluster`.
-    pub fn to_reach(cluster: ClusterState) -> [Self; 7] {
+    pub fn replacing_all(cluster: ClusterState) -> [Self; 7] {
         let (cluster_wide, namespaced) =
             cluster.policies.into_iter().partition(|(name, _)| name.namespace.is_empty());
         [

@@ -24,7 +24,7 @@ const LOOPBACK: &str = "lo\0";
 pub fn replacement(ruleset: &Ruleset) -> Vec<Vec<u8>> {
     let mut batch = Batch::new();
     // An earlier ruleset may have had multicast.
-    batch.clear_table(TableFamily::Bridge, TABLE);
+    batch.delete_table_if_exists(TableFamily::Bridge, TABLE);
     for &table_family in table_families(ruleset) {
         batch.replace_table(&table(ruleset, table_family), no_elements);
         for (set, elements) in all_elements(ruleset, table_family) {

@@ -75,7 +75,7 @@ pub fn queue_probe() -> Vec<Vec<u8>> {
 
 /// Returns the transaction that adds openings to a table with this IPv6 range. `None` if it has no set for
 /// any of them.
-pub fn opening(openings: &BTreeSet<Opening>, ipv6: Option<Ipv6Range>) -> Option<Vec<Vec<u8>>> {
+pub fn add_openings(openings: &BTreeSet<Opening>, ipv6: Option<Ipv6Range>) -> Option<Vec<Vec<u8>>> {
     let mut batch = Batch::new();
     for (set, element) in openings.iter().filter_map(|opening| opening_element(opening, ipv6)) {
         batch.add_elements(set_id(TableFamily::Inet, &set), [&element]);

@@ -31,7 +31,7 @@ fn compile(cluster: &ClusterState, attached: impl Fn(usize) -> bool) -> Compiler
 
 /// Returns whether the ruleset and [`evaluate`] agree on every packet between pods, nodes and other addresses.
 fn check(compiler: &mut Compiler) -> Result<(), TestCaseError> {
-    let ruleset = compiler.ruleset().clone();
+    let ruleset = compiler.compile().clone();
     let others = ["192.0.2.2", "203.0.113.9", "10.9.9.9"].map(|text| text.parse().unwrap());
     let pods = compiler.cluster().pods.values().map(|pod| address(pod));
     let ipv4: Vec<IpAddr> = pods.chain(others).map(IpAddr::V4).collect();
@@ -109,7 +109,7 @@ proptest! {
     #[test]
     fn compiled_rules_decide_like_the_specification(cluster in clusters(), has_ipv6: bool, has_ranges: bool) {
         let mut compiler = compile(&cluster, |_| true);
-        compiler.ruleset();
+        compiler.compile();
         let ranges = ["10.0.0.0/8", "192.0.2.0/24", "fd00::a00:0/104"].map(|range| range.parse().unwrap());
         compiler.update(Change::ContainerRanges(has_ranges.then(|| ranges.into())));
         compiler.set_ipv6(ipv6_range().filter(|_| has_ipv6));
@@ -132,13 +132,13 @@ proptest! {
         for (state, kind, index) in changes {
             compiler.update(change(&states[state % states.len()], kind, index));
             if index % 2 == 0 {
-                compiler.ruleset();
+                compiler.compile();
             }
         }
         let mut new = Compiler::new(compiler.cluster().clone());
         new.set_attached(local);
         new.set_ipv6(ipv6_range());
-        prop_assert_eq!(compiler.ruleset(), new.ruleset());
+        prop_assert_eq!(compiler.compile(), new.compile());
     }
 }
 
@@ -153,7 +153,7 @@ fn pod_that_reports_only_ipv6_is_selected() {
     for (source, is_allowed) in [("fd00::a02:2", true), ("fd00::a03:2", false)] {
         let [source, destination] = [source, "fd00::a01:1"].map(|text| text.parse().unwrap());
         let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
-        assert_eq!(compiler.ruleset().allows(&packet), is_allowed, "{packet:?}");
+        assert_eq!(compiler.compile().allows(&packet), is_allowed, "{packet:?}");
     }
 }
 
@@ -164,12 +164,12 @@ fn pod_with_a_foreign_ipv6_address_lends_its_permissions_to_no_other() {
     restrict(&mut cluster, "{ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}}]}]}");
     let mut compiler = Compiler::new(cluster);
     compiler.set_attached([([10, 1, 0, 1].into(), ObjectName::new("x", "a"))].into());
-    compiler.ruleset();
+    compiler.compile();
     compiler.set_ipv6(ipv6_range());
     for (source, is_allowed) in [("fd00::a02:1", true), ("fd00::a09:909", false)] {
         let [source, destination] = [source, "fd00::a01:1"].map(|text| text.parse().unwrap());
         let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
-        assert_eq!(compiler.ruleset().allows(&packet), is_allowed, "{packet:?}");
+        assert_eq!(compiler.compile().allows(&packet), is_allowed, "{packet:?}");
     }
 }
 
@@ -180,7 +180,7 @@ fn ipv6_blocks_and_node_addresses_decide_like_the_specification() {
     restrict(&mut cluster, &format!("{{ingress: [{{from: [{blocks}]}}]}}"));
     rule(&mut cluster, "Admin", 1, "egress: [{action: Deny, to: [{nodes: {matchLabels: {name: node2}}}]}]");
     let mut compiler = compile(&cluster, |_| true);
-    compiler.ruleset();
+    compiler.compile();
     compiler.set_ipv6(ipv6_range());
     let mut node = cluster.nodes["node2"].clone();
     node.addresses.extend(["2001:db8::2", "10.9.9.9"].map(|text| text.parse::<IpAddr>().unwrap()));
@@ -196,7 +196,7 @@ fn ipv6_blocks_and_node_addresses_decide_like_the_specification() {
     ] {
         let [source, destination] = [source, destination].map(|text| text.parse().unwrap());
         let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
-        assert_eq!(compiler.ruleset().allows(&packet), is_allowed, "{packet:?}");
+        assert_eq!(compiler.compile().allows(&packet), is_allowed, "{packet:?}");
     }
 }
 
@@ -206,13 +206,13 @@ fn ruleset_has_only_what_the_pods_of_the_node_need() {
     restrict(&mut cluster, "{podSelector: {matchLabels: {pod: a}}, ingress: [{from: [{podSelector: {}}]}]}");
     restrict(&mut cluster, "{podSelector: {matchLabels: {pod: b}}, ingress: [{ports: [{port: 80}]}]}");
     let mut compiler = compile(&cluster, |index| index == 0 || index == 5);
-    let ruleset = compiler.ruleset();
+    let ruleset = compiler.compile();
     assert_eq!((ruleset.ingress.len(), ruleset.egress.len(), ruleset.chains.len()), (1, 0, 1));
     let sets: Vec<_> = ruleset.sets.values().collect();
     let [Elements::Addresses(addresses)] = sets[..] else { panic!("{sets:?}") };
     assert_eq!(addresses.len(), 3);
     compiler.set_attached(BTreeMap::new());
-    assert_eq!(*compiler.ruleset(), crate::Ruleset::default());
+    assert_eq!(*compiler.compile(), crate::Ruleset::default());
 }
 
 #[test]
@@ -225,13 +225,13 @@ fn pod_that_the_api_server_has_not_reported_is_isolated_if_its_namespace_has_pol
     compiler.set_attached(pods.into());
     let mut allows = |source: Ipv4Addr, destination: Ipv4Addr| {
         let (source, destination) = (source.into(), destination.into());
-        compiler.ruleset().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
+        compiler.compile().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
     };
     assert!(!allows(isolated, peer) && !allows(peer, isolated));
     assert!(allows(free, peer) && allows(peer, free));
     let new = pod("x", "new", "10.1.0.9");
     compiler.update(Change::Pods(Update::One(new.object_name(), Some(new.into()))));
-    assert_eq!(*compiler.ruleset(), crate::Ruleset::default());
+    assert_eq!(*compiler.compile(), crate::Ruleset::default());
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn announced_address_counts_until_the_api_server_reports_one() {
     let mut compiler = compile(&cluster, |index| index == 0);
     let allows = |compiler: &mut Compiler, source: &str| {
         let (source, destination) = (source.parse().unwrap(), "10.1.0.1".parse().unwrap());
-        compiler.ruleset().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
+        compiler.compile().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
     };
     assert!(!allows(&mut compiler, "10.2.0.7"));
     compiler.announce("10.2.0.7".parse().unwrap(), ObjectName::new("y", "b"));
@@ -278,9 +278,9 @@ fn address_of_a_pod_that_is_still_reported_belongs_to_the_new_pod() {
         protocol: Protocol::Tcp,
         port: 80,
     };
-    assert!(!compiler.ruleset().allows(&packet));
+    assert!(!compiler.compile().allows(&packet));
     compiler.update(Change::Pods(Update::One(ObjectName::new("x", "aaa"), None)));
-    assert!(compiler.ruleset().allows(&packet));
+    assert!(compiler.compile().allows(&packet));
 }
 
 #[test]
@@ -312,11 +312,11 @@ fn added_pod_makes_the_same_rules_as_a_start_with_it() {
         "{egress: [{to: [{podSelector: {}}], ports: [{port: web}]}], policyTypes: [Egress]}",
     );
     let mut compiler = compile(&cluster, |index| index == 0);
-    compiler.ruleset();
+    compiler.compile();
     let new = pod("x", "new", "10.1.0.9");
     compiler.update(Change::Pods(Update::One(new.object_name(), Some(new.clone().into()))));
     add(&mut cluster, new);
-    assert_eq!(compiler.ruleset(), compile(&cluster, |index| index == 0).ruleset());
+    assert_eq!(compiler.compile(), compile(&cluster, |index| index == 0).compile());
 }
 
 #[test]
@@ -325,11 +325,11 @@ fn changed_node_changes_only_the_sets_of_nodes() {
     let to = "[{nodes: {matchLabels: {name: node2}}}, {namespaces: {}}]";
     rule(&mut cluster, "Admin", 1, &format!("egress: [{{action: Deny, to: {to}}}]"));
     let mut compiler = compile(&cluster, |index| index == 0);
-    let before = compiler.ruleset().clone();
+    let before = compiler.compile().clone();
     cluster.nodes.get_mut("node1").unwrap().labels.insert("name", "node2");
     assert!(compiler.update(Change::Nodes(Update::All(cluster.nodes.clone()))));
-    let after = compiler.ruleset().clone();
-    assert_eq!(&after, compile(&cluster, |index| index == 0).ruleset());
+    let after = compiler.compile().clone();
+    assert_eq!(&after, compile(&cluster, |index| index == 0).compile());
     let is_same = |name: &String| match (&before.sets[name], &after.sets[name]) {
         (Elements::Addresses(old), Elements::Addresses(new)) => Arc::ptr_eq(old, new),
         _ => false,
@@ -355,7 +355,7 @@ fn container_without_labels_escapes_no_rule_of_the_other_end() {
         compiler.set_attached([(container, ObjectName::new("", "veth"))].into());
         let mut allows = |source: Ipv4Addr, destination: Ipv4Addr| {
             let (source, destination) = (source.into(), destination.into());
-            compiler.ruleset().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
+            compiler.compile().allows(&Packet { source, destination, protocol: Protocol::Tcp, port: 80 })
         };
         assert_eq!((allows(container, other), allows(other, container)), expected, "{rules}");
     }

@@ -35,7 +35,7 @@ fn annotate(cluster: &mut ClusterState, domains: &str, types: &str) -> Vec<Probl
 fn compile(cluster: &ClusterState) -> Ruleset {
     let mut compiler = Compiler::new(cluster.clone());
     compiler.set_attached(PODS.into_iter().zip(["a", "b"].map(|pod| ObjectName::new("x", pod))).collect());
-    compiler.ruleset().clone()
+    compiler.compile().clone()
 }
 
 /// Returns the egress decision for `x/a` and a name. Checks that the compiled rules agree.

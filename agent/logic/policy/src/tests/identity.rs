@@ -27,7 +27,7 @@ fn attach_client(compiler: &mut Compiler) {
 }
 
 fn admits(compiler: &mut Compiler, source: Ipv4Addr) -> bool {
-    compiler.ruleset().allows(&Packet {
+    compiler.compile().allows(&Packet {
         source: source.into(),
         destination: SERVER.into(),
         protocol: Protocol::Tcp,

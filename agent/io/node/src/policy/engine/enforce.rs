@@ -95,7 +95,7 @@ impl PolicyEngine {
 
     /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
     fn search_connections(&mut self) -> io::Result<CutResult> {
-        let ruleset = self.compiler.ruleset();
+        let ruleset = self.compiler.compile();
         let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
         let mut resolved_ends = BTreeSet::new();

@@ -56,13 +56,13 @@ impl PolicyEngine {
     }
 
     fn ipv6_warning(&mut self) -> Option<String> {
-        let range = self.compiler.ruleset().ipv6?;
+        let range = self.compiler.compile().ipv6?;
         ipv6_gaps::warning(self.compiler.cluster(), range)
     }
 
     /// Publishes the status. Its receivers are notified only of a change.
     pub(super) fn publish(&mut self) {
-        let ruleset = self.compiler.ruleset();
+        let ruleset = self.compiler.compile();
         let restricted_pods: BTreeSet<_> = ruleset.egress.keys().chain(ruleset.ingress.keys()).collect();
         let status = PolicyStatus {
             pods: restricted_pods.len(),
