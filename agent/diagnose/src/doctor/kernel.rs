@@ -66,7 +66,7 @@ fn required_features(node: &Node) -> Vec<Feature> {
 
     let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
     let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
-    let from_port = Rule::new().equals(Field::INPUT_NAME, node.names.port_prefix);
+    let from_port = Rule::new().has_prefix(Field::INPUT_NAME, node.names.port_prefix);
     let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
     let masquerade = Rule::new().masquerade(SourcePorts::Keep);
     vec![

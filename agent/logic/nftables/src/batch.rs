@@ -17,13 +17,18 @@ const DELETE_CHAIN: u16 = kind::SUBSYSTEM | NFT_MSG_DELCHAIN;
 const DELETE_RULE: u16 = kind::SUBSYSTEM | NFT_MSG_DELRULE;
 const DELETE_SET: u16 = kind::SUBSYSTEM | NFT_MSG_DELSET;
 const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | NFT_MSG_DELSETELEM;
-/// Without `NLM_F_APPEND`, a rule becomes the first of its chain.
-const PREPEND: u16 = 0;
 /// The number of messages that only begin and end a transaction.
 const DELIMITERS: usize = 2;
 /// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120
 /// bytes.
 const ELEMENTS_PER_MESSAGE: usize = 512;
+
+/// Where a new rule goes in its chain. The kernel ignores it for other objects.
+#[derive(Clone, Copy)]
+enum Position {
+    First,
+    Last,
+}
 
 /// A transaction under construction.
 #[derive(Debug, Default)]
@@ -76,14 +81,14 @@ impl Batch {
         let (rules, others): (Vec<_>, Vec<_>) =
             table.objects().into_iter().partition(|object| object.kind == kind::RULE);
         for object in &others {
-            self.create(object, NLM_F_APPEND);
+            self.create(object, Position::Last);
         }
         for set in &table.sets {
             let id = SetId { table_family: table.table_family, table: table.name, set: &set.name };
             self.add_elements(id, elements(&set.name));
         }
         for rule in &rules {
-            self.create(rule, NLM_F_APPEND);
+            self.create(rule, Position::Last);
         }
     }
 
@@ -94,7 +99,7 @@ impl Batch {
             message.number(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER);
         });
         for object in table.objects().iter().filter(|object| object.kind != kind::TABLE) {
-            self.create(object, NLM_F_APPEND);
+            self.create(object, Position::Last);
         }
     }
 
@@ -106,19 +111,20 @@ impl Batch {
             });
         }
         for rule in table.objects().iter().filter(|object| object.kind == kind::RULE) {
-            self.create(rule, NLM_F_APPEND);
+            self.create(rule, Position::Last);
         }
     }
 
     /// Inserts a rule at the start of a chain.
     pub fn insert_rule(&mut self, rule: &Object) {
-        self.create(rule, PREPEND);
+        self.create(rule, Position::First);
     }
 
-    /// Deletes a rule that the kernel has listed.
+    /// Deletes a rule that the kernel has listed. Any other rule lacks a handle, and fails the transaction.
     pub fn delete_rule(&mut self, rule: &Object) {
         let mut message = Message::new(DELETE_RULE, NLM_F_REQUEST, rule.table_family);
         for kind in [NFTA_RULE_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_HANDLE] {
+            // The kernel refuses an empty attribute. Without the attribute, it would flush the whole chain.
             message.bytes(kind, rule.value(kind).unwrap_or_default());
         }
         self.0.push(message.finish());
@@ -142,24 +148,23 @@ impl Batch {
     /// Appends a message about a table, or about an object in it. `attributes` appends what follows the
     /// table's name.
     fn push(&mut self, kind: u16, family: TableFamily, table: &str, attributes: impl FnOnce(&mut Message)) {
-        let flags = if matches!(kind, kind::TABLE | kind::ELEMENTS) {
-            NLM_F_REQUEST | NLM_F_CREATE
-        } else {
-            NLM_F_REQUEST
-        };
+        let is_creation = matches!(kind, kind::TABLE | kind::ELEMENTS);
+        let flags = if is_creation { NLM_F_REQUEST | NLM_F_CREATE } else { NLM_F_REQUEST };
         let mut message = Message::new(kind, flags, family.number());
         message.text(TABLE_NAME, table);
         attributes(&mut message);
         self.0.push(message.finish());
     }
 
-    /// Creates an object. `position` is `NLM_F_APPEND` or `PREPEND`.
-    fn create(&mut self, object: &Object, position: u16) {
-        let mut message =
-            Message::new(object.kind, NLM_F_REQUEST | NLM_F_CREATE | position, object.table_family);
+    fn create(&mut self, object: &Object, position: Position) {
+        let flags = match position {
+            Position::First => NLM_F_REQUEST | NLM_F_CREATE,
+            Position::Last => NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND,
+        };
+        let mut message = Message::new(object.kind, flags, object.table_family);
         message.raw(&object.attributes);
         if object.kind == kind::SET {
-            // The kernel requires a number although it finds sets by name.
+            // The kernel requires an ID. Its value does not matter, because all messages refer to sets by name.
             message.number(NFTA_SET_ID, u32::try_from(self.0.len()).unwrap_or(u32::MAX));
         }
         if object.kind == kind::COUNTER {
@@ -170,12 +175,12 @@ impl Batch {
 
     /// Adds elements to a set.
     pub fn add_elements<'a>(&mut self, set: SetId<'_>, elements: impl IntoIterator<Item = &'a Element>) {
-        self.elements(kind::ELEMENTS, set, elements);
+        self.push_elements(kind::ELEMENTS, set, elements);
     }
 
     /// Removes elements from a set. The transaction fails if the set lacks one of them.
     pub fn remove_elements<'a>(&mut self, set: SetId<'_>, elements: impl IntoIterator<Item = &'a Element>) {
-        self.elements(DELETE_ELEMENTS, set, elements);
+        self.push_elements(DELETE_ELEMENTS, set, elements);
     }
 
     /// Removes all elements of a set.
@@ -183,7 +188,8 @@ impl Batch {
         self.push(DELETE_ELEMENTS, table_family, table, |message| message.text(NFTA_SET_ELEM_LIST_SET, set));
     }
 
-    fn elements<'a>(
+    /// Appends as many messages of the type `kind` as the elements need.
+    fn push_elements<'a>(
         &mut self,
         kind: u16,
         SetId { table_family, table, set }: SetId<'_>,

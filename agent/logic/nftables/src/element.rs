@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::expression::Verdict;
-use crate::message::{Message, attributes_of_type, each_attribute};
+use crate::message::{Message, attribute, attributes_of_type, be_u64, each_attribute};
 use crate::uapi::*;
 
 /// An element as the kernel stores it. A key with several fields is their concatenation, each padded to four
@@ -14,11 +14,11 @@ pub struct Element {
     pub key: Vec<u8>,
     /// The last key of a range. Equal to `key` for a single key.
     pub end: Vec<u8>,
-    /// The verdict of a map.
+    /// The value in a map of verdicts. If it is set, `value` is ignored.
     pub verdict: Option<Verdict>,
     /// The value of a map without verdicts.
     pub value: Option<Box<[u8]>>,
-    /// What the kernel has counted for this element, if it counts.
+    /// What the kernel has counted for this element. Meaningful only in a set whose elements have counters.
     pub count: Option<Count>,
 }
 
@@ -51,7 +51,8 @@ impl Element {
         });
     }
 
-    /// Calls `found` with each element in a reply to a request for a set's elements.
+    /// Calls `found` with each element in a reply to a request for a set's elements. Skips the catch-all
+    /// element (`*` in nft), which has no key.
     pub fn decode_all(reply: &[u8], found: impl FnMut(Self)) {
         listed_elements(reply).filter_map(Self::decode).for_each(found);
     }
@@ -88,18 +89,11 @@ pub(crate) fn listed_elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 impl Count {
-    /// Reads the attributes of a counter.
+    /// Reads the attributes of a counter. The kernel always sends both as 64-bit numbers. A value that is
+    /// missing, or has another length, reads as 0.
     pub fn decode(data: &[u8]) -> Self {
-        let mut count = Self::default();
-        for (kind, value) in each_attribute(data) {
-            let number = value.try_into().map_or(0, u64::from_be_bytes);
-            match kind {
-                NFTA_COUNTER_BYTES => count.bytes = number,
-                NFTA_COUNTER_PACKETS => count.packets = number,
-                _ => {}
-            }
-        }
-        count
+        let number = |kind| attribute(data, kind).and_then(be_u64).unwrap_or(0);
+        Self { packets: number(NFTA_COUNTER_PACKETS), bytes: number(NFTA_COUNTER_BYTES) }
     }
 }
 

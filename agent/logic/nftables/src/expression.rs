@@ -5,6 +5,7 @@
 //! attributes.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 pub use self::family::{IpFamily, address_from, octets};
 pub use self::field::{Field, Layer};
@@ -51,9 +52,9 @@ impl Register {
 pub enum Expression {
     /// Loads a field, and masks it if the field has a mask.
     Load(Field, Register),
-    /// Matches if the loaded value starts with these bytes.
+    /// Matches if the registers equal these bytes. The kernel compares only as many bytes as are given.
     Equals(Vec<u8>),
-    /// Matches if the loaded value does not start with these bytes.
+    /// Matches if [`Self::Equals`] does not.
     Differs(Vec<u8>),
     /// Matches if the first register is at least this big-endian value.
     AtLeast(Vec<u8>),
@@ -99,14 +100,14 @@ pub enum Expression {
     DestinationNat(IpAddr),
     /// Looks the value up in a map of addresses, and translates the destination to the result.
     DestinationNatByMap(IpFamily, String),
-    /// Translates the source address of the connection.
+    /// Translates the source address of the connection, and chooses a random source port.
     SourceNat(IpAddr),
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
     SourceNatToRegister,
     /// Translates the source address to that of the output device.
     Masquerade(SourcePorts),
-    /// Masquerades with a source port from the first to the last one.
-    MasqueradeToPorts(SourcePorts, u16, u16),
+    /// Masquerades with a source port in this range.
+    MasqueradeToPorts(SourcePorts, RangeInclusive<u16>),
     /// Ends the rule with a verdict.
     Verdict(Verdict),
 }
@@ -152,14 +153,24 @@ impl Rule {
         self
     }
 
-    /// Matches packets whose field starts with `value`.
+    /// Matches packets whose field equals `value`. The name of a device must include its final zero.
     pub fn equals(self, field: Field, value: impl AsRef<[u8]>) -> Self {
         self.load([field]).with(Expression::Equals(value.as_ref().to_vec()))
     }
 
-    /// Matches packets whose field does not start with `value`.
+    /// Matches packets whose field differs from `value`. The name of a device must include its final zero.
     pub fn differs(self, field: Field, value: impl AsRef<[u8]>) -> Self {
         self.load([field]).with(Expression::Differs(value.as_ref().to_vec()))
+    }
+
+    /// Matches packets for which the device name in `field` starts with `prefix`.
+    pub fn has_prefix(self, field: Field, prefix: &str) -> Self {
+        self.load([field]).with(Expression::Equals(prefix.into()))
+    }
+
+    /// Matches packets for which the device name in `field` does not start with `prefix`.
+    pub fn lacks_prefix(self, field: Field, prefix: &str) -> Self {
+        self.load([field]).with(Expression::Differs(prefix.into()))
     }
 
     pub fn at_least(self, field: Field, value: impl AsRef<[u8]>) -> Self {
@@ -203,8 +214,8 @@ impl Rule {
 
     /// Matches ICMPv6 messages of one type.
     pub fn icmpv6(self, kind: Icmpv6) -> Self {
-        self.equals(Field::PROTOCOL, [IPPROTO_ICMPV6])
-            .equals(Field::payload(Layer::Transport, 0, 1), [kind as u8])
+        const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
+        self.equals(Field::PROTOCOL, [IPPROTO_ICMPV6]).equals(ICMP_TYPE, [kind as u8])
     }
 
     pub fn add_to_set(self, fields: impl IntoIterator<Item = Field>, set: &str) -> Self {
@@ -232,7 +243,8 @@ impl Rule {
             }
             *expression = Expression::Load(ETHER_TYPE, Register::FIRST);
 
-            // The comparison that follows the load needs an EtherType, too.
+            // The comparison that follows the load needs an EtherType, too. It comes from `Self::ip`, so
+            // its value is one of the two versions.
             if let Some(Expression::Equals(value) | Expression::Differs(value)) = expressions.peek_mut() {
                 let ether_type = if *value == [NFPROTO_IPV4] { ETH_P_IP } else { ETH_P_IPV6 };
                 *value = ether_type.to_be_bytes().to_vec();
@@ -303,7 +315,7 @@ impl Rule {
     }
 
     pub fn masquerade_to_ports(self, ports: SourcePorts, first: u16, last: u16) -> Self {
-        self.with(Expression::MasqueradeToPorts(ports, first, last))
+        self.with(Expression::MasqueradeToPorts(ports, first..=last))
     }
 
     pub fn accept(self) -> Self {

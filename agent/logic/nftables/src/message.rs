@@ -18,6 +18,11 @@ const NLA_HDRLEN: usize = 4;
 const NLA_ALIGNTO: usize = 4;
 
 /// A message under construction.
+///
+/// # Panics
+///
+/// The methods that append an attribute panic if it exceeds 65,535 bytes, which netlink cannot encode. The
+/// caller must split a long list into several messages.
 #[derive(Debug, Clone)]
 pub struct Message(Vec<u8>);
 
@@ -37,9 +42,11 @@ impl Message {
         Self(bytes)
     }
 
-    /// Starts a list of attributes without a header.
-    pub(crate) const fn list() -> Self {
-        Self(Vec::new())
+    /// Returns the attributes that `append` appends, without the header of a message.
+    pub(crate) fn encode_attributes(append: impl FnOnce(&mut Self)) -> Vec<u8> {
+        let mut list = Self(Vec::new());
+        append(&mut list);
+        list.0
     }
 
     /// Appends bytes as they are.
@@ -59,16 +66,16 @@ impl Message {
 
     /// Appends an attribute.
     pub fn bytes(&mut self, kind: u16, value: &[u8]) {
-        let start = self.begin(kind);
+        let start = self.begin_attribute(kind);
         self.0.extend_from_slice(value);
-        self.end(start);
+        self.end_attribute(start);
     }
 
     /// Appends an attribute that contains the attributes that `inside` appends.
     pub fn nest(&mut self, kind: u16, inside: impl FnOnce(&mut Self)) {
-        let start = self.begin(kind | NLA_F_NESTED);
+        let start = self.begin_attribute(kind | NLA_F_NESTED);
         inside(self);
-        self.end(start);
+        self.end_attribute(start);
     }
 
     /// Appends an attribute that contains the kernel's expression `name`.
@@ -79,28 +86,26 @@ impl Message {
         });
     }
 
-    fn begin(&mut self, kind: u16) -> usize {
+    /// Appends an attribute's header, and returns its position. [`Self::end_attribute`] fills in the length.
+    fn begin_attribute(&mut self, kind: u16) -> usize {
         let start = self.0.len();
         self.0.extend_from_slice(&[0, 0]);
         self.0.extend_from_slice(&kind.to_ne_bytes());
         start
     }
 
-    fn end(&mut self, start: usize) {
-        // `batch::ELEMENTS_PER_MESSAGE` keeps lists short enough.
-        let length = u16::try_from(self.0.len() - start).unwrap_or(u16::MAX);
+    #[expect(clippy::expect_used, reason = "a wrong length would corrupt the rest of the message")]
+    fn end_attribute(&mut self, start: usize) {
+        let length = u16::try_from(self.0.len() - start).expect("an attribute is shorter than 64 KiB");
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(NLA_ALIGNTO), 0);
     }
 
     /// Returns the whole message.
+    #[expect(clippy::expect_used, reason = "a message has a few attributes of at most 64 KiB")]
     pub fn finish(mut self) -> Vec<u8> {
-        let length = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
+        let length = u32::try_from(self.0.len()).expect("a message is shorter than 4 GiB");
         self.0[LENGTH].copy_from_slice(&length.to_ne_bytes());
-        self.0
-    }
-
-    pub(crate) fn into_list(self) -> Vec<u8> {
         self.0
     }
 }
@@ -108,6 +113,16 @@ impl Message {
 /// Returns the type of a finished message. `None` if it is too short to have one.
 pub(crate) fn kind_of(message: &[u8]) -> Option<u16> {
     message.get(KIND)?.try_into().ok().map(u16::from_ne_bytes)
+}
+
+/// Reads the value of a 32-bit attribute of nf_tables. `None` if it has another length.
+pub(crate) fn be_u32(value: &[u8]) -> Option<u32> {
+    value.try_into().ok().map(u32::from_be_bytes)
+}
+
+/// Reads the value of a 64-bit attribute of nf_tables. `None` if it has another length.
+pub(crate) fn be_u64(value: &[u8]) -> Option<u64> {
+    value.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Sets further flags in the header of a finished message.
@@ -135,7 +150,7 @@ pub fn attributes_of_type(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8
     each_attribute(list).filter(move |(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
-/// Returns what [`attributes`] passes to its function.
+/// Returns the type (without flags) and the value of each attribute, up to the first malformed one.
 pub(crate) fn each_attribute(list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     flagged_attributes(list).map(|(kind, value)| (kind & NLA_TYPE_MASK, value))
 }
@@ -146,6 +161,7 @@ pub(crate) fn flagged_attributes(mut list: &[u8]) -> impl Iterator<Item = (u16, 
         let &[l0, l1, k0, k1] = list.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = list.get(NLA_HDRLEN..length)?;
+        // The last attribute may lack its padding.
         list = list.get(length.next_multiple_of(NLA_ALIGNTO)..).unwrap_or_default();
         Some((u16::from_ne_bytes([k0, k1]), value))
     })

@@ -47,7 +47,8 @@ impl Object {
         attribute(&self.attributes, wanted)
     }
 
-    /// Returns the text of an attribute. Empty if it is missing.
+    /// Returns the text of an attribute. Empty if it is missing or is not UTF-8, as the name of another
+    /// program's object may be. No object has an empty name, so the result then equals no name.
     pub fn text(&self, wanted: u16) -> &str {
         let value = self.value(wanted).unwrap_or_default();
         std::str::from_utf8(value).unwrap_or_default().trim_end_matches('\0')
@@ -98,6 +99,8 @@ impl std::fmt::Display for Object {
 }
 
 /// Returns the first missing, changed or obsolete object. `None` if the kernel has exactly the desired ones.
+///
+/// Each list must have at most one table per table family.
 pub fn difference<'a>(desired: &'a [Object], found: &'a [Object]) -> Option<&'a Object> {
     let desired_groups = grouped(desired);
     let found_groups = grouped(found);
@@ -163,5 +166,6 @@ fn is_covered(desired: &[u8], found: &[u8]) -> bool {
         *count += 1;
     }
 
+    // A list must have no further items, such as an additional expression in a rule.
     counts.iter().all(|(kind, &count)| found_values.get(kind).map_or(0, Vec::len) <= count)
 }

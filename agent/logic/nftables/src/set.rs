@@ -33,6 +33,7 @@ pub enum KeyField {
     Protocol,
     /// A UDP or TCP port.
     Port,
+    /// The name of a device, padded with zeros to 16 bytes.
     Device,
     /// `length` bytes of the packet, at `offset` from the start of a header.
     Raw {
@@ -90,9 +91,11 @@ pub enum MapValue {
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Set {
     pub name: Cow<'static, str>,
+    /// The key's fields: at least one, and at most five, because nft packs their types into 32 bits.
     pub key: Vec<KeyField>,
-    /// Most elements. With a limit the kernel uses a hash table of fixed size, which is faster.
+    /// The maximum number of elements. With a limit, the kernel uses a faster hash table of fixed size.
     pub size: Option<u32>,
+    /// Whether an element can be a range of keys (`flags interval` in nft).
     pub has_ranges: bool,
     /// `None` unless the set is a map.
     pub value: Option<MapValue>,
@@ -156,7 +159,7 @@ impl Set {
     }
 
     /// Appends the attributes of the message that creates the set, except its name.
-    pub(crate) fn describe(&self, set: &mut Message) {
+    pub(crate) fn encode(&self, set: &mut Message) {
         set.number(NFTA_SET_FLAGS, self.flags());
         set.number(NFTA_SET_KEY_TYPE, self.key_type());
         set.number(NFTA_SET_KEY_LEN, self.key_length());

@@ -1,4 +1,5 @@
-//! Describes nftables tables and chains, and turns them into the objects that are sent to the kernel or compared with its own.
+//! Describes nftables tables and chains, and turns them into the objects that are sent to the kernel or
+//! compared with its own.
 
 use std::borrow::Cow;
 
@@ -81,7 +82,8 @@ pub struct SetId<'a> {
 /// A chain of rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
-    /// The chain's name. It must not be a keyword in any version of nft, or nft cannot load the output of `nft list`.
+    /// The chain's name. It must not be a keyword in any version of nft, or nft cannot load the output of
+    /// `nft list`.
     pub name: Cow<'static, str>,
     /// `None` if packets come only from other chains.
     pub hook: Option<BaseHook>,
@@ -140,22 +142,23 @@ impl Table {
     /// Returns the table and its contents. Each object refers only to earlier ones.
     pub fn objects(&self) -> Vec<Object> {
         let table_family = self.table_family;
+        // With explicit flags, the comparison notices a table that another program has made dormant.
         let mut objects =
             vec![object(table_family, self.name, kind::TABLE, |table| table.number(NFTA_TABLE_FLAGS, 0))];
         for counter in &self.counters {
-            objects.push(object(table_family, self.name, kind::COUNTER, |object| {
-                object.text(NFTA_OBJ_NAME, counter);
-                object.number(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER);
+            objects.push(object(table_family, self.name, kind::COUNTER, |message| {
+                message.text(NFTA_OBJ_NAME, counter);
+                message.number(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER);
             }));
         }
         for set in &self.sets {
-            objects.push(object(table_family, self.name, kind::SET, |object| {
-                object.text(NFTA_SET_NAME, &set.name);
-                set.describe(object);
+            objects.push(object(table_family, self.name, kind::SET, |message| {
+                message.text(NFTA_SET_NAME, &set.name);
+                set.encode(message);
             }));
         }
         for chain in &self.chains {
-            objects.push(object(table_family, self.name, kind::CHAIN, |object| chain.describe(object)));
+            objects.push(object(table_family, self.name, kind::CHAIN, |message| chain.encode(message)));
         }
         for chain in &self.chains {
             objects.extend(chain.rules.iter().map(|rule| rule.object(table_family, self.name, &chain.name)));
@@ -167,9 +170,9 @@ impl Table {
 impl Rule {
     /// Returns the rule as an object of a chain.
     pub fn object(&self, table_family: TableFamily, table: &str, chain: &str) -> Object {
-        object(table_family, table, kind::RULE, |object| {
-            object.text(NFTA_RULE_CHAIN, chain);
-            object.nest(NFTA_RULE_EXPRESSIONS, |list| {
+        object(table_family, table, kind::RULE, |message| {
+            message.text(NFTA_RULE_CHAIN, chain);
+            message.nest(NFTA_RULE_EXPRESSIONS, |list| {
                 for expression in self.expressions() {
                     expression.encode(list);
                 }
@@ -178,15 +181,18 @@ impl Rule {
     }
 }
 
-fn object(table_family: TableFamily, table: &str, kind: u16, describe: impl FnOnce(&mut Message)) -> Object {
-    let mut list = Message::list();
-    list.text(TABLE_NAME, table);
-    describe(&mut list);
-    Object { table_family: table_family.number(), kind, attributes: list.into_list() }
+/// Returns an object of a table. `encode` appends the attributes that follow the table's name.
+fn object(table_family: TableFamily, table: &str, kind: u16, encode: impl FnOnce(&mut Message)) -> Object {
+    let attributes = Message::encode_attributes(|message| {
+        message.text(TABLE_NAME, table);
+        encode(message);
+    });
+    Object { table_family: table_family.number(), kind, attributes }
 }
 
 impl Chain {
-    fn describe(&self, chain: &mut Message) {
+    /// Appends the chain's attributes. A base chain accepts the packets that none of its rules drops.
+    fn encode(&self, chain: &mut Message) {
         chain.text(NFTA_CHAIN_NAME, &self.name);
         let Some(BaseHook { hook_type, hook, priority }) = self.hook else { return };
         chain.nest(NFTA_CHAIN_HOOK, |data| {
@@ -194,6 +200,10 @@ impl Chain {
             data.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
         });
         chain.number(NFTA_CHAIN_POLICY, NF_ACCEPT);
-        chain.text(NFTA_CHAIN_TYPE, if hook_type == HookType::Nat { "nat" } else { "filter" });
+        let type_name = match hook_type {
+            HookType::Filter => "filter",
+            HookType::Nat => "nat",
+        };
+        chain.text(NFTA_CHAIN_TYPE, type_name);
     }
 }

@@ -51,7 +51,7 @@ impl ArrivalProbe {
 
 /// Returns the test for packets to `address` that arrive by a tunnel device.
 fn arrival_test(address: IpAddr) -> HookTest {
-    HookTest::Forward(packets_to(address, PROTOCOL).equals(Field::INPUT_NAME, TUNNEL_PREFIX))
+    HookTest::Forward(packets_to(address, PROTOCOL).has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX))
 }
 
 /// Sends a test packet from this node's overlay address to an address of a peer, and another one between

@@ -2,6 +2,8 @@
 //!
 //! The kernel knows each kind of expression by a name, such as `cmp`, and has an enum with its attributes.
 
+use std::ops::RangeInclusive;
+
 use super::field::{Mask, Source};
 use super::{Expression, Field, IpFamily, Layer, Register, SourcePorts, octets};
 use crate::message::Message;
@@ -40,13 +42,8 @@ impl Expression {
                 data.text(NFTA_OBJREF_IMM_NAME, counter);
             }),
             Self::CountHere => append(list, "counter", |_| {}),
-            Self::Comment(text) => append(list, "match", |data| {
-                let mut comment = text.as_bytes().to_vec();
-                comment.resize(XT_MAX_COMMENT_LEN, 0);
-                data.text(NFTA_MATCH_NAME, "comment");
-                data.number(NFTA_MATCH_REV, 0);
-                data.bytes(NFTA_MATCH_INFO, &comment);
-            }),
+            Self::Comment(text) => comment(list, text),
+            // This expression has no attributes, so it needs no `NFTA_EXPR_DATA`.
             Self::Untrack => list.nest(NFTA_LIST_ELEM, |item| item.text(NFTA_EXPR_NAME, "notrack")),
             Self::Limit(per_second) => append(list, "limit", |data| rate(data, *per_second)),
             Self::Trace => trace(list),
@@ -67,7 +64,7 @@ impl Expression {
             Self::Masquerade(ports) => {
                 append(list, "masq", |data| data.number(NFTA_MASQ_FLAGS, nat_flags(*ports)))
             }
-            Self::MasqueradeToPorts(ports, first, last) => masquerade_to_ports(list, *ports, *first, *last),
+            Self::MasqueradeToPorts(choice, ports) => masquerade_to_ports(list, *choice, ports),
             Self::Verdict(verdict) => append(list, "immediate", |data| {
                 data.number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
                 data.nest(NFTA_IMMEDIATE_DATA, |data| verdict.encode(data));
@@ -140,6 +137,19 @@ fn rate(limit: &mut Message, per_second: u64) {
     limit.bytes(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes()); // one second
 }
 
+/// Appends the match `comment` of iptables. Its buffer has a fixed size, and a longer text is cut.
+fn comment(list: &mut Message, text: &str) {
+    let mut buffer = text.as_bytes().to_vec();
+    // The last byte must remain zero, because iptables reads a C string.
+    buffer.truncate(XT_MAX_COMMENT_LEN - 1);
+    buffer.resize(XT_MAX_COMMENT_LEN, 0);
+    append(list, "match", |data| {
+        data.text(NFTA_MATCH_NAME, "comment");
+        data.number(NFTA_MATCH_REV, 0);
+        data.bytes(NFTA_MATCH_INFO, &buffer);
+    });
+}
+
 fn set_labels(list: &mut Message, labels: &[u8; 16]) {
     load_constant(list, Register::FIRST, labels);
     append(list, "ct", |data| {
@@ -194,13 +204,13 @@ const fn nat_flags(ports: SourcePorts) -> u32 {
     }
 }
 
-fn masquerade_to_ports(list: &mut Message, ports: SourcePorts, first: u16, last: u16) {
+fn masquerade_to_ports(list: &mut Message, choice: SourcePorts, ports: &RangeInclusive<u16>) {
     // As nft does, put the last port into the second 16-byte register.
     let second = Register::FIRST.after(16);
-    load_constant(list, Register::FIRST, &first.to_be_bytes());
-    load_constant(list, second, &last.to_be_bytes());
+    load_constant(list, Register::FIRST, &ports.start().to_be_bytes());
+    load_constant(list, second, &ports.end().to_be_bytes());
     append(list, "masq", |data| {
-        data.number(NFTA_MASQ_FLAGS, nat_flags(ports) | NF_NAT_RANGE_PROTO_SPECIFIED);
+        data.number(NFTA_MASQ_FLAGS, nat_flags(choice) | NF_NAT_RANGE_PROTO_SPECIFIED);
         data.number(NFTA_MASQ_REG_PROTO_MIN, FIRST_REGISTER);
         data.number(NFTA_MASQ_REG_PROTO_MAX, second.number());
     });
@@ -256,7 +266,8 @@ fn nat(list: &mut Message, kind: u32, family: IpFamily, ports: SourcePorts) {
         data.number(NFTA_NAT_TYPE, kind);
         data.number(NFTA_NAT_FAMILY, u32::from(family.number()));
         data.number(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER);
-        // Later kernels add this flag themselves and list it, so the comparison needs it.
+        // Later kernels add this flag themselves and list it. Without it, `crate::difference` would
+        // report the rule as changed.
         data.number(NFTA_NAT_FLAGS, nat_flags(ports) | NF_NAT_RANGE_MAP_IPS);
     });
 }

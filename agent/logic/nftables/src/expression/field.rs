@@ -101,14 +101,14 @@ impl Field {
         Self { source: Source::Payload(layer, offset), length, mask: None }
     }
 
-    /// Clears the bits that are not in `mask`, which is as long as the field.
+    /// Clears the bits that are not in `mask`, which must be as long as the field. Replaces an earlier mask.
     pub fn masked(mut self, mask: impl AsRef<[u8]>) -> Self {
         let mask = mask.as_ref();
         self.mask = Some(Mask { keep: mask.to_vec(), invert: vec![0; mask.len()] });
         self
     }
 
-    /// Sets the bits that are in `bits`, which is as long as the field.
+    /// Sets the bits that are in `bits`, which must be as long as the field. Replaces an earlier mask.
     pub fn filled(mut self, bits: &[u8]) -> Self {
         let keep = bits.iter().map(|byte| !byte).collect();
         self.mask = Some(Mask { keep, invert: bits.to_vec() });
@@ -116,8 +116,11 @@ impl Field {
     }
 
     /// Prepares a match of a prefix: returns the field and `value`, both reduced to their first `bits`. A
-    /// prefix of whole bytes shortens the field, and any other masks it.
+    /// prefix of whole bytes shortens the field, as nft does. Any other masks it.
+    ///
+    /// The field must be a payload without a mask, and `value` must have at least `bits` bits.
     pub fn leading(mut self, value: &[u8], bits: u8) -> (Self, Vec<u8>) {
+        // The kernel refuses a load of zero bytes, so the empty prefix needs a mask.
         if bits > 0 && bits.is_multiple_of(8) {
             let bytes = bits / 8;
             self.length = bytes.into();

@@ -1,6 +1,6 @@
 //! Encodes and decodes the verdicts of rules and maps.
 
-use crate::message::{Message, each_attribute};
+use crate::message::{Message, be_u32, each_attribute};
 use crate::uapi::*;
 
 /// The decision about a packet.
@@ -35,13 +35,13 @@ impl Verdict {
         });
     }
 
-    /// Reads a verdict. `None` for the other kinds of verdicts.
+    /// Reads a verdict. `None` if it is malformed, or has no variant here, such as `NFT_CONTINUE`.
     pub(crate) fn decode(list: &[u8]) -> Option<Self> {
         let mut code = None;
         let mut chain = None;
         for (kind, value) in each_attribute(list) {
             match kind {
-                NFTA_VERDICT_CODE => code = value.try_into().ok().map(u32::from_be_bytes),
+                NFTA_VERDICT_CODE => code = be_u32(value),
                 NFTA_VERDICT_CHAIN => {
                     chain = Some(String::from_utf8_lossy(value).trim_end_matches('\0').to_owned())
                 }

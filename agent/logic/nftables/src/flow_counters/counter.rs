@@ -1,7 +1,8 @@
 //! Decodes the elements of the sets in which the kernel counts connections.
 //!
-//! A counter's key normally has the source, the destination, the protocol and the port. If connections have too many
-//! different keys, the kernel counts them together as an *excess*. [`CounterSet`] lists the kinds of counters.
+//! A counter's key normally has the source, the destination, the protocol and the port. If connections have
+//! too many different keys, the kernel counts them together as an *excess*. [`CounterSet`] lists the kinds of
+//! counters.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use std::time::Duration;
 use super::sets::{CounterSet, LIFETIME};
 use crate::element::{Count, listed_elements};
 use crate::expression::address_from;
-use crate::message::attribute;
+use crate::message::{attribute, be_u64};
 use crate::uapi::{
     NFTA_DATA_VALUE, NFTA_EXPR_DATA, NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_EXPR, NFTA_SET_ELEM_KEY,
 };
 
-/// The value of a counter. The fields that its set's keys lack are `None`.
+/// The value of a counter. An address or a protocol is `None` if the keys of its set have no such field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowCounter {
     /// The address that opens the connections.
@@ -32,7 +33,8 @@ pub struct FlowCounter {
 }
 
 impl CounterSet {
-    /// Calls `found` with each counter in a reply to a request for the set's elements.
+    /// Calls `found` with each counter in a reply to a request for the set's elements. Skips elements of
+    /// another form, which the counting rules cannot have added.
     pub fn decode_all(self, reply: &[u8], found: impl FnMut(FlowCounter)) {
         listed_elements(reply).filter_map(|element| self.decode(element)).for_each(found);
     }
@@ -44,7 +46,7 @@ impl CounterSet {
         let expression = attribute(element, NFTA_SET_ELEM_EXPR)?;
         let count = Count::decode(attribute(expression, NFTA_EXPR_DATA)?);
         let expiration = attribute(element, NFTA_SET_ELEM_EXPIRATION)?;
-        let remaining = Duration::from_millis(u64::from_be_bytes(expiration.try_into().ok()?));
+        let remaining = Duration::from_millis(be_u64(expiration)?);
 
         let mut counter = FlowCounter {
             source: None,
@@ -66,7 +68,7 @@ impl CounterSet {
             Self::Keys | Self::LateReplies => {
                 let key = PortKey::decode(key)?;
                 let (source, destination) = key.addresses.split_at(key.addresses.len() / 2);
-                counter.source = address_from(source);
+                counter.source = Some(address_from(source)?);
                 counter.destination = Some(address_from(destination)?);
                 counter.protocol = Some(key.protocol);
                 counter.port = key.port;

@@ -14,7 +14,8 @@ const PORT_EXCESS_CHAIN: &str = "count_port_excess";
 
 /// The TTL or hop limit of test packets. Other packets begin with 64, 128 or 255, and do not get near it.
 pub const TEST_TTL: u8 = 200;
-/// The sender of the test packets that stand for those of a pod. The guard accepts it from no pod.
+/// The source MAC address of test packets that the agent sends on behalf of a pod. The anti-spoofing filter
+/// keeps pods from using it.
 pub const TEST_MAC: [u8; 6] = *b"\x06probe";
 
 /// The bits of the TTL that are compared to skip a test packet. They match 192 to 207, which allows for eight
@@ -32,6 +33,7 @@ const KEYS_PER_SECOND: u32 = 2;
 
 /// The names of all devices of the overlay begin with this.
 const OVERLAY_PREFIX: &str = "weave";
+/// The names of the devices that lead to other nodes begin with this.
 const TUNNEL_PREFIX: &str = "weave-";
 
 const PROTOCOLS_WITH_PORTS: [u8; 3] = [IPPROTO_TCP, IPPROTO_UDP, IPPROTO_SCTP];
@@ -45,11 +47,19 @@ const NO_DEVICE: [u8; 4] = [0; 4];
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
+/// Whether a chain adds packets to the set [`ATTEMPTS`], by which their retransmissions are recognised.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempts {
+    Record,
+    Ignore,
+}
+
 /// Returns [`CHAIN`] and the chains to which it leads.
 pub fn chains(families: &[IpFamily], packets: Packets) -> Vec<Chain> {
     // nft 1.0.6 cannot load a lookup with the constant 0, but can load one with a field that is masked to 0.
     let no_port = Field::DESTINATION_PORT.masked([0, 0]);
-    let portless = count_key(families, &no_port, Packets::First, EXCESS_CHAIN);
+    // An attempt is identified by its ports. Without them, a retransmission looks like a new attempt.
+    let portless = count_key(families, &no_port, Attempts::Ignore, EXCESS_CHAIN);
     vec![
         Chain { name: CHAIN.into(), hook: None, rules: count_connection(families, packets) },
         Chain { name: PORTLESS_CHAIN.into(), hook: None, rules: portless },
@@ -88,23 +98,30 @@ fn count_connection(families: &[IpFamily], packets: Packets) -> Vec<Rule> {
     let stray_segment = Rule::new().tcp().differs(Field::TCP_FLAGS.masked([SYN | ACK]), [SYN]);
     rules.push(stray_segment.verdict(Verdict::Return));
 
-    if packets == Packets::Dropped {
+    let attempts = match packets {
+        // Connection tracking already keeps retransmissions from this chain.
+        Packets::First => Attempts::Ignore,
+        Packets::Dropped => Attempts::Record,
+    };
+    if attempts == Attempts::Record {
         for &family in families {
             let retransmission = Rule::new().ip(family).within(attempt(family), &set_name(ATTEMPTS, family));
             rules.push(retransmission.verdict(Verdict::Return));
         }
     }
 
-    rules.extend(count_key(families, &Field::DESTINATION_PORT, packets, PORT_EXCESS_CHAIN));
+    rules.extend(count_key(families, &Field::DESTINATION_PORT, attempts, PORT_EXCESS_CHAIN));
     rules
 }
 
 fn skip_test_packets(families: &[IpFamily], packets: Packets) -> Vec<Rule> {
-    let from_test_port = Rule::new().equals(SOURCE_MAC, TEST_MAC).equals(Field::INPUT_NAME, OVERLAY_PREFIX);
+    let from_test_port =
+        Rule::new().equals(SOURCE_MAC, TEST_MAC).has_prefix(Field::INPUT_NAME, OVERLAY_PREFIX);
     let mut rules = vec![from_test_port.verdict(Verdict::Return)];
     for &family in families {
-        let from_peer = has_test_ttl(family, TEST_TTL_MASK).equals(Field::INPUT_NAME, TUNNEL_PREFIX);
+        let from_peer = has_test_ttl(family, TEST_TTL_MASK).has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX);
         rules.push(from_peer.verdict(Verdict::Return));
+        // Policies never drop the node's own packets, so `Packets::Dropped` has none of them.
         if packets == Packets::First {
             let from_node = has_test_ttl(family, TEST_TTL_MASK).equals(Field::INPUT_INDEX, NO_DEVICE);
             rules.push(from_node.verdict(Verdict::Return));
@@ -114,7 +131,7 @@ fn skip_test_packets(families: &[IpFamily], packets: Packets) -> Vec<Rule> {
 }
 
 /// Returns the rules that count a packet for its key, or else continue in `excess_chain`.
-fn count_key(families: &[IpFamily], port: &Field, packets: Packets, excess_chain: &str) -> Vec<Rule> {
+fn count_key(families: &[IpFamily], port: &Field, attempts: Attempts, excess_chain: &str) -> Vec<Rule> {
     let mut rules = Vec::new();
     for &family in families {
         let keys = CounterSet::Keys.name(family);
@@ -130,7 +147,7 @@ fn count_key(families: &[IpFamily], port: &Field, packets: Packets, excess_chain
             too_many_keys(new_from_elsewhere, family.destination(), &destination_rates).goto(excess_chain),
         );
 
-        if packets == Packets::Dropped {
+        if attempts == Attempts::Record {
             // This comes after the limits, so that a scan does not fill the set of attempts either.
             rules.push(Rule::new().ip(family).add_to_set(attempt(family), &set_name(ATTEMPTS, family)));
         }
@@ -187,9 +204,9 @@ fn has_test_ttl(family: IpFamily, mask: u8) -> Rule {
 }
 
 fn from_overlay(family: IpFamily) -> Rule {
-    Rule::new().equals(Field::INPUT_NAME, OVERLAY_PREFIX).ip(family)
+    Rule::new().has_prefix(Field::INPUT_NAME, OVERLAY_PREFIX).ip(family)
 }
 
 fn from_elsewhere(family: IpFamily) -> Rule {
-    Rule::new().differs(Field::INPUT_NAME, OVERLAY_PREFIX).ip(family)
+    Rule::new().lacks_prefix(Field::INPUT_NAME, OVERLAY_PREFIX).ip(family)
 }

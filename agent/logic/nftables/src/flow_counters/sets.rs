@@ -1,4 +1,7 @@
 //! The sets in which the kernel counts connections: their names, keys and sizes.
+//!
+//! A *key* is a source, a destination, a protocol and a port. A *share* is the address that is charged for a
+//! new key. Connections beyond its limit are counted together, as its *excess*. [`super`] has the details.
 
 use std::time::Duration;
 
@@ -41,7 +44,7 @@ pub enum CounterSet {
     SourceExcess,
     /// The excess of each destination.
     DestinationExcess,
-    /// The excess of each port of a destination. If this set is full, the one before counts.
+    /// The excess of each port of a destination. If this set is full, [`Self::DestinationExcess`] counts.
     PortExcess,
     /// The untracked packets of each pod, which is the counter's source. They are no connections.
     Untracked,
@@ -50,7 +53,8 @@ pub enum CounterSet {
 }
 
 impl CounterSet {
-    /// All sets of connections. The keys come first, so that a reader knows them when it finds an excess.
+    /// The sets that count connections rather than packets. The keys come first, so that a reader knows them
+    /// when it finds an excess.
     pub const OF_CONNECTIONS: [Self; 4] =
         [Self::Keys, Self::SourceExcess, Self::PortExcess, Self::DestinationExcess];
 
@@ -76,7 +80,8 @@ pub fn set_name(name: &str, family: IpFamily) -> String {
     }
 }
 
-/// Returns the sets that [`super::chains`] need.
+/// Returns the sets that [`super::chains`] need. Adds one that the table's own rules fill:
+/// [`CounterSet::LateReplies`] for [`Packets::First`], or [`CounterSet::Untracked`] for [`Packets::Dropped`].
 pub fn sets(families: &[IpFamily], packets: Packets) -> Vec<Set> {
     let mut sets = Vec::new();
     for &family in families {

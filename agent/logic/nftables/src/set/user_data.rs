@@ -27,11 +27,16 @@ const BYTEORDER_INVALID: u32 = 0;
 ///
 /// For a key that is only a device name, that is the byte order. For a key with raw bytes, it is
 /// `typeof FIELD . FIELD`.
+///
+/// # Panics
+///
+/// Panics if that description exceeds the 255 bytes that the format allows. Up to four fields always fit.
 pub(super) fn for_key(key: &[KeyField]) -> Option<Vec<u8>> {
     let mut data = UserData(Vec::new());
     if key == [KeyField::Device] {
         data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_HOST_ENDIAN);
     } else if key.iter().any(|field| matches!(field, KeyField::Raw { .. })) {
+        // A concatenation has no byte order of its own.
         data.number(NFTNL_UDATA_SET_KEYBYTEORDER, BYTEORDER_INVALID);
         data.nest(NFTNL_UDATA_SET_KEY_TYPEOF, |data| concatenation(data, key));
     } else {
@@ -47,6 +52,7 @@ fn concatenation(data: &mut UserData, key: &[KeyField]) {
             if let KeyField::Raw { layer, offset, length } = field {
                 fields.nest(position, |data| raw_bytes(data, layer, offset, length));
             } else {
+                debug_assert_eq!(field, KeyField::Device, "unsupported field next to raw bytes");
                 fields.nest(position, input_name);
             }
         }
@@ -84,11 +90,12 @@ impl UserData {
         self.nest(NFTNL_UDATA_SET_TYPEOF_DATA, attributes);
     }
 
+    #[expect(clippy::expect_used, reason = "keys are constants of the program, with at most four fields")]
     fn nest(&mut self, kind: u8, inside: impl FnOnce(&mut Self)) {
-        self.0.extend([kind, 0]);
-        let start = self.0.len();
-        inside(self);
-        // Up to four fields fit, and no key has more.
-        self.0[start - 1] = u8::try_from(self.0.len() - start).unwrap_or(u8::MAX);
+        let mut nested = Self(Vec::new());
+        inside(&mut nested);
+        let length = u8::try_from(nested.0.len()).expect("the description of a key fits into 255 bytes");
+        self.0.extend([kind, length]);
+        self.0.extend(nested.0);
     }
 }

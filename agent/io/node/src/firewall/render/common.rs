@@ -83,7 +83,7 @@ pub(super) fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
 /// Matches packets that leave by a device outside the overlay.
 pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
     except_devices(rule, Field::OUTPUT_NAME, &["lo", names.bridge, VXLAN, VXLAN6, TUN])
-        .differs(Field::OUTPUT_NAME, names.port_prefix)
+        .lacks_prefix(Field::OUTPUT_NAME, names.port_prefix)
 }
 
 /// Returns a field that is zero unless the connection's destination is translated, as for a published port or

@@ -61,7 +61,7 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
     let bridge = device(names.bridge);
     let mut rules = vec![
         skip_replies(),
-        rule().equals(Field::OUTPUT_NAME, names.port_prefix).goto(CHAIN),
+        rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).goto(CHAIN),
         rule().equals(Field::OUTPUT_NAME, bridge).goto(CHAIN),
     ];
 
@@ -69,21 +69,21 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
     // one does.
     for &family in families {
         let imitation = flow_counters::resembles_test_packet(family);
-        rules.push(imitation.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).goto(CHAIN));
+        rules.push(imitation.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).goto(CHAIN));
     }
 
     // The node's own packets have no input device, so they fail each comparison of its group.
     let from_other_host = rule()
-        .differs(Field::INPUT_NAME, DEVICE_PREFIX)
+        .lacks_prefix(Field::INPUT_NAME, DEVICE_PREFIX)
         .differs(Field::INPUT_GROUP, BRIDGE_GROUP.to_ne_bytes());
     rules.extend([
         // Only the gateway knows the host. Clients of Services are left out, because they would fill the log
         // of every node.
-        from_other_host.equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(dnat_flag(), [0; 4]).goto(CHAIN),
+        from_other_host.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(dnat_flag(), [0; 4]).goto(CHAIN),
         rule().differs(Field::INPUT_NAME, bridge).accept(),
         // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
         // opened it.
-        not_marked_for_masquerade(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX)).accept(),
+        not_marked_for_masquerade(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX)).accept(),
         rule().goto(CHAIN),
     ]);
     rules
@@ -94,7 +94,7 @@ fn to_node_rules(names: &Names) -> Vec<Rule> {
     vec![
         skip_replies(),
         rule().equals(Field::INPUT_NAME, device(names.bridge)).goto(CHAIN),
-        rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).goto(CHAIN),
+        rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).goto(CHAIN),
     ]
 }
 
@@ -108,7 +108,7 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
     for &family in families {
         let name = set_name(FLOW_REQUESTS, family);
         let address = KeyField::address(family);
-        let from_overlay = rule().equals(Field::INPUT_NAME, DEVICE_PREFIX);
+        let from_overlay = rule().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX);
         let request = with_server_port(with_client_port(from_overlay, SOURCE_PORT), PORT).ip(family);
         rules.push(request.add_to_set([family.source(), family.destination(), PORT], &name));
 
@@ -132,7 +132,7 @@ fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamil
 
     let answers = vec![
         rule()
-            .differs(Field::OUTPUT_NAME, names.port_prefix)
+            .lacks_prefix(Field::OUTPUT_NAME, names.port_prefix)
             .differs(Field::OUTPUT_NAME, device(names.bridge))
             .accept(),
         with_server_port(rule().udp(), SOURCE_PORT).goto(COUNT_ANSWER),

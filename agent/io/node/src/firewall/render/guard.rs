@@ -91,12 +91,12 @@ pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> 
         prerouting.push(note_fragment(names, is_fragment6));
     }
     prerouting.extend([
-        rule().equals(PORT, names.port_prefix).goto("pod"),
+        rule().has_prefix(PORT, names.port_prefix).goto("pod"),
         count_and_drop(rule().equals(FRAME_TO, gateway.0), DropReason::UnknownPort),
     ]);
 
     let from_elsewhere =
-        rule().equals(Field::OUTPUT_NAME, names.port_prefix).differs(PORT, names.port_prefix);
+        rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).lacks_prefix(PORT, names.port_prefix);
     let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
 
     vec![
@@ -215,7 +215,7 @@ fn from_other_mac(rule: Rule) -> Rule {
 /// Notes the port of a fragment. If fragments fill the node's memory for them, the status names their
 /// senders. Later hooks see only whole packets.
 fn note_fragment(names: &Names, is_fragment: Rule) -> Rule {
-    is_fragment.equals(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
+    is_fragment.has_prefix(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
 }
 
 /// Notes the address that a matching frame announces, unless one is noted for the port already.

@@ -95,7 +95,7 @@ fn refuse(rule: Rule) -> Rule {
 /// Returns the rule that drops "too big" on its way from the overlay to a peer's underlay address.
 pub(super) fn too_big_to_peers(family: &PodFamily) -> Rule {
     let to_peer = too_big(family.ip).within([family.ip.destination()], family.peers.name());
-    count_and_drop(to_peer.equals(Field::INPUT_NAME, DEVICE_PREFIX), DropReason::ForgedIcmp)
+    count_and_drop(to_peer.has_prefix(Field::INPUT_NAME, DEVICE_PREFIX), DropReason::ForgedIcmp)
 }
 
 /// Notes "packet too big" from other networks to pods ([`narrow_paths`]). TCP sends no fragments.

@@ -85,7 +85,7 @@ fn leaving_packets(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
         let unicast = differs_prefix(from_pod, ip.destination(), multicast.first, multicast.bits);
         // Packets to a port or to the bridge are for a pod of this node, possibly an external one.
         let leaving = except_devices(unicast, Field::OUTPUT_NAME, &["lo", inputs.names.bridge]);
-        rules.push(leaving.differs(Field::OUTPUT_NAME, inputs.names.port_prefix));
+        rules.push(leaving.lacks_prefix(Field::OUTPUT_NAME, inputs.names.port_prefix));
     }
     rules
 }

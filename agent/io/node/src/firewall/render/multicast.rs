@@ -50,7 +50,7 @@ const VXLAN_ID: Field = Field::payload(Layer::Transport, 12, 3);
 /// addresses, which the tunnels carry. Pods and other hosts cannot forge such VXLAN: their packets are
 /// forwarded on the way, which lowers the TTL.
 pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
-    let arriving = vxlan(inputs.names, rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX))
+    let arriving = vxlan(inputs.names, rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX))
         .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes());
     prepend(table, "prerouting", [arriving.untrack().accept()]);
 
@@ -77,7 +77,7 @@ fn vxlan(names: &Names, rule: Rule) -> Rule {
 
 /// Lets multicast pass the table `bridge weave`.
 pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: NonZeroU32) {
-    let from_pods = rule().equals(Field::INPUT_NAME, inputs.names.port_prefix);
+    let from_pods = rule().has_prefix(Field::INPUT_NAME, inputs.names.port_prefix);
     let from_nodes = rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN));
     let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
 
@@ -203,7 +203,7 @@ fn copy_rules(names: &Names, to_nodes: &Rule) -> Vec<Rule> {
         rule().within([Field::OUTPUT_NAME], Set::Ports.name()).accept(),
     ];
     rules.extend(link_local_rules());
-    rules.extend([to_nodes.clone().equals(Field::INPUT_NAME, names.port_prefix).accept(), rule().drop()]);
+    rules.extend([to_nodes.clone().has_prefix(Field::INPUT_NAME, names.port_prefix).accept(), rule().drop()]);
     rules
 }
 

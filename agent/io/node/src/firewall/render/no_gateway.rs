@@ -20,7 +20,7 @@ const REPLY: [u8; 1] = [1];
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     let mut rules = vec![
-        rule().equals(Field::INPUT_NAME, DEVICE_PREFIX).accept(),
+        rule().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX).accept(),
         rule().equals(Field::CONNECTION_DIRECTION, REPLY).accept(),
         rule().differs(dnat_flag(), [0; 4]).accept(),
     ];

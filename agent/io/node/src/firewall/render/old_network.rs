@@ -30,7 +30,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
 
     // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN
     // from a peer.
-    let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
+    let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
     let to_other_network = differs_network(from_tunnel, DESTINATION, mesh_range);
     prepend(table, "prerouting", [count_and_drop(to_other_network, DropReason::OutsideRange)]);
 
@@ -40,7 +40,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
     prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
 
     // Old pods keep their address, so the node of the destination counts their connections.
-    let to_other_node = between(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
+    let to_other_node = between(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
     if has_chain(table, COUNT_LEAVING) {
         prepend(table, COUNT_LEAVING, [to_other_node.accept()]);
     }
@@ -60,7 +60,7 @@ fn keep_sources(old: OldNetwork, mesh_range: Cidr) -> Vec<Rule> {
     for from_device in from_devices(old) {
         rules.push(keep_source(between(from_device, old.range, mesh_range)));
     }
-    let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX);
+    let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX);
     rules.push(keep_source(between(from_tunnel, old.range, mesh_range)));
     rules.push(keep_source(between(rule(), mesh_range, old.range)));
     rules

@@ -68,7 +68,7 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         rules.push(redirect6.equals(Field::OUTPUT_NAME, device(names.bridge)).drop());
         // The kernel reports its multicast groups on each device. No tunnel leads to a multicast address.
         let (group, value) = DESTINATION6.leading(&[0xff], 8);
-        rules.push(rule().ipv6().equals(group, value).equals(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
+        rules.push(rule().ipv6().equals(group, value).has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
     // The flow log must see which packets other programs exempt from tracking, so this chain follows theirs.
     base_chain("output", BaseHook::filter(Hook::Output, RAW + 1), rules)
@@ -77,7 +77,7 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
 fn redirects(names: &Names) -> Chain {
     let rules = vec![
         rule().equals(Field::OUTPUT_NAME, device(names.bridge)).drop(),
-        rule().equals(Field::OUTPUT_NAME, names.port_prefix).drop(),
+        rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).drop(),
     ];
     chain("redirects", rules)
 }

@@ -47,7 +47,7 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     let block = SOURCE.masked(block_netmask(inputs.mesh_range).octets());
     let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
     let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
-    let from_port = rule().equals(Field::INPUT_NAME, inputs.names.port_prefix);
+    let from_port = rule().has_prefix(Field::INPUT_NAME, inputs.names.port_prefix);
     let tunnel_to_pods = equals_network(from_group(TUNNEL_GROUP), DESTINATION, inputs.mesh_range);
     // Inner packets come first, because most outer ones take the flow cache's shortcut.
     let mut rules = vec![
@@ -62,7 +62,7 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     ];
 
     for PodFamily { ip, range, .. } in inputs.families() {
-        let from_tunnel = rule().equals(Field::INPUT_NAME, TUNNEL_PREFIX).ip(ip);
+        let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).ip(ip);
         let to_other_network = differs_network(from_tunnel, ip.destination(), range);
         rules.push(count_and_drop(to_other_network, DropReason::OutsideRange));
     }

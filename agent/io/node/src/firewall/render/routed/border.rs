@@ -32,7 +32,7 @@ pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
         rule().equals(output_group, BRIDGE_GROUP.to_ne_bytes()).accept(),
         // A container inside a pod assumes an MTU of 1,500, and many servers never get the ICMP error about their
         // large packets. So segments that leave the overlay announce no larger MSS than their pod can receive.
-        rule().equals(Field::INPUT_NAME, DEVICE_PREFIX).clamp_mss(),
+        rule().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX).clamp_mss(),
     ];
     for family in inputs.families() {
         let around_overlay = leaving_overlay(inputs.names, family.sent_to_range(rule()));
@@ -58,13 +58,13 @@ pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
         rules.push(not_marked_for_masquerade(family.sent_from_range(rule())).accept());
 
         // A pod of another node must reply through this node, so it never sees a client's own address.
-        let to_tunnel = family.sent_to_range(rule().equals(Field::OUTPUT_NAME, TUNNEL_PREFIX));
+        let to_tunnel = family.sent_to_range(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX));
         rules.push(from_outside(to_tunnel.clone(), &family).source_nat(address));
         rules.push(marked_for_masquerade(to_tunnel).source_nat(address));
 
         // The replies of a local pod pass this node anyway, so the operator can choose.
         let to_bridge = rule().equals(Field::OUTPUT_NAME, device(inputs.names.bridge));
-        let to_port = rule().equals(Field::OUTPUT_NAME, inputs.names.port_prefix);
+        let to_port = rule().has_prefix(Field::OUTPUT_NAME, inputs.names.port_prefix);
         for to_device in [to_bridge, to_port] {
             let to_local_pod = family.sent_to_range(to_device);
             if !inputs.keep_client_addresses {

@@ -26,7 +26,7 @@ const BEFORE_SNAT: i32 = SRCNAT - 20;
 /// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have
 /// changed the device groups.
 pub(super) fn incoming(names: &Names) -> Chain {
-    let from = |prefix: &str| rule().equals(Field::INPUT_NAME, prefix).goto("to_agent");
+    let from = |prefix: &str| rule().has_prefix(Field::INPUT_NAME, prefix).goto("to_agent");
     base_chain(
         "input",
         BaseHook::nat(Hook::Input, BEFORE_SNAT),
@@ -90,7 +90,7 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
     for PodFamily { ip, peers, .. } in families {
         for prefix in [DEVICE_PREFIX, inputs.names.port_prefix] {
             let from_peer =
-                rule().equals(Field::OUTPUT_NAME, prefix).ip(ip).within([ip.source()], peers.name());
+                rule().has_prefix(Field::OUTPUT_NAME, prefix).ip(ip).within([ip.source()], peers.name());
             let from_agent_port = from_peer.udp().within([SOURCE_PORT], Set::AgentPorts.name());
             rules.push(count_and_drop(from_agent_port, DropReason::PodToAgent));
         }
