@@ -20,7 +20,7 @@ use crate::ports::Protocol;
 use crate::problem::{FieldError, InField, Problem};
 use crate::selector::Selector;
 
-/// The highest priority that the API allows. Policies with lower numbers decide first.
+/// The largest `priority` that the API allows. Policies with lower numbers decide first.
 const MAX_PRIORITY: u16 = 1000;
 
 /// The fields of an object that this program does not know.
@@ -112,21 +112,22 @@ struct PortRange {
 
 impl Policy {
     /// Makes a policy of a ClusterNetworkPolicy. A rule that has a problem fails closed. If the tier or the
-    /// priority has one, the policy denies everything to its pods. If the subject has one, the policy has no
-    /// pods.
+    /// priority has one, or `spec` has an unknown field, the policy denies everything to its pods. If the
+    /// subject has a problem, the policy has no pods.
     pub fn from_cluster_network_policy(object: &ClusterNetworkPolicy) -> (Self, Vec<Problem>) {
         let spec = &object.spec;
         let mut errors = Vec::new();
         let mut ingress = spec.rules(Direction::Ingress, &mut errors);
         let mut egress = spec.rules(Direction::Egress, &mut errors);
 
-        let tier = match spec.tier() {
+        let known_fields = refuse_unknown(&spec.unknown).in_field("spec");
+        let tier = match known_fields.and_then(|()| spec.tier()) {
             Ok(tier) => tier,
             Err(error) => {
                 errors.push(error);
                 ingress = Some(vec![deny_all()]);
                 egress = Some(vec![deny_all()]);
-                // The denial gets the highest priority.
+                // The denial goes to the earliest tier and priority.
                 Tier::Admin(0)
             }
         };
@@ -190,7 +191,6 @@ impl Spec {
     }
 
     fn tier(&self) -> Result<Tier, FieldError> {
-        refuse_unknown(&self.unknown).in_field("spec")?;
         let Ok(priority @ 0..=MAX_PRIORITY) = u16::try_from(self.priority) else {
             return Err(FieldError::new(format!("must be between 0 and {MAX_PRIORITY}")))
                 .in_field("spec.priority");
@@ -257,6 +257,8 @@ impl RuleObject {
         Ok(Some(ports))
     }
 
+    /// Returns the replacement for a rule that [`Self::to_rule`] has refused. An unknown action may be a
+    /// denial.
     fn fail_closed(&self) -> Rule {
         let name = self.name.clone().unwrap_or_default();
         match self.action() {
@@ -277,9 +279,11 @@ impl PeerObject {
             return Err(FieldError::new("is supported only in Accept rules")).in_field("domainNames");
         }
 
+        // Only a selector can stand for nodes, and it is always the only peer of its object.
         match peers.first().and_then(Peer::as_nodes) {
             Some(nodes) if action == Action::Accept => Ok(vec![nodes]),
-            // Older agents would select nothing, and so admit more.
+            // Agents before 0.5.0 take it for an empty namespace (see `crate::node_peers`). They would skip
+            // the Deny or Pass, and so admit more.
             Some(_) => Err(FieldError::new("the namespace of nodes is supported only in Accept rules")),
             None => Ok(peers),
         }
@@ -289,13 +293,13 @@ impl PeerObject {
         refuse_unknown(&self.unknown)?;
         let Self { namespaces, pods, nodes, networks, domain_names, unknown: _ } = self;
         match (namespaces, pods, nodes, networks, domain_names) {
-            (Some(_), None, None, None, None) => {
-                let namespaces = parse_selector(namespaces, "namespaces")?.unwrap_or_default();
+            (Some(namespaces), None, None, None, None) => {
+                let namespaces = Selector::from_object(namespaces).in_field("namespaces")?;
                 Ok(vec![Peer::Pods(PodSelector { namespaces, pods: Selector::default() })])
             }
             (None, Some(pods), None, None, None) => Ok(vec![Peer::Pods(pods.to_selector()?)]),
-            (None, None, Some(_), None, None) => {
-                Ok(vec![Peer::Nodes(parse_selector(nodes, "nodes")?.unwrap_or_default())])
+            (None, None, Some(nodes), None, None) => {
+                Ok(vec![Peer::Nodes(Selector::from_object(nodes).in_field("nodes")?)])
             }
             (None, None, None, Some(networks), None) => network_peers(networks),
             (None, None, None, None, Some(names)) => domain_peers(names),

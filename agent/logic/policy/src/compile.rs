@@ -68,7 +68,7 @@ impl Compiler {
         Self { cluster, addresses, ..Self::default() }
     }
 
-    /// Sets the names of the bridge and its ports. They are the usual ones at first.
+    /// Sets the names of the bridge and its ports. Without this call, the rules use the default names.
     #[must_use]
     pub const fn with_names(mut self, names: &'static Names) -> Self {
         self.ruleset.names = names;
@@ -170,13 +170,14 @@ impl Compiler {
         }
     }
 
-    /// Forgets the UIDs of sandboxes that are gone. All pods of this node must be known.
+    /// Forgets the UIDs of sandboxes that are gone. Call it only after [`Self::set_attached`] has got all pods
+    /// of this node, or their restored UIDs are lost.
     pub fn remove_unused_uids(&mut self) {
         self.cluster.sandbox_uids.retain(|address, _| self.addresses.attached_pod(*address).is_some());
     }
 
     /// Uses an address that another node has announced for its new pod, until the API server reports the
-    /// pod's address.
+    /// pod's address. Ignores the announcement if too many others are still unconfirmed.
     pub fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) {
         if self.is_reported(address, &pod) {
             return;
@@ -202,6 +203,7 @@ impl Compiler {
             Change::ClusterNetworkPolicies(Update::All(policies)) => {
                 self.set_policies(policies, PolicyKind::ClusterWide)
             }
+            // The last known policies stay in force.
             Change::UnreadableClusterNetworkPolicies => false,
             Change::Nodes(update) => self.set_nodes(update),
             Change::Namespaces(update) => self.set_namespaces(update),
@@ -236,11 +238,13 @@ impl Compiler {
 
     /// Makes [`Self::compile`] compile all chains and the elements of all sets again.
     fn outdate_all(&mut self) {
+        // `install` drops the sets without a key, and computes those that the new chains use.
         self.keys.clear();
         self.outdated.extend(self.addresses.attached());
     }
 
-    /// Returns the rules for all changes so far.
+    /// Compiles the chains of outdated pods, and returns the rules for all changes so far. It does no work if
+    /// nothing has changed.
     pub fn compile(&mut self) -> &Ruleset {
         if !self.outdated.is_empty() {
             self.compile_outdated();
@@ -281,8 +285,11 @@ impl Compiler {
         if !is_changed {
             return false;
         }
+
+        // A set of nodes does not look at pods, so an empty index is enough.
+        let no_pods = PodIndex::new();
         for (name, key) in self.keys.iter().filter(|(_, key)| matches!(key, SetKey::Nodes(_))) {
-            self.ruleset.sets.insert(name.clone(), key.elements(&self.cluster, &PodIndex::new()));
+            self.ruleset.sets.insert(name.clone(), key.elements(&self.cluster, &no_pods));
         }
         self.update_ipv6_sets(|_, key| matches!(key, SetKey::Nodes(_)));
         true
@@ -359,7 +366,8 @@ impl Compiler {
     fn install(&mut self, new: Chains) {
         let Chains { chains, mut sets } = new;
         self.ruleset.chains.extend(chains);
-        let used_sets = self.ruleset.remove_unused_chains();
+        self.ruleset.remove_unused_chains();
+        let used_sets = self.ruleset.used_sets();
         self.keys.retain(|name, _| used_sets.contains(name));
         self.ruleset.sets.retain(|name, _| self.keys.contains_key(name));
         self.ruleset.ipv6_sets.retain(|name, _| self.keys.contains_key(name));
@@ -412,6 +420,7 @@ impl Compiler {
             return None;
         }
 
+        // In an egress rule, a port's name means a port of the destination. So the pod's own do not matter.
         let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
         let key = ChainKey {
             direction,

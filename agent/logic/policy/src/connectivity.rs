@@ -46,6 +46,7 @@ pub struct PodConnectivity {
 
 /// One end of the connections that are compared, with the policies that apply to it.
 struct End<'a> {
+    /// The name in [`Reachable`]. The pods of a workload share it.
     name: String,
     endpoint: Endpoint<'a>,
     egress: Vec<&'a Policy>,
@@ -81,6 +82,7 @@ pub fn connectivity(cluster: &ClusterState) -> Vec<Reachable> {
 /// Returns who may connect to a pod, and to whom it may connect. See [`connectivity`].
 pub fn connectivity_of(cluster: &ClusterState, pod: &Pod) -> PodConnectivity {
     let mut own = pod_ends(cluster, &[pod]);
+    // Under its workload's name, the pod's connections to the other pods of that workload would be left out.
     for end in &mut own {
         end.name = pod.object_name().to_string();
     }
@@ -179,11 +181,15 @@ fn pod_ends<'a>(cluster: &'a ClusterState, pods: &[&'a Pod]) -> Vec<End<'a>> {
 
     let mut ends = Vec::new();
     for (&pod, policies) in pods.iter().zip(applying) {
-        // A pod without an address has one end, too.
-        for at in 0..pod.addresses.len().max(1) {
+        let mut addresses: Vec<_> = pod.addresses.iter().copied().map(Some).collect();
+        if addresses.is_empty() {
+            // A pod from a manifest has no address, but selectors still match it.
+            addresses.push(None);
+        }
+        for address in addresses {
             ends.push(End {
                 name: pod.to_string(),
-                endpoint: Endpoint { address: pod.addresses.get(at).copied(), ..pod.into() },
+                endpoint: Endpoint { address, ..pod.into() },
                 egress: with_rules(&policies, Direction::Egress),
                 ingress: with_rules(&policies, Direction::Ingress),
             });

@@ -40,7 +40,8 @@ fn advice(text: &str) -> &'static str {
 }
 
 impl DomainName {
-    /// Joins the labels of a name in a DNS message. `None` unless each has only letters, digits, `-` and `_`.
+    /// Joins the labels of a name in a DNS message. `None` if the name or a label is empty or too long, or
+    /// has other characters than letters, digits, `-` and `_`.
     pub fn from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
         let mut name = String::new();
@@ -89,6 +90,8 @@ impl DomainPattern {
 
     /// Returns a name that stands for all names of this pattern. Only patterns that match all of them match
     /// it.
+    ///
+    /// The name keeps the `*` as a label, which no real name has. It serves only to evaluate policies.
     pub fn representative(&self) -> DomainName {
         DomainName(self.0.clone())
     }
@@ -98,8 +101,12 @@ impl FromStr for DomainPattern {
     type Err = InvalidDomain;
 
     fn from_str(text: &str) -> Result<Self, InvalidDomain> {
-        let wildcard = if text.starts_with(WILDCARD) { WILDCARD } else { "" };
-        let name: DomainName = text[wildcard.len()..].parse().map_err(|_| InvalidDomain(text.to_owned()))?;
+        let (wildcard, rest) = match text.strip_prefix(WILDCARD) {
+            Some(parent) => (WILDCARD, parent),
+            None => ("", text),
+        };
+        // The error quotes the whole pattern, with its wildcard.
+        let name: DomainName = rest.parse().map_err(|InvalidDomain(_)| InvalidDomain(text.to_owned()))?;
         Ok(Self(format!("{wildcard}{name}").into()))
     }
 }

@@ -66,8 +66,8 @@ pub enum Decision<'a> {
     Unrestricted,
     /// Allowed, because a node always reaches its own pods.
     OwnNode,
-    /// Allowed, because a NetworkPolicy cannot separate a pod from itself. Such a connection passes a
-    /// Service.
+    /// Allowed, because a NetworkPolicy cannot separate a pod from itself. This happens when a pod reaches
+    /// itself through a Service.
     Itself,
     /// Allowed by a rule.
     Accepted(RuleId<'a>),
@@ -123,6 +123,7 @@ impl fmt::Display for RuleId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rule = self.policy.rules(self.direction).and_then(|rules| rules.get(self.index));
         let has_domains = rule.is_some_and(|rule| rule.domains().next().is_some());
+        // A NetworkPolicy gets domain names only from its annotation, so such a rule has no place in `spec`.
         if has_domains && self.policy.tier == Tier::NetworkPolicy {
             return write!(f, "{}, annotation {DOMAINS_ANNOTATION}", self.policy);
         }
@@ -146,7 +147,8 @@ pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> V
     }
 }
 
-/// Returns whether the ingress policies of a pod deny one of its ports to some source.
+/// Returns whether the ingress policies of a pod may deny one of its ports to some source. A Deny rule
+/// counts even if it selects no pod now, or if an earlier rule accepts its pods.
 pub fn restricts_port(cluster: &ClusterState, pod: &Pod, protocol: Protocol, port: u16) -> bool {
     let policies = cluster.policies_of(pod, Direction::Ingress);
     let from_anywhere = Connection { source: Endpoint::default(), destination: pod.into(), protocol, port };
@@ -311,9 +313,7 @@ impl Peer {
             Self::Pods(selector) => end.pod.is_some_and(|pod| cluster.selects(selector, pod)),
             Self::Block(block) => block.contains(end.address),
             Self::Domain(pattern) => end.names.iter().any(|name| pattern.matches(name)),
-            Self::Nodes(selector) => {
-                end.node.is_some_and(|node| selector.matches(|key| node.labels.get(key)))
-            }
+            Self::Nodes(selector) => end.node.is_some_and(|node| node.is_selected_by(selector)),
         }
     }
 }

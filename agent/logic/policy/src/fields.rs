@@ -62,7 +62,7 @@ fn ipv4_with_leading_zeros(text: &str) -> Option<Ipv4Addr> {
     Some(octets.into())
 }
 
-/// Returns a range of ports.
+/// Validates the ports from `first` to `last`. Both must be between 1 and 65535, and in this order.
 pub(crate) fn port_range(protocol: Protocol, first: i32, last: i32) -> Result<PortMatch, FieldError> {
     match (u16::try_from(first), u16::try_from(last)) {
         (Ok(first), Ok(last)) if 0 < first && first <= last => {

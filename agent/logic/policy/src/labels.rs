@@ -39,7 +39,8 @@ impl<K: AsRef<str> + Ord, V: AsRef<str>> FromIterator<(K, V)> for Labels {
         let mut text = String::new();
         for (key, value) in &BTreeMap::from_iter(labels) {
             for part in [key.as_ref(), value.as_ref()] {
-                // A manifest may contain what the API server would refuse.
+                // A manifest may contain what the API server would refuse. An `END` in it would shift all
+                // later keys and values, so it becomes the replacement character.
                 text.push_str(&part.replace(END, "\u{fffd}"));
                 text.push(END);
             }

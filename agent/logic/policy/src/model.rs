@@ -124,8 +124,8 @@ pub struct Pod {
     pub terminating: bool,
 }
 
-// With the counters of its `Arc`, a pod fills a block of 128 bytes. One more byte would cost the largest
-// cluster 2.4 MB.
+// With the 16 bytes of its `Arc`'s counters and the allocator's overhead, a pod fills a block of 128 bytes.
+// The next size has 16 bytes more, which is 2.4 MB for the 150,000 pods that Kubernetes supports.
 const _: () = assert!(size_of::<Pod>() <= 104);
 
 /// Orders the pods that report the same address: one that is not being deleted wins, and then the newer one.
@@ -213,6 +213,7 @@ impl Pod {
     }
 }
 
+/// Writes the pod's workload as `namespace/name[Kind]`. [`Pod::object_name`] identifies the pod itself.
 impl fmt::Display for Pod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.workload)
@@ -247,6 +248,7 @@ impl ClusterState {
     /// Returns whether the selector matches the labels of the namespace.
     pub(crate) fn selects_namespace(&self, selector: &Selector, name: &str) -> bool {
         let labels = self.namespaces.get(name);
+        // The label with the name is known even if the Namespace object has not arrived.
         selector.matches(|key| if key == NAMESPACE_NAME { Some(name) } else { labels?.get(key) })
     }
 
@@ -275,6 +277,7 @@ impl ClusterState {
         if pod.namespace.is_empty() {
             return self.policies.values().any(|policy| policy.may_restrict_unknown_pod(direction));
         }
+        // With a known namespace, any policy that can apply there counts for both directions.
         self.has_policies_for(&pod.namespace)
     }
 

@@ -59,6 +59,7 @@ impl Policy {
             Ok(pods) => policy.subject.pods = pods.unwrap_or_default(),
             Err(error) => {
                 errors.push(error);
+                // The subject still selects the whole namespace. Without rules, it isolates all these pods.
                 policy.ingress = Some(Vec::new());
                 policy.egress = Some(Vec::new());
             }
@@ -179,6 +180,7 @@ fn convert_peer(own_namespace: &Selector, peer: &NetworkPolicyPeer) -> Result<Pe
                 namespaces: namespaces.unwrap_or_else(|| own_namespace.clone()),
                 pods: pods.unwrap_or_default(),
             });
+            // The pods of `crate::NODES_NAMESPACE` stand for nodes.
             Ok(peer.as_nodes().unwrap_or(peer))
         }
     }
@@ -206,6 +208,7 @@ fn convert_port(port: &NetworkPolicyPort) -> Result<PortMatch, FieldError> {
         (None, None) => Ok(PortMatch::Numbers { protocol, first: 1, last: u16::MAX }),
         (Some(IntOrString::Int(first)), last) => port_range(protocol, *first, last.unwrap_or(*first)),
         (Some(IntOrString::String(name)), None) => {
+            // A port's name has at least one letter (RFC 6335, section 5.1).
             if name.bytes().any(|byte| byte.is_ascii_alphabetic()) {
                 Ok(PortMatch::Name { protocol: Some(protocol), name: name.clone() })
             } else {

@@ -46,6 +46,7 @@ mod multicast_blocks;
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
 pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, add_openings, queue_probe};
 pub use elements::range_element;
+pub use weave_nftables::flow_counters::set_name;
 
 /// The name of both tables.
 pub const TABLE: &str = "weave_policy";
@@ -108,14 +109,6 @@ const fn deny_chain(direction: Direction) -> &'static str {
     }
 }
 
-/// Returns the name of a set for the addresses of one family.
-pub fn set_name(set: &str, family: IpFamily) -> String {
-    match family {
-        IpFamily::V4 => set.to_owned(),
-        IpFamily::V6 => format!("{set}_ipv6"),
-    }
-}
-
 /// Returns the families to which a ruleset applies.
 pub const fn families(ruleset: &Ruleset) -> &'static [IpFamily] {
     IpFamily::enabled(ruleset.ipv6.is_some())
@@ -171,7 +164,8 @@ pub fn all_elements(
         .chain(domain_elements(ruleset, table_family))
 }
 
-/// Returns the elements of each set for domain names, and of its twin. They are the ruleset's openings.
+/// Returns the elements of each set for domain names, and of its twin. They are the ruleset's
+/// [`crate::Opening`]s: the addresses that pods have resolved for allowed names.
 fn domain_elements(ruleset: &Ruleset, table_family: TableFamily) -> BTreeMap<String, Vec<Element>> {
     let mut sets = BTreeMap::new();
     for (name, _) in ruleset.sets.iter().filter(|(_, set)| matches!(set, Elements::Domains(_))) {
@@ -307,13 +301,13 @@ fn count_and_deny(direction: Direction, families: &[IpFamily]) -> Chain {
     chain
 }
 
-/// Returns the chain that lists the pods with untracked packets, which the flow log misses. In this table,
-/// the packets of tracked connections do not pay for that.
+/// Returns the chain that lists the pods with untracked packets, which the flow log misses. While policies
+/// apply, `forward` accepts established connections first, so the check does not slow them down.
 fn note_untracked(ruleset: &Ruleset) -> Chain {
     let padded_bridge = padded_name(ruleset.names.bridge);
     let from_pod =
         Rule::new().equals(Field::INPUT_NAME, padded_bridge).equals(Field::PACKET_TYPE, [PACKET_HOST]);
-    let to_pod = Rule::new().equals(Field::OUTPUT_NAME, ruleset.names.port_prefix);
+    let to_pod = Rule::new().has_prefix(Field::OUTPUT_NAME, ruleset.names.port_prefix);
     let mut rules = Vec::new();
     for &family in families(ruleset) {
         let set = CounterSet::Untracked.name(family);
@@ -337,9 +331,9 @@ fn jump_to_sender(family: IpFamily) -> Rule {
 /// Returns the chain that drops IPv6 packets from and to the bridge, unless the pod's address is in the
 /// ruleset's range.
 ///
-/// The maps have only addresses in that range, so other addresses would escape all policies. The guard at the
-/// pod's port normally drops such packets first. But the guard is in another table, which keeps an earlier
-/// IPv6 prefix if the kernel refuses a change.
+/// The maps have only addresses in that range, so other addresses would escape all policies. The anti-spoofing
+/// filter at the pod's port normally drops such packets first. But it is in another table, which keeps an
+/// earlier IPv6 prefix if the kernel refuses a change. Only IPv6 packets jump to this chain.
 fn drop_uncovered_ipv6(ruleset: &Ruleset) -> Chain {
     let mut rules = Vec::new();
     if ruleset.multicast_range.is_some() {
@@ -365,7 +359,7 @@ fn ipv6_prefix(address: Field, range: Ipv6Range) -> (Field, Vec<u8>) {
     address.leading(&octets(range.cidr().first()), range.cidr().prefix())
 }
 
-/// Returns the chain [`deny_chain`].
+/// Returns the chain [`deny_chain`], which adds the connection to [`denials_set`] and drops the packet.
 fn list_and_drop(direction: Direction, families: &[IpFamily]) -> Chain {
     let mut rules = Vec::new();
     for &family in families {

@@ -50,6 +50,7 @@ impl From<&v1::Pod> for Pod {
 fn workload(metadata: &ObjectMeta, pod_name: &str) -> WorkloadRef {
     let mut owners = metadata.owner_references.iter().flatten();
     match owners.find(|owner| owner.controller == Some(true)) {
+        // A manifest may omit the kind, which `k8s_openapi` reads as an empty text.
         Some(owner) if owner.kind.is_empty() => WorkloadRef::new(&owner.name, "Pod"),
         Some(owner) => WorkloadRef::new(&owner.name, &owner.kind),
         None => WorkloadRef::new(pod_name, "Pod"),
@@ -69,7 +70,7 @@ fn pod_addresses(status: &v1::PodStatus) -> Vec<IpAddr> {
     addresses
 }
 
-/// Returns when an object was created, in seconds since 1970.
+/// Returns when an object was created, in seconds since 1970. `None` if the time is missing or does not fit.
 fn creation_time(metadata: &ObjectMeta) -> Option<u32> {
     let time = metadata.creation_timestamp.as_ref()?;
     time.0.as_second().try_into().ok()

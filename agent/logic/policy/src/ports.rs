@@ -71,7 +71,8 @@ impl PortRange {
     }
 }
 
-// The name of a kernel set is a hash of this array. Another form would rename the sets at an upgrade.
+// The name of a kernel set is a hash of its ranges as JSON tuples. The derived form, with the names of the
+// fields, would rename the sets at an upgrade.
 impl Serialize for PortRange {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.protocol, self.first, self.last).serialize(serializer)
@@ -86,10 +87,11 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Adds ranges of ports.
+    /// Adds ranges of ports, and merges those that overlap or touch.
     pub(crate) fn extend(&mut self, ranges: impl IntoIterator<Item = PortRange>) {
         self.ranges.extend(ranges);
         self.ranges.sort_unstable();
+        // `dedup_by` removes `next` if the closure returns true, after `previous` has absorbed it.
         self.ranges.dedup_by(|next, previous| {
             let is_joined =
                 next.protocol == previous.protocol && next.first <= previous.last.saturating_add(1);

@@ -6,7 +6,11 @@
 //! a connection to the address, because its name decides whether changed policies still allow that
 //! connection.
 //!
-//! If a pod has too many resolutions, its oldest ones expire early. So they also stay for their connections.
+//! If a pod has too many resolutions, its oldest ones expire early. They too stay while a connection needs
+//! them.
+//!
+//! An *outside* name is one that is not in a domain of the cluster. It never opens the address of a pod: see
+//! [`PodNetwork`].
 //!
 //! Times are seconds of a clock that runs on while the agent restarts.
 
@@ -31,7 +35,7 @@ pub use self::pod::MAX_RESOLUTIONS;
 pub(crate) use self::pod::MAX_STORED_RESOLUTIONS;
 pub use self::rebinding::PodNetwork;
 
-/// The longest TTL that counts, in seconds. Resolvers usually cut TTLs to this day, too.
+/// The longest TTL that counts, in seconds. Resolvers usually limit TTLs to one day, too.
 const MAX_TTL: u32 = 86_400;
 
 /// What a trusted resolver has answered to a question of a pod.
@@ -94,7 +98,7 @@ impl Resolutions {
     pub fn restore(saved: impl IntoIterator<Item = Resolution>, now: u64) -> Self {
         let mut restored = Self { expired_until: now, ..Self::default() };
         for Resolution { pod, device, name, address, expires } in saved {
-            restored.pod_at_device(pod, device).restore(name, address, expires);
+            restored.register_pod(pod, device).restore(name, address, expires);
         }
         restored
     }
@@ -103,12 +107,13 @@ impl Resolutions {
     pub fn set_pods(&mut self, devices: &BTreeMap<Ipv4Addr, String>) {
         self.pods.retain(|pod, _| devices.contains_key(pod));
         for (pod, device) in devices {
-            self.pod_at_device(*pod, device.into());
+            self.register_pod(*pod, device.into());
         }
     }
 
-    /// Returns the resolutions of a pod. At another device it is a new pod, and has none.
-    fn pod_at_device(&mut self, pod: Ipv4Addr, device: ArcStr) -> &mut PodResolutions {
+    /// Adds a pod if it is new, and returns its resolutions. A known address at another device belongs to a
+    /// new pod, so its earlier resolutions are forgotten.
+    fn register_pod(&mut self, pod: Ipv4Addr, device: ArcStr) -> &mut PodResolutions {
         let known = self.pods.entry(pod).or_default();
         if *known.device() != device {
             *known = PodResolutions::new(device);
@@ -210,7 +215,8 @@ impl Resolutions {
     }
 
     /// Ends the openings of expired resolutions, and the oldest ones of each pod above its limit. Returns
-    /// whether [`Self::remove_unused`] is due.
+    /// whether any may have expired. The caller should then pass the open connections to
+    /// [`Self::remove_unused`].
     pub fn expire(&mut self, now: u64) -> bool {
         let before = std::mem::replace(&mut self.expired_until, now);
         let mut has_expired = false;

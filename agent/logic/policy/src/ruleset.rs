@@ -177,7 +177,8 @@ impl Ruleset {
         self.domain_sets = of_pods.filter(|(_, sets)| !sets.is_empty()).collect();
     }
 
-    /// Returns the sets of domain names in a chain, and in those that it leads to.
+    /// Returns the sets of domain names in a chain, and in those that it leads to. Chains form no cycle,
+    /// because a chain's name is a hash that covers the names of its targets.
     fn domain_sets_of(&self, chain: &str) -> BTreeMap<ArcStr, DomainPatterns> {
         let mut sets = BTreeMap::new();
         let mut next_chains = BTreeSet::new();
@@ -216,10 +217,9 @@ impl Ruleset {
         self.egress.contains_key(&address) || self.ingress.contains_key(&address)
     }
 
-    /// Removes chains that no pod uses, and returns the names of the sets that the others use.
-    pub(crate) fn remove_unused_chains(&mut self) -> BTreeSet<String> {
+    /// Removes chains that no pod uses, directly or through another chain.
+    pub(crate) fn remove_unused_chains(&mut self) {
         let mut used = BTreeSet::new();
-        let mut sets = BTreeSet::new();
         let mut next: Vec<&str> =
             self.egress.values().chain(self.ingress.values()).map(String::as_str).collect();
 
@@ -229,7 +229,6 @@ impl Ruleset {
                 continue;
             }
             for rule in &chain.rules {
-                sets.extend(rule.conditions.iter().filter_map(Condition::set).cloned());
                 if let ChainVerdict::Goto(chain) = &rule.verdict {
                     next.push(chain);
                 }
@@ -237,7 +236,12 @@ impl Ruleset {
         }
 
         self.chains.retain(|name, _| used.contains(name));
-        sets
+    }
+
+    /// Returns the names of the sets to which the chains refer.
+    pub(crate) fn used_sets(&self) -> BTreeSet<String> {
+        let rules = self.chains.values().flat_map(|chain| &chain.rules);
+        rules.flat_map(|rule| &rule.conditions).filter_map(Condition::set).cloned().collect()
     }
 }
 

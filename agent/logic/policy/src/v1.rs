@@ -1,10 +1,12 @@
 //! Pods, Namespaces, Nodes and Services of Kubernetes' API `core/v1`, with only the fields that weave reads.
 //!
-//! The deserialisers of the whole types in `k8s_openapi` take long to compile. As in those types, a field that is null or missing
-//! has its default value. These types cannot be serialised, because an object that is written back would lose fields.
+//! The deserialisers of the whole types in `k8s_openapi` take long to compile. As in those types, a field
+//! that is null or missing has its default value. These types cannot be serialised, because an object that is
+//! written back would lose fields.
 //!
-//! Private fields serve only the check of manifests. It refuses an unknown field with a name such as `name` or `phase`, and looks
-//! for misplaced fields only inside known ones.
+//! No code reads the private fields. They exist for the check of manifests, which reports an ignored field as
+//! misplaced if it has a well-known name such as `name` or `phase`. Declaring a field marks its place as
+//! correct, and lets the check look inside it.
 
 #![expect(missing_docs, reason = "the API reference of Kubernetes describes these types and fields")]
 
@@ -207,6 +209,7 @@ pub struct ServicePort {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 struct Unread {}
 
+/// Reads `null` as the default value. `#[serde(default)]` covers only a missing field.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(field: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(field)?.unwrap_or_default())
 }

@@ -25,6 +25,7 @@ pub(super) struct Addresses {
     announced: BTreeMap<Ipv4Addr, ObjectName>,
     /// Pods of which the API server reports the address.
     reported: BTreeMap<Report, ObjectName>,
+    /// The IPv6 range of pods. A pod's address in it ends with its IPv4 address. `None` if IPv6 is off.
     ipv6: Option<Ipv6Range>,
 }
 
@@ -63,6 +64,7 @@ impl Addresses {
             return Some(name);
         }
         let names = self.reporters(address).map(|(_, name)| name);
+        // Among pods of equal rank, `max_by_key` takes the last one, which has the latest report.
         names.max_by_key(|name| pods.get(*name).map(|pod| pod.rank()))
     }
 
@@ -181,6 +183,8 @@ impl Addresses {
     ///
     /// This happens after a restart. The old list is then the saved one, which includes addresses that were
     /// only announced.
+    ///
+    /// Also ends the announcements whose address the `new` list reports, or whose pod it lacks.
     pub(super) fn keep_unreported(&mut self, old: &Pods, new: &Pods) {
         let reported: BTreeSet<_> =
             new.values().flat_map(|pod| usable_addresses(Some(pod), self.ipv6)).collect();
@@ -195,7 +199,8 @@ impl Addresses {
         }
     }
 
-    /// Replaces all reported addresses by those of a complete list of pods.
+    /// Replaces all reported addresses by those of a complete list of pods. Ends the announcements of the pods
+    /// that have an address in it.
     pub(super) fn report_all(&mut self, pods: &Pods) {
         self.reported.clear();
         self.announced
@@ -207,7 +212,7 @@ impl Addresses {
                 reports.push((Report { address, order }, name.clone()));
             }
         }
-        // The map would sort them with a buffer of the same size.
+        // Sorting in place saves memory: for unsorted input, `from_iter` fills a second buffer.
         reports.sort_unstable();
         self.reported = BTreeMap::from_iter(reports);
     }

@@ -15,7 +15,8 @@ use crate::ports::{PortRange, Ports};
 use crate::ruleset::{Chain, ChainRule, ChainVerdict, Condition};
 use crate::selector::Selector;
 
-/// Chains, and the sets to which they refer, by name.
+/// Chains, and the sets to which they refer, by name. Each method that returns a rule or a condition also adds
+/// the sets that it names.
 #[derive(Debug, Default)]
 pub(super) struct Chains {
     pub(super) chains: BTreeMap<String, Arc<Chain>>,
@@ -59,10 +60,11 @@ impl Chains {
         // A NetworkPolicy isolates the pod, so no connection reaches the tier Baseline then.
         let mut lower_rules = Vec::new();
         if namespaced.is_empty() {
-            lower_rules.extend(self.rules(side, &baseline, &ChainVerdict::Allow));
+            // Baseline is the last tier, so its Pass allows the connection.
+            lower_rules.extend(self.compile_rules(side, &baseline, &ChainVerdict::Allow));
         } else {
             lower_rules.push(ChainRule { conditions: vec![Condition::Itself], verdict: ChainVerdict::Allow });
-            lower_rules.extend(self.rules(side, &namespaced, &ChainVerdict::Allow));
+            lower_rules.extend(self.compile_rules(side, &namespaced, &ChainVerdict::Allow));
             lower_rules.push(ChainRule { conditions: Vec::new(), verdict: ChainVerdict::Deny });
         }
         let lower_chain = self.add_chain(side.direction, lower_rules);
@@ -71,7 +73,7 @@ impl Chains {
         }
 
         let pass = ChainVerdict::Goto(lower_chain);
-        let mut admin_rules = self.rules(side, &admin, &pass);
+        let mut admin_rules = self.compile_rules(side, &admin, &pass);
         admin_rules.push(ChainRule { conditions: Vec::new(), verdict: pass });
         self.add_chain(side.direction, admin_rules)
     }
@@ -93,7 +95,7 @@ impl Chains {
     }
 
     /// Returns the rules of some policies, and adds their sets. `pass` is the verdict for the action Pass.
-    fn rules(&mut self, side: Side<'_>, policies: &[&Policy], pass: &ChainVerdict) -> Vec<ChainRule> {
+    fn compile_rules(&mut self, side: Side<'_>, policies: &[&Policy], pass: &ChainVerdict) -> Vec<ChainRule> {
         let mut rules = Vec::new();
         for rule in policies.iter().flat_map(|policy| policy.rules(side.direction).unwrap_or_default()) {
             let verdict = match rule.action {
@@ -120,6 +122,8 @@ impl Chains {
         }
 
         let blocks = ranges.iter().map(|&cidr| IpBlock { cidr, except: Vec::new() }).collect();
+        // The peer is neither a known pod nor a node, but is in a range of containers. An empty selector
+        // selects all.
         let mut conditions = vec![
             Condition::OtherPeer(self.add_set(SetKey::Pods(PodSelector::default()))),
             Condition::OtherPeer(self.add_set(SetKey::Nodes(Selector::default()))),
@@ -136,6 +140,7 @@ impl Chains {
     fn alternatives(&mut self, side: Side<'_>, rule: &Rule) -> Vec<Vec<Condition>> {
         let ports = rule.ports.as_ref().map(|ports| RulePorts::new(side, ports));
         let Some(peers) = &rule.peers else {
+            // Without peers and ports, the rule matches everything: it has one alternative without conditions.
             let Some(ports) = ports else { return vec![Vec::new()] };
             return self.port_alternatives(&ports).into_iter().map(|condition| vec![condition]).collect();
         };
@@ -151,6 +156,7 @@ impl Chains {
                 Peer::Block(block) => {
                     blocks.insert(block.clone());
                 }
+                // `domain_conditions` handles all names of the rule together.
                 Peer::Domain(_) => {}
             }
         }
@@ -191,6 +197,7 @@ impl Chains {
             return Vec::new();
         }
 
+        // The elements of a set of blocks include all ports, so this condition restricts only the address.
         let block = Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks)));
         let Some(ports) = ports else { return vec![vec![block]] };
         self.port_alternatives(ports).into_iter().map(|port| vec![block.clone(), port]).collect()

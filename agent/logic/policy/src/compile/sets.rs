@@ -85,9 +85,9 @@ impl SetKey {
 
     /// Returns the IPv6 addresses that do not follow from IPv4 addresses. `None` for sets that never have
     /// any.
-    pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pods: Ipv6Range) -> Option<Ipv6Ranges> {
+    pub(super) fn ipv6_elements(&self, cluster: &ClusterState, pod_range: Ipv6Range) -> Option<Ipv6Ranges> {
         match self {
-            Self::Nodes(selector) => Some(node_ipv6_ranges(cluster, selector, pods)),
+            Self::Nodes(selector) => Some(node_ipv6_ranges(cluster, selector, pod_range)),
             Self::Blocks(blocks) => Some(blocks::ipv6_ranges(blocks)),
             Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => None,
         }
@@ -143,16 +143,16 @@ fn replace_ports(ports: &mut Arc<BTreeSet<PodPort>>, address: Ipv4Addr, new: BTr
     ports.extend(new);
 }
 
-/// Returns `KIND_HASH`. Nobody can find other contents with the same hash, so no policy can change the sets
-/// of another.
+/// Returns `KIND_HASH`. The hash is cryptographic, so that the author of a policy cannot aim at the name of
+/// another policy's set.
+#[expect(clippy::expect_used, reason = "the contents have no maps, and no `Serialize` of theirs can fail")]
 pub(super) fn hashed_name(kind: &str, content: &impl Serialize) -> String {
-    // Chains and keys of sets have no maps, and no `Serialize` of theirs can fail.
-    let text = serde_json::to_vec(content).unwrap_or_default();
+    let text = serde_json::to_vec(content).expect("chains and keys of sets serialise to JSON");
     let hash = digest(&SHA256, &text);
     format!("{kind}_{}", bytes_to_hex(&hash.as_ref()[..HASH_LEN]))
 }
 
-/// Returns the pods that the selector matches, with their addresses.
+/// Returns the pods that the selector matches, with their addresses. `None` matches all pods.
 fn selected<'a>(
     cluster: &'a ClusterState,
     selector: Option<&'a PodSelector>,
@@ -179,12 +179,12 @@ fn node_addresses<'a>(cluster: &'a ClusterState, selector: &'a Selector) -> impl
     selected.flat_map(|node| &node.addresses).copied()
 }
 
-/// Returns a range of one address for each IPv6 address of the selected nodes that is outside `pods`.
-fn node_ipv6_ranges(cluster: &ClusterState, selector: &Selector, pods: Ipv6Range) -> Ipv6Ranges {
+/// Returns a range of one address for each IPv6 address of the selected nodes that is outside `pod_range`.
+fn node_ipv6_ranges(cluster: &ClusterState, selector: &Selector, pod_range: Ipv6Range) -> Ipv6Ranges {
     let mut ranges = Ipv6Ranges::new();
     for address in node_addresses(cluster, selector) {
         if let IpAddr::V6(ipv6) = address
-            && pods.ipv4(address).is_none()
+            && pod_range.ipv4(address).is_none()
         {
             ranges.insert((ipv6, ipv6));
         }

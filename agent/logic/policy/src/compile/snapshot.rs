@@ -13,7 +13,7 @@ impl Compiler {
         self.small_snapshot().into()
     }
 
-    /// Returns [`Self::snapshot`] in a form that needs less memory, and that can only be serialised.
+    /// Returns [`Self::snapshot`] in a form that needs less memory, for writing it to the disk.
     pub fn small_snapshot(&self) -> Snapshot {
         let mut cluster = Snapshot::from(&self.cluster);
         self.remove_lost_addresses(&mut cluster);
@@ -23,6 +23,7 @@ impl Compiler {
 
     /// Removes the reported addresses that now belong to other pods. Only pods that change are copied.
     fn remove_lost_addresses(&self, cluster: &mut Snapshot) {
+        // The snapshot lists the pods in the order of the map from which it was copied.
         for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {
             let is_own = |address: &IpAddr| self.pod_name(*address) == Some(name);
             if pod.is_selectable() && !pod.addresses.iter().all(is_own) {
@@ -35,9 +36,10 @@ impl Compiler {
     fn add_unreported_addresses(&self, cluster: &mut Snapshot) {
         for address in self.addresses.attached().chain(self.addresses.announced()) {
             let Some(name) = self.pod_at(address).map(Pod::object_name) else { continue };
-            let Ok(at) = cluster.pods.binary_search_by_key(&name, |pod| pod.object_name()) else { continue };
-            if !self.addresses.is_reported(&cluster.pods[at], address) {
-                let addresses = &mut Arc::make_mut(&mut cluster.pods[at]).addresses;
+            if let Some(pod) = cluster.pod_mut(&name)
+                && !self.addresses.is_reported(pod, address)
+            {
+                let addresses = &mut Arc::make_mut(pod).addresses;
                 addresses.push(address.into());
                 addresses.sort_unstable();
             }

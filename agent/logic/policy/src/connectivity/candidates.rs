@@ -107,7 +107,10 @@ fn shared_grants(ends: &[End<'_>], direction: Direction, others: &EndIndex<'_>) 
 }
 
 fn grants<'a>(end: &End<'a>, direction: Direction) -> Vec<Grant<'a>> {
-    let policies = if direction == Direction::Egress { &end.egress } else { &end.ingress };
+    let policies = match direction {
+        Direction::Egress => &end.egress,
+        Direction::Ingress => &end.ingress,
+    };
     // A NetworkPolicy denies all that it does not allow, so no connection of an isolated end reaches a later
     // tier.
     let is_isolated = policies.iter().any(|policy| policy.tier == Tier::NetworkPolicy);
@@ -117,6 +120,8 @@ fn grants<'a>(end: &End<'a>, direction: Direction) -> Vec<Grant<'a>> {
     let mut denied = Vec::new();
     for rule in deciding.flat_map(|&policy| policy.rules(direction).unwrap_or_default()) {
         if rule.action == Action::Deny {
+            // A denial of only some ports, or one without a list of peers, leaves later grants too wide.
+            // That is safe, because each candidate is evaluated.
             if rule.ports.is_none() {
                 denied.extend(rule.peers.iter().flatten());
             }

@@ -45,6 +45,7 @@ impl<'a> EndIndex<'a> {
         Self { cluster, ends, by_pod_label, by_namespace_label, by_address }
     }
 
+    /// Returns the positions of the ends with this address. An unknown address (`None`) equals no other.
     pub(super) fn with_address(&self, address: Option<IpAddr>) -> &[usize] {
         address.and_then(|address| self.by_address.get(&address)).map_or(&[], Vec::as_slice)
     }
@@ -73,12 +74,13 @@ impl<'a> EndIndex<'a> {
             Peer::Pods(selector) => shortlists_by_label(&self.by_pod_label, &selector.pods)
                 .chain(shortlists_by_label(&self.by_namespace_label, &selector.namespaces))
                 .min_by_key(|lists| lists.iter().map(|list| list.len()).sum::<usize>()),
-            // The block of all addresses also has ends without an address.
-            Peer::Block(block) if block.cidr.prefix() > 0 => {
+            // The block of all addresses also matches ends without an address, which `by_address` lacks.
+            Peer::Block(block) if block.cidr.prefix() == 0 => None,
+            Peer::Block(block) => {
                 let lists = self.by_address.range(block.cidr.network()..=block.cidr.broadcast());
                 Some(lists.map(|(_, list)| list.as_slice()).collect())
             }
-            Peer::Block(_) | Peer::Nodes(_) => None,
+            Peer::Nodes(_) => None,
             // No end of an index has domain names.
             Peer::Domain(_) => Some(Vec::new()),
         }

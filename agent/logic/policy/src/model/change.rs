@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use super::{ClusterState, Node, ObjectName, Pod, Policy};
+use super::{ClusterState, Node, ObjectName, Pod, Policy, PolicyKind};
 use crate::labels::Labels;
 
 /// A change that the API server reports.
@@ -40,10 +40,13 @@ pub enum Update<K, V> {
 }
 
 impl Change {
-    /// Returns the changes that replace all objects by those of `cluster`.
+    /// Returns the changes that replace all objects by those of `cluster`. They leave out
+    /// [`ClusterState::sandbox_uids`], which come from this node's container runtime.
     pub fn replacing_all(cluster: ClusterState) -> [Self; 7] {
-        let (cluster_wide, namespaced) =
-            cluster.policies.into_iter().partition(|(name, _)| name.namespace.is_empty());
+        let (cluster_wide, namespaced) = cluster
+            .policies
+            .into_iter()
+            .partition(|(name, _)| PolicyKind::of(name) == PolicyKind::ClusterWide);
         [
             Self::Pods(Update::All(cluster.pods)),
             Self::Namespaces(Update::All(cluster.namespaces)),
@@ -60,7 +63,11 @@ impl<K: Ord, V: PartialEq> Update<K, V> {
     /// Applies the change to the known objects. Returns whether anything has changed.
     pub fn apply_to(self, objects: &mut BTreeMap<K, V>) -> bool {
         match self {
-            Self::All(new) => std::mem::replace(objects, new) != *objects,
+            Self::All(new) => {
+                let is_changed = *objects != new;
+                *objects = new;
+                is_changed
+            }
             Self::One(name, None) => objects.remove(&name).is_some(),
             Self::One(name, Some(object)) => {
                 let is_changed = objects.get(&name) != Some(&object);

@@ -137,7 +137,9 @@ impl Policy {
     pub fn names_node(&self, node: &Node) -> bool {
         self.peers().any(|peer| match peer {
             Peer::Nodes(selector) => {
-                node.is_selected_by(selector) && !Node::default().is_selected_by(selector)
+                // A selector that also matches a node without labels singles out no node.
+                let needs_label = !Node::default().is_selected_by(selector);
+                needs_label && node.is_selected_by(selector)
             }
             Peer::Block(block) => block.single_addresses().any(|address| node.addresses.contains(&address)),
             Peer::Pods(_) | Peer::Domain(_) => false,
@@ -177,8 +179,12 @@ impl Rule {
         self.action != Action::Accept && self.peers.iter().flatten().any(|peer| matches!(peer, Peer::Pods(_)))
     }
 
-    /// Returns what an egress rule also means if it names exactly [`DNS_ADDRESS`]: its ports of DNS at the
-    /// nodes' own addresses. Policies see a query after the node has translated the first address to its own.
+    /// Returns the additional rule that an egress rule for exactly [`DNS_ADDRESS`] implies. `None` for all
+    /// other rules.
+    ///
+    /// A node translates that address to its own before policies see the query, so the original rule cannot
+    /// match. The additional one applies the same action to the addresses of nodes. It has only those DNS
+    /// ports that the original has.
     pub(crate) fn translated_dns_rule(&self, direction: Direction) -> Option<Self> {
         let server = IpNetwork::from(IpAddr::V4(DNS_ADDRESS));
         let is_server = |peer: &Peer| matches!(peer, Peer::Block(block) if block.cidr == server);

@@ -1,7 +1,8 @@
 //! Lets pods share their equal parts, so that 150,000 of them fit into the memory of an agent.
 //!
-//! The pods of a workload have the same namespace, labels and ports, and those of a node have the same node name. A whole pod
-//! is shared too: by the known pods, a list that is still being read, and a snapshot that is being saved.
+//! The pods of a workload have the same namespace, labels and ports, and those of a node have the same node
+//! name. A whole pod is shared too: by the known pods, a list that is still being read, and a snapshot that is
+//! being saved.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +26,8 @@ pub struct PodPool {
 }
 
 impl PodPool {
-    /// Returns the pod with shared parts. `known` is its last version, which is returned if nothing has changed.
+    /// Returns the pod with shared parts. `known` is its last version, which is returned if nothing has
+    /// changed.
     pub fn share(&mut self, pod: Pod, known: Option<&Arc<Pod>>) -> Arc<Pod> {
         let mut name = pod.name.clone();
         if let Some(known) = known {
@@ -59,7 +61,8 @@ trait Shared: Clone + Ord {
 
 impl Shared for ArcStr {
     fn has_copies(&self) -> bool {
-        Self::strong_count(self) > Some(1)
+        // A static text has no counter. It owns no memory, so the pool need not keep it.
+        Self::strong_count(self).is_some_and(|count| count > 1)
     }
 }
 
@@ -75,7 +78,8 @@ impl<T: Ord> Shared for Arc<T> {
     }
 }
 
-/// A set of shared values. It drops those that no pod uses whenever it has doubled, which costs little per value.
+/// A set of shared values. Whenever it has doubled, it drops those that no pod uses. So the amortised cost of
+/// that scan is constant per value.
 #[derive(Debug)]
 struct Interner<T> {
     values: BTreeSet<T>,

@@ -10,7 +10,8 @@ use serde::{Serialize, Serializer};
 use super::{ClusterState, Node, ObjectName, Pod, Policy};
 use crate::labels::Labels;
 
-/// A [`ClusterState`] whose pods are a list, which takes a quarter of the memory of a map. It is serialised like that state.
+/// A [`ClusterState`] whose pods are a list, which takes a quarter of the memory of a map. It is serialised
+/// like that state and read back as one, so both must have the same fields.
 #[derive(Debug, Serialize)]
 pub struct Snapshot {
     /// Sorted by name.
@@ -27,14 +28,22 @@ pub struct Snapshot {
     container_ranges: Option<BTreeSet<IpNetwork>>,
 }
 
+impl Snapshot {
+    /// Returns the pod with this name, if there is one.
+    pub(crate) fn pod_mut(&mut self, name: &ObjectName) -> Option<&mut Arc<Pod>> {
+        let position = self.pods.partition_point(|pod| pod.object_name() < *name);
+        self.pods.get_mut(position).filter(|pod| pod.object_name() == *name)
+    }
+}
+
 fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(pods.iter().map(|pod| (pod.object_name(), pod)))
 }
 
 impl From<&ClusterState> for Snapshot {
-    fn from(
-        ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }: &ClusterState,
-    ) -> Self {
+    fn from(cluster: &ClusterState) -> Self {
+        let ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges } =
+            cluster;
         Self {
             pods: pods.values().cloned().collect(),
             namespaces: namespaces.clone(),
@@ -48,9 +57,9 @@ impl From<&ClusterState> for Snapshot {
 }
 
 impl From<Snapshot> for ClusterState {
-    fn from(
-        Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }: Snapshot,
-    ) -> Self {
+    fn from(snapshot: Snapshot) -> Self {
+        let Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges } =
+            snapshot;
         let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
         Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }
     }

@@ -38,7 +38,7 @@ impl WorkloadRef {
     /// Returns the object's kind. `None` if the reference was read from a text without one.
     pub fn kind(&self) -> Option<&str> {
         let text = self.as_str();
-        Some(&text[self.0.bracket? + 1..text.len() - 1])
+        text[self.0.bracket?..].strip_prefix('[')?.strip_suffix(']')
     }
 
     /// Returns the text `name[Kind]`.

@@ -95,7 +95,8 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// Returns whether the families or multicast change, or the type of a set's key. The kernel cannot change that type.
+/// Returns whether the families or multicast change, or the type of a set's key. The kernel cannot change
+/// that type.
 fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
     if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
         return true;
@@ -139,11 +140,11 @@ impl TableChange<'_> {
     fn create_sets_and_chains(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
         let mut sets = Vec::new();
-        for (name, set) in missing_from(&old.sets, &new.sets) {
+        for (name, set) in only_in_first(&new.sets, &old.sets) {
             sets.extend(kernel_sets(name, set, families(new)));
         }
         let mut chains = Vec::new();
-        for (name, chain) in missing_from(&old.chains, &new.chains) {
+        for (name, chain) in only_in_first(&new.chains, &old.chains) {
             chains.push(kernel_chain(name, chain, new, table_family));
         }
         batch.extend_table(&new_table(table_family, sets, chains), no_elements);
@@ -175,10 +176,10 @@ impl TableChange<'_> {
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
-        // Both lists begin with the same sets in the same order, because both rulesets have the same
-        // families.
-        let pairs = fixed_elements(old, table_family).into_iter().zip(fixed_elements(new, table_family));
-        for ((name, old_elements), (_, new_elements)) in pairs {
+        let mut new_sets = BTreeMap::from_iter(fixed_elements(new, table_family));
+        for (name, old_elements) in fixed_elements(old, table_family) {
+            // `start_watching_dns` and `stop_watching_dns` handle the sets that only one ruleset has.
+            let Some(new_elements) = new_sets.remove(&name) else { continue };
             let before = BTreeSet::from_iter(old_elements);
             let after = BTreeSet::from_iter(new_elements);
             batch.remove_elements(set_id(table_family, &name), before.difference(&after));
@@ -186,6 +187,7 @@ impl TableChange<'_> {
         }
     }
 
+    /// Updates the sets for domain names with the [`crate::Opening`]s. They stay empty in the bridge's table.
     fn update_openings(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
         if table_family != TableFamily::Inet || Arc::ptr_eq(&old.openings, &new.openings) {
@@ -203,10 +205,10 @@ impl TableChange<'_> {
     fn delete_sets_and_chains(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
         let chains: Vec<&str> =
-            missing_from(&new.chains, &old.chains).map(|(name, _)| name.as_str()).collect();
+            only_in_first(&old.chains, &new.chains).map(|(name, _)| name.as_str()).collect();
         batch.delete_chains(table_family, TABLE, &chains);
 
-        for (name, set) in missing_from(&new.sets, &old.sets) {
+        for (name, set) in only_in_first(&old.sets, &new.sets) {
             for kernel_set in kernel_sets(name, set, families(old)) {
                 batch.delete_set(set_id(table_family, &kernel_set.name));
             }
@@ -214,12 +216,12 @@ impl TableChange<'_> {
     }
 }
 
-/// Returns those of the `objects` whose names are not in `others`.
-fn missing_from<'a, T>(
-    others: &'a BTreeMap<String, T>,
-    objects: &'a BTreeMap<String, T>,
+/// Returns the entries of `first` whose names are not in `second`.
+fn only_in_first<'a, T>(
+    first: &'a BTreeMap<String, T>,
+    second: &'a BTreeMap<String, T>,
 ) -> impl Iterator<Item = (&'a String, &'a T)> {
-    objects.iter().filter(move |(name, _)| !others.contains_key(*name))
+    first.iter().filter(move |(name, _)| !second.contains_key(*name))
 }
 
 /// Makes a batch create its sets empty. Their elements follow in later messages.
@@ -245,7 +247,7 @@ impl SetChange {
             (Some(Ports(old)), Ports(new)) => Self::between(old, new, elements::ports),
             (Some(PodPorts(old)), PodPorts(new)) => Self::between(old, new, elements::pod_port),
             (Some(Blocks(old)), Blocks(new)) => Self::between(old, new, |range| Some(elements::block(range))),
-            // The set is new, or has domain names. A set that changes its type needs a replacement.
+            // The set is new, or has domain names. `needs_replacement` has ruled out a change of type.
             _ => Self { removed: Vec::new(), added: elements::of_compiled_set(new) },
         }
     }

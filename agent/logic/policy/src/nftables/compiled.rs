@@ -1,4 +1,7 @@
 //! Translates the compiled sets and chains of a ruleset into those of the kernel, for each family.
+//!
+//! A kernel set has addresses of only one family. So with IPv6, each set of addresses gets a second one, its
+//! *twin*.
 
 use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Rule, Set, TableFamily, Verdict};
 
@@ -35,6 +38,7 @@ pub(super) fn kernel_sets(name: &str, set: &Elements, families: &[IpFamily]) -> 
     if has_addresses(set) {
         families.iter().map(|&family| kernel_set(name, set, family)).collect()
     } else {
+        // Both families share the set. `V4` gives it the name without a suffix.
         vec![kernel_set(name, set, IpFamily::V4)]
     }
 }
@@ -71,12 +75,14 @@ pub(super) fn kernel_chain(
 /// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
 fn kernel_rules(compiled: &ChainRule, direction: Direction, families: &[IpFamily]) -> Vec<Rule> {
     let verdict = match &compiled.verdict {
+        // An accept would skip the policies of the connection's other end.
         ChainVerdict::Allow => Verdict::Return,
         ChainVerdict::Deny => Verdict::Goto(deny_chain(direction).to_owned()),
         ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
     };
     let compares_addresses =
         compiled.conditions.iter().any(|condition| !matches!(condition, Condition::Port(_)));
+    // Without addresses, `matching` ignores the family, and one rule matches both.
     let families = if compares_addresses { families } else { &[IpFamily::V4] };
 
     let mut rules = Vec::new();

@@ -45,17 +45,16 @@ const MAX_DNS_RATE: u32 = 10_000;
 /// needs several.
 const DYNAMIC_SET_SIZE: u32 = 4096;
 
-/// Questions are read after the guard, and before connection tracking and the translation of Service
-/// addresses.
+/// Questions are read after the anti-spoofing filter, and before connection tracking (-200) and the
+/// translation of Service addresses.
 const QUESTIONS_PRIORITY: i32 = -250;
 /// Answers are read after their source has been translated back to the address that the pod has asked.
 const ANSWERS_PRIORITY: i32 = 300;
 /// Heartbeats are noted before another firewall can drop them.
 const HEARTBEATS_PRIORITY: i32 = -350;
-/// The direction from the client to the server (`IP_CT_DIR_ORIGINAL`).
-const ORIGINAL: u8 = 0;
-/// The state "invalid" (`NF_CT_STATE_INVALID_BIT`).
-const INVALID: u32 = 1;
+/// The direction from the client to the server.
+const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NF_CT_STATE_INVALID_BIT: u32 = 1;
 
 /// Returns the transaction that fails if the kernel cannot queue packets, and changes nothing otherwise.
 pub fn queue_probe() -> Vec<Vec<u8>> {
@@ -73,8 +72,8 @@ pub fn queue_probe() -> Vec<Vec<u8>> {
     batch.finish()
 }
 
-/// Returns the transaction that adds openings to a table with this IPv6 range. `None` if it has no set for
-/// any of them.
+/// Returns the transaction that adds openings to a table with this IPv6 range. `None` if there is nothing to
+/// add. Without a range, openings for IPv6 addresses are skipped.
 pub fn add_openings(openings: &BTreeSet<Opening>, ipv6: Option<Ipv6Range>) -> Option<Vec<Vec<u8>>> {
     let mut batch = Batch::new();
     for (set, element) in openings.iter().filter_map(|opening| opening_element(opening, ipv6)) {
@@ -128,8 +127,8 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> [Chain; 3] {
     [questions(families(ruleset)), answers(families(ruleset)), heartbeats()]
 }
 
-/// Returns the chain that queues questions by UDP. On a TCP connection, every answer belongs to a question of
-/// its client.
+/// Returns the chain that queues questions by UDP. The agent needs them to tell real answers from forged
+/// ones. TCP is exempt, because there every answer belongs to a question of the connection's client.
 fn questions(families: &[IpFamily]) -> Chain {
     let ends = |family: IpFamily| [family.source(), family.destination()];
     Chain {
@@ -144,8 +143,10 @@ fn questions(families: &[IpFamily]) -> Chain {
 fn answers(families: &[IpFamily]) -> Chain {
     let ends = |family: IpFamily| [family.destination(), family.source()];
     let exceptions = vec![
-        Rule::new().equals(Field::CONNECTION_DIRECTION, [ORIGINAL]).accept(),
-        Rule::new().differs(Field::CONNECTION_STATE.masked(INVALID.to_ne_bytes()), [0; 4]).accept(),
+        Rule::new().equals(Field::CONNECTION_DIRECTION, [IP_CT_DIR_ORIGINAL]).accept(),
+        Rule::new()
+            .differs(Field::CONNECTION_STATE.masked(NF_CT_STATE_INVALID_BIT.to_ne_bytes()), [0; 4])
+            .accept(),
     ];
     Chain {
         name: "dns_answers".into(),
@@ -154,6 +155,7 @@ fn answers(families: &[IpFamily]) -> Chain {
     }
 }
 
+/// Returns the chain that renews the element of [`WATCHED_PORTS`]. It is the heartbeat's destination port.
 fn heartbeats() -> Chain {
     let is_heartbeat = Rule::new().ipv4().equals(Field::IPV4_DESTINATION, HEARTBEAT_ADDRESS.ip().octets());
     Chain {

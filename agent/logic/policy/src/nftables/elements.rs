@@ -33,6 +33,7 @@ pub(super) fn of_fixed_sets(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
             if let Some(chain) = ruleset.ingress.get(pod) {
                 ingress.push(jump(key.clone(), chain));
             }
+            // The pod's address is both the source and the destination.
             itself.push(Element::new(key.repeat(2)));
         }
         sets.push((set_name(EGRESS, family), egress));
@@ -61,7 +62,7 @@ pub(super) fn of_compiled_set(set: &Elements) -> Vec<Element> {
         Elements::Ports(list) => list.iter().filter_map(ports).collect(),
         Elements::PodPorts(list) => list.iter().filter_map(pod_port).collect(),
         Elements::Blocks(list) => list.iter().map(block).collect(),
-        // The elements of such a set are the ruleset's openings.
+        // The elements of such a set come from DNS answers: see `Ruleset::openings`.
         Elements::Domains(_) => Vec::new(),
     }
 }
@@ -74,13 +75,16 @@ pub(super) fn of_twin<'a>(
     ipv4: &[Element],
     ipv6: impl Iterator<Item = &'a (Ipv6Addr, Ipv6Addr)>,
 ) -> Vec<Element> {
+    // These keys begin with an IPv4 address. Only one in the pod network has an IPv6 address in `range`.
     let translate = |element: &Element| {
         let (address, other_fields) = element.key.split_first_chunk::<4>()?;
         Some(Element::new([&range.address(*address)?.octets(), other_fields].concat()))
     };
     match set {
         Elements::Addresses(_) | Elements::PodPorts(_) => {
-            ipv4.iter().filter_map(translate).chain(ipv6.map(|(node, _)| address(node))).collect()
+            // Each range of a node is a single address. A set of pods or of their ports has no ranges.
+            let nodes = ipv6.map(|(first, _last)| address(first));
+            ipv4.iter().filter_map(translate).chain(nodes).collect()
         }
         Elements::Blocks(_) => ipv6.map(block).collect(),
         Elements::Ports(_) | Elements::Domains(_) => Vec::new(),
@@ -119,6 +123,7 @@ pub(super) fn block<A: Into<IpAddr> + Copy>(&(first, last): &(A, A)) -> Element 
 
 /// Returns the first and the last address of an element that [`block`] has made. `None` for other elements.
 pub(super) fn block_bounds(element: &Element) -> Option<(IpAddr, IpAddr)> {
+    // Even a block of one address is a range, because it spans all ports.
     if element.key == element.end {
         return None;
     }

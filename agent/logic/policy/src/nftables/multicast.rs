@@ -20,14 +20,14 @@ use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
 /// The map from a pod's port to its chain for ingress.
 pub(super) const RECEIVERS: &str = "receivers";
-/// The set of the ports and the senders between which a first fragment has passed.
+/// The set of each receiver's bridge port and sender's address between which a first fragment has passed.
 const FRAGMENTED: &str = "fragmented";
 const MAX_FRAGMENTED: u32 = 65_536;
 /// How long an element stays in [`FRAGMENTED`]. The fragments of a packet follow each other at once.
 const FRAGMENTS_LIFETIME: Duration = Duration::from_secs(1);
 /// The chain that judges each copy of a packet.
 const COPIES: &str = "copies";
-/// The table sees a frame after the guard, and before br_netfilter passes it to the IP hooks.
+/// The table sees a frame after the anti-spoofing filter, and before br_netfilter passes it to the IP hooks.
 const PRIORITY: i32 = -200;
 /// The port of the bridge that carries multicast between nodes. Without the final zero, the name would match as
 /// a prefix.
@@ -156,7 +156,9 @@ fn affected_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
         Condition::OtherPeer(_) | Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
     });
+    // A rule without a condition on the destination already matches groups.
     let Some((name, peers)) = peers else { return Vec::new() };
+    // Selected pods or nodes may receive any group, and an empty rule matches all of them.
     let Elements::Blocks(ipv4) = peers else { return vec![Rule::new()] };
 
     let mut rules = Vec::new();
@@ -190,11 +192,9 @@ fn base_chain(names: &Names, verdict: &Verdict) -> Chain {
     let destination_mac = Field::payload(Layer::Link, 0, 6);
     let to_group = Rule::new().equals(destination_mac.masked(GROUP_BIT), GROUP_BIT);
     // Multicast comes from the ports of pods, and from the one that leads to other nodes.
-    let senders = [names.port_prefix, VXLAN_PORT];
-    let mut rules = Vec::new();
-    for port in senders {
-        rules.push(to_group.clone().equals(Field::INPUT_NAME, port).verdict(verdict.clone()));
-    }
+    let from_pod = to_group.clone().has_prefix(Field::INPUT_NAME, names.port_prefix);
+    let from_node = to_group.equals(Field::INPUT_NAME, VXLAN_PORT);
+    let rules = vec![from_pod.verdict(verdict.clone()), from_node.verdict(verdict.clone())];
     Chain { name: "forward".into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules }
 }
 

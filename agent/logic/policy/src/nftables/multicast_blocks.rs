@@ -1,4 +1,6 @@
 //! Adapts the blocks of policies to the table for multicast, where one group address reaches many pods.
+//!
+//! A *block* is a range of addresses in a rule, such as the `ipBlock` of a NetworkPolicy.
 
 use std::net::IpAddr;
 
@@ -31,7 +33,8 @@ fn first_group(address: IpAddr) -> IpAddr {
 ///
 /// A block such as "all but the cluster's networks" must not let a pod reach other pods by a group. So in the
 /// table for multicast, a range that begins with unicast addresses ends before the first group. For example,
-/// 128.0.0.0/1 ends at 223.255.255.255. Only the range of all addresses stays whole.
+/// 128.0.0.0/1 ends at 223.255.255.255. Only the range of all addresses stays whole. A range with only some
+/// pods also loses their broadcast address: see [`without_broadcast`].
 pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<Element>) -> Vec<Element> {
     let (TableFamily::Bridge, Some(pods)) = (table_family, ruleset.multicast_range) else { return set };
     let mut kept = Vec::new();
@@ -51,7 +54,7 @@ pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<E
 }
 
 /// Cuts the broadcast address of `pods` out of a range that has only some pods, because that address reaches
-/// all of them. A range that consists of only this address stays.
+/// all of them. A range that consists of only this address stays, because the rule names it explicitly.
 fn without_broadcast(first: IpAddr, last: IpAddr, pods: Cidr) -> Vec<(IpAddr, IpAddr)> {
     let broadcast = pods.last();
     let has_only_some_pods = first > pods.first();

@@ -1,4 +1,7 @@
 //! Keeps the resolutions of one pod, within its limits.
+//!
+//! A [*resolution*](super::Resolution) is an address that the pod has got for a domain name. It is *valid*
+//! until it expires, and stays stored while a connection uses it. Times are in seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -69,6 +72,7 @@ impl PodResolutions {
     }
 
     pub(super) fn entries_with(&self, address: IpAddr) -> impl Iterator<Item = Entry<'_>> {
+        // The default name is empty, so it sorts before all names of this address.
         let from_address = self.expiries.range((address, DomainName::default())..);
         let entries =
             from_address.map(|((address, name), &expires)| Entry { address: *address, name, expires });
@@ -143,6 +147,7 @@ impl PodResolutions {
         if *expires > now + lifetime {
             return None;
         }
+        // `now` is rounded down to a whole second. Without the extra one, the resolution could end too early.
         *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
         Some(*expires)
     }
@@ -150,11 +155,12 @@ impl PodResolutions {
     /// Returns whether the pod has more than [`MAX_RESOLUTIONS`] valid resolutions, or lacks room.
     pub(super) fn is_full(&self, now: u64) -> bool {
         let valid = self.expiries.values().filter(|&&expires| expires > now);
+        // Comparing the length first avoids the scan for most pods.
         self.lacks_room || (self.expiries.len() > MAX_RESOLUTIONS && valid.count() > MAX_RESOLUTIONS)
     }
 
     pub(super) fn was_full_since(&self, time: u64) -> bool {
-        self.last_full >= Some(time)
+        self.last_full.is_some_and(|last_full| last_full >= time)
     }
 
     /// Lets the oldest resolutions expire if the pod has too many. `patterns` are those of its policies.
@@ -177,10 +183,11 @@ impl PodResolutions {
             candidates.push(Candidate { address, name, expires, matched });
         }
         candidates.sort_by_key(|candidate| (!candidate.matched.is_empty(), candidate.expires));
+        // Those that are kept come first: the allowed names, and among them the latest to expire.
+        candidates.reverse();
 
         let mut seen = BTreeSet::new();
-        for (rank, Candidate { address, name, expires, matched }) in candidates.into_iter().rev().enumerate()
-        {
+        for (rank, Candidate { address, name, expires, matched }) in candidates.into_iter().enumerate() {
             let is_allowed = !matched.is_empty();
             let is_first_with_patterns = seen.insert((address, matched));
             let may_be_needed = is_allowed && is_first_with_patterns;

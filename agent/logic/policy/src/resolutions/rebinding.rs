@@ -1,7 +1,7 @@
 //! Refuses DNS answers that give an outside name the address of a pod (DNS rebinding).
 //!
-//! The owner of an outside name chooses its addresses. Without this check, a policy that allows the name would
-//! let that owner open connections to any pod.
+//! An *outside* name is in neither the mesh's domain nor that of Kubernetes. Its owner chooses its addresses.
+//! Without this check, a policy that allows the name would let that owner open connections to any pod.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,8 @@ pub struct PodNetwork {
 
 impl PodNetwork {
     /// Returns whether an answer must not open the address for `name`. The owner of each name in the CNAME
-    /// chain can choose the address. No name of a pod or a Service has unusual characters.
+    /// chain can choose the address. An alias that is no valid [`DomainName`] counts as an outside name,
+    /// because no pod or Service has such a name.
     pub(super) fn refuses_answer(
         &self,
         answer: &DnsAnswer,

@@ -3,6 +3,7 @@
 //! In a chain, the *peer* is the other end of the connection: the destination for egress, and the source for
 //! ingress.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::{ChainVerdict, Condition, Elements, PodPort, Ruleset};
@@ -83,18 +84,24 @@ impl Ruleset {
 
     /// Returns whether the set has an element for the peer's address, and the packet's protocol and port.
     fn set_contains(&self, name: &str, peer: IpAddr, packet: &Packet) -> bool {
+        // The compiler creates every set that a rule names, so this fallback is not reached.
         let Some(set) = self.sets.get(name) else { return false };
         let contains = |address| set.contains(address, packet.protocol, packet.port);
         match (peer, set) {
             (IpAddr::V4(peer), _) => contains(peer),
-            // A set of ports ignores the address.
-            (IpAddr::V6(_), Elements::Ports(_)) => contains(Ipv4Addr::UNSPECIFIED),
+            (IpAddr::V6(_), Elements::Ports(ports)) => has_port(ports, packet.protocol, packet.port),
             (IpAddr::V6(ipv6), _) => {
                 self.has_ipv6_address(name, ipv6)
                     || (set.applies_to_both_families() && self.listed_as(peer).is_some_and(contains))
             }
         }
     }
+}
+
+fn has_port(ranges: &BTreeSet<PortRange>, protocol: Protocol, port: u16) -> bool {
+    // The ranges do not overlap, so only the last one that begins at or before the port can have it.
+    let before = ranges.range(..=PortRange { protocol, first: port, last: u16::MAX }).next_back();
+    before.is_some_and(|range| range.contains(protocol, port))
 }
 
 impl Elements {
@@ -109,12 +116,9 @@ impl Elements {
     fn contains(&self, address: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
         match self {
             Self::Addresses(addresses) => addresses.contains(&address),
+            // Such a set has patterns instead of addresses: see `Ruleset::set_has_domain`.
             Self::Domains(_) => false,
-            // The ranges do not overlap, so only the last one that begins before the value can have it.
-            Self::Ports(ports) => {
-                let before = ports.range(..=PortRange { protocol, first: port, last: u16::MAX }).next_back();
-                before.is_some_and(|range| range.contains(protocol, port))
-            }
+            Self::Ports(ports) => has_port(ports, protocol, port),
             Self::PodPorts(ports) => ports.contains(&PodPort { address, protocol, port }),
             Self::Blocks(blocks) => {
                 let before = blocks.range(..=(address, Ipv4Addr::BROADCAST)).next_back();
