@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use weave_cni_server::{AddressError, BridgeInfo};
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
@@ -78,6 +78,15 @@ pub enum PortError {
 }
 
 impl AllocatorAdapter {
+    /// Waits until this peer may give out addresses. After [`MEMBERSHIP_TIMEOUT`], returns why it may not.
+    async fn wait_for_membership(&self) -> Result<(), AddressError> {
+        wait_at_most(MEMBERSHIP_TIMEOUT, self.membership.clone(), Membership::is_confirmed).await;
+        match self.membership.borrow().refusal() {
+            Some(reason) => Err(AddressError::Later(reason.to_owned())),
+            None => Ok(()),
+        }
+    }
+
     /// Sends a request to the allocator. An error that may end by itself becomes `AddressError::Later`.
     async fn request(&self, request: Request) -> Result<Answer, AddressError> {
         self.event_loop.request(request).await.map_err(|error| match error {
@@ -95,6 +104,14 @@ impl AllocatorAdapter {
     }
 }
 
+/// Waits until the value is ready, it can no longer change, or `limit` has passed.
+async fn wait_at_most<T>(limit: Duration, mut value: watch::Receiver<T>, is_ready: fn(&T) -> bool) {
+    tokio::select! {
+        _ = value.wait_for(is_ready) => {}
+        () = sleep(limit) => {}
+    }
+}
+
 /// Returns the error for an answer that does not match its request.
 pub fn unexpected(answer: &Answer) -> AddressError {
     AddressError::Failed(format!("the allocator returned an answer of the wrong kind: {answer:?}"))
@@ -107,11 +124,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
         address: Option<IpAddr>,
         port: Option<PortPlan>,
     ) -> Result<Allocation, AddressError> {
-        let mut membership = self.membership.clone();
-        let _ = timeout(MEMBERSHIP_TIMEOUT, membership.wait_for(Membership::is_confirmed)).await;
-        if let Some(reason) = self.membership.borrow().refusal() {
-            return Err(AddressError::Later(reason.to_owned()));
-        }
+        self.wait_for_membership().await?;
 
         let request = match address {
             Some(address) => Request::Claim { key, address, port },
@@ -137,7 +150,7 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
 
     fn ready(&self) -> Result<(), AddressError> {
         let status = self.status.borrow();
-        // Only a further pod can end that reason, so the runtime must go on trying.
+        // `FailingPods` ends when a pod succeeds, so it must not keep the runtime from adding pods.
         let accepts_pods = status.found.blocking().all(|problem| problem.kind == ProblemKind::FailingPods);
         if accepts_pods { Ok(()) } else { Err(AddressError::Later(status.waiting_for.join("; "))) }
     }
@@ -167,12 +180,10 @@ impl weave_cni_server::PortManager for NodeAdapter {
     async fn wait_for_bridge(&self) -> Result<BridgeInfo, PortError> {
         self.applied.wait_for_release().await.map_err(|error| PortError::Held(error.into()))?;
 
-        let mut bridge = self.node.watch_bridge();
         let has_address =
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|state| state.address.is_some());
-        // After a timeout, the next line returns an error if the bridge is missing, and otherwise a bridge
-        // without an address.
-        let _ = timeout(BRIDGE_TIMEOUT, bridge.wait_for(has_address)).await;
+        wait_at_most(BRIDGE_TIMEOUT, self.node.watch_bridge(), has_address).await;
+        // A bridge that is still missing is an error. One that still lacks its address is returned as it is.
         self.bridge_for_new_pods()
     }
 
@@ -187,8 +198,8 @@ impl weave_cni_server::PortManager for NodeAdapter {
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {
         self.flow_log.before_attach(port.address).await;
-        // The guard drops the pod's packets until the port is attached, so the pod is isolated from its first
-        // packet on.
+        // The anti-spoofing filter drops the pod's packets until the port is attached. The policies come
+        // before that, so they apply from the first packet on.
         if self.policy_updates.is_some() {
             self.update_containers().await?;
             self.policies
@@ -209,8 +220,9 @@ impl weave_cni_server::PortManager for NodeAdapter {
     }
 
     async fn detach(&self, port: PodPort) -> Result<(), PortError> {
+        // The port goes first, so that the flow log's last reading has all connections of the pod.
         let detached = self.node.detach(port.host_interface.clone()).await;
-        self.flow_log.before_detach(port.address).await;
+        self.flow_log.record_departure(port.address).await;
         self.policies.detach(port.host_interface).await;
         detached.map_err(PortError::Network)
     }

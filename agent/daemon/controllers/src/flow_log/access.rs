@@ -72,7 +72,10 @@ impl LogAccess {
         let key = AnswerKey::generate().ok_or_else(|| internal("cannot create a key for the answer"))?;
         let signed = key.sign_query(&self.identity, peer, serde_json::to_string(query).map_err(internal)?);
         let json = event_loop.ask(peer, &Query::Signed(signed.clone()), timeout).await?;
-        let sealed: String = serde_json::from_str(&json).map_err(|_| internal(NOT_AUTHENTIC))?;
+        let sealed: String = serde_json::from_str(&json).map_err(|error| {
+            tracing::debug!(%peer, %error, "the answer to a signed query is not encrypted");
+            internal(NOT_AUTHENTIC)
+        })?;
         key.open(&self.identity, &signed, &peer_key, &sealed).ok_or_else(|| internal(NOT_AUTHENTIC))
     }
 
@@ -86,8 +89,8 @@ impl LogAccess {
         Some(list.member(peer)?.key)
     }
 
-    /// Fails unless `from` may read. A query in this node's own name needs no signature, because its answer
-    /// never leaves the node.
+    /// Fails unless `from` may read. A query in this node's own name needs no signature: the answer is routed
+    /// to `from`, so a peer that forges this name does not get it.
     pub fn check(&self, from: PeerName, signed: Option<&SignedQuery>) -> Result<(), Failure> {
         let list = self.members.borrow().list.clone();
         // A mesh without a list trusts all peers with its secret. A node that waits for its first list has no
@@ -115,7 +118,7 @@ impl LogAccess {
         }
     }
 
-    /// Returns the sealed answer as a text in JSON.
+    /// Encrypts an answer for the sender of `query`, and returns it as a JSON string.
     pub fn seal(&self, query: &SignedQuery, answer: String) -> QueryResult {
         let sealed = signed_query::seal(&self.identity, query, answer)
             .ok_or_else(|| Failure::new(FailureCode::Invalid, "the query's key for the answer is invalid"))?;

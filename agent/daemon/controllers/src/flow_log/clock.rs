@@ -8,10 +8,13 @@ use weave_flow_log::{Clocks, Uptime};
 use weave_os::time::unix_time_ms;
 
 pub(super) const MS_PER_SECOND: u64 = 1000;
-const NS_PER_MS: i64 = 1_000_000;
+const NS_PER_MS: u64 = 1_000_000;
 
-/// The years 2001 and 2096. The log needs room before its clock's start, and keeps seconds in 32 bits.
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+
+/// The earliest wall time, in 2001. Even on a node that starts in 1970, older flows must have positive times.
 const MIN_WALL_MS: u64 = 1_000_000_000_000;
+/// The latest wall time, in 2096. The log keeps seconds in 32 bits.
 const MAX_WALL_MS: u64 = 4_000_000_000_000;
 
 /// The steady clock's time at the node's boot.
@@ -29,9 +32,19 @@ pub(super) fn now_ms() -> u64 {
 
 /// Reads all clocks, for the log's file.
 pub(super) fn read_all() -> Clocks {
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let uptime = Uptime { boot_id: boot_id.trim().to_owned(), seconds: uptime_ms() / MS_PER_SECOND };
+    let uptime = Uptime { boot_id: boot_id(), seconds: uptime_ms() / MS_PER_SECOND };
     Clocks { steady: now(), wall: wall_ms() / MS_PER_SECOND, uptime }
+}
+
+/// Returns the kernel's ID of this boot. After an error it is empty, so that the log can still be saved.
+fn boot_id() -> String {
+    match std::fs::read_to_string(BOOT_ID_PATH) {
+        Ok(text) => text.trim().to_owned(),
+        Err(error) => {
+            tracing::warn!(file = BOOT_ID_PATH, %error, "cannot read the boot ID for the flow log");
+            String::new()
+        }
+    }
 }
 
 fn wall_ms() -> u64 {
@@ -40,5 +53,6 @@ fn wall_ms() -> u64 {
 
 fn uptime_ms() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    time.tv_sec.unsigned_abs() * MS_PER_SECOND + u64::try_from(time.tv_nsec / NS_PER_MS).unwrap_or(0)
+    // The time since the boot is never negative.
+    time.tv_sec.unsigned_abs() * MS_PER_SECOND + time.tv_nsec.unsigned_abs() / NS_PER_MS
 }

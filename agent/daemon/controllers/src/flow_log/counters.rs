@@ -1,4 +1,7 @@
 //! Reads new connections from the kernel's counters: in each round, and before an address changes its holder.
+//!
+//! A [`Sighting`] is what one counter has gained since the last reading, the [`Baseline`]. The flow log's task
+//! collects the sightings every few seconds, in a *round*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +52,7 @@ struct CountingTable {
     /// What happens to the connections that it counts.
     verdict: Verdict,
     /// The table that the last reading has found. `None` if that had no counters.
-    last_read: Option<TableInstance>,
+    last_instance: Option<TableInstance>,
     /// The table of the last run, until the first reading.
     inherited: Option<InheritedTable>,
 }
@@ -115,8 +118,10 @@ impl Findings {
 
 impl CounterReader {
     pub(super) fn new(policies: PolicyHandle, snapshots: watch::Receiver<Option<NodeSnapshot>>) -> Self {
-        // After a failure, the first reading opens the socket again, and reports the error.
-        let netfilter = Netlink::open_netfilter().ok();
+        // After a failure, the first reading opens the socket again.
+        let netfilter = Netlink::open_netfilter()
+            .inspect_err(|error| tracing::debug!(%error, "cannot open the socket for the flow counters"))
+            .ok();
         let tables =
             [CountingTable::new(TABLE, Verdict::Allowed), CountingTable::new(POLICY_TABLE, Verdict::Denied)];
         Self {
@@ -140,17 +145,19 @@ impl CounterReader {
     /// Reads the counters between two rounds, unless a reading has begun after `requested`. So pods that end
     /// together share one.
     pub(super) fn catch_up(&mut self, requested: Instant) {
-        let is_up_to_date = self.last_read > Some(requested);
+        let is_up_to_date = self.last_read.is_some_and(|begun| begun > requested);
         if is_up_to_date || self.findings.sightings.len() >= MAX_UNNAMED {
             return;
         }
         // The next round reports the cause if it lasts.
-        if self.read().is_err() {
+        if let Err(error) = self.read() {
+            tracing::debug!(%error, "cannot read the flow counters between two rounds");
             self.findings.losses.insert(Loss::Counters);
         }
     }
 
-    /// Adds the connections that the counters have gained to the findings.
+    /// Adds the connections that the counters have gained to the findings. Does nothing until the router has
+    /// published which IP families the node has.
     pub(super) fn read(&mut self) -> Result<(), KernelError> {
         let Some(has_ipv6) = self.snapshots.borrow().as_ref().map(|snapshot| snapshot.ipv6.is_some()) else {
             return Ok(());
@@ -160,7 +167,8 @@ impl CounterReader {
             None => Netlink::open_netfilter()?,
         };
         let families = IpFamily::enabled(has_ipv6);
-        let pause = self.last_read.replace(Instant::now()).map_or(Duration::MAX, |last| last.elapsed());
+        let pause = self.last_read.map_or(Duration::MAX, |last| last.elapsed());
+        self.last_read = Some(Instant::now());
 
         if let Some(baseline) = &mut self.baseline {
             let mut tally = Tally { baseline, findings: &mut self.findings, policies: &self.policies };
@@ -216,8 +224,14 @@ impl Tally<'_> {
 
 impl CountingTable {
     fn new(name: &'static str, verdict: Verdict) -> Self {
-        // If the kernel refuses this reading, it also refuses the first round's, which reports that.
-        Self { name, verdict, last_read: None, inherited: InheritedTable::read(name).ok() }
+        let inherited = match InheritedTable::read(name) {
+            Ok(table) => Some(table),
+            Err(error) => {
+                tracing::debug!(table = name, %error, "cannot read the flow counters of the last run");
+                None
+            }
+        };
+        Self { name, verdict, last_instance: None, inherited }
     }
 
     fn read(
@@ -237,7 +251,7 @@ impl CountingTable {
                     tally.add(&counter, self.verdict, now_ms());
                 })?;
                 if counters > 0 {
-                    self.last_read = Some(instance.clone());
+                    self.last_instance = Some(instance.clone());
                 }
 
                 if set == CounterSet::Keys && counters >= CROWDED_KEYS {
@@ -255,7 +269,7 @@ impl CountingTable {
     /// Restarts the baseline if the `present` table has replaced an earlier one.
     fn handle_replacement(&mut self, present: &TableInstance, tally: &mut Tally<'_>) {
         let inherited = self.inherited.take();
-        let last_read = self.last_read.take();
+        let last_instance = self.last_instance.take();
 
         // A table that the agent has replaced at its start is gone, but its counters were read before.
         if let Some(inherited) = inherited
@@ -267,7 +281,7 @@ impl CountingTable {
             tally.baseline.forget_table(self.verdict);
         }
         // A table that was replaced since the last reading has lost what it counted meanwhile.
-        if last_read.is_some_and(|last| last != *present) {
+        if last_instance.is_some_and(|last| last != *present) {
             tally.baseline.forget_table(self.verdict);
             tally.findings.losses.insert(Loss::Counters);
         }
@@ -293,15 +307,20 @@ fn time_if_new(counter: &FlowCounter, pause: Duration) -> Option<u64> {
     if counter.idle > pause.saturating_add(MAX_READING_TIME) {
         return None;
     }
-    let idle_ms = counter.idle.as_millis().try_into().unwrap_or(0);
+    let idle_ms = counter.idle.as_millis().try_into().unwrap_or(u64::MAX);
     Some(now_ms().saturating_sub(idle_ms))
 }
 
 /// Returns whether the kernel has the table that counts allowed connections. One that cannot be read counts
-/// as missing, because its counters are lost, too. Each round reports that error.
+/// as missing, because its counters are lost, too.
 pub(super) fn has_table() -> bool {
-    let instance = Netlink::open_netfilter().and_then(|netfilter| TableInstance::read(&netfilter, TABLE));
-    matches!(instance, Ok(TableInstance::Handle(_)))
+    match Netlink::open_netfilter().and_then(|netfilter| TableInstance::read(&netfilter, TABLE)) {
+        Ok(instance) => instance != TableInstance::Missing,
+        Err(error) => {
+            tracing::debug!(%error, "cannot look for the table of the flow counters");
+            false
+        }
+    }
 }
 
 fn for_each_counter(

@@ -18,7 +18,7 @@ const RESERVED_BYTES: u64 = 1 << 20;
 pub(super) struct State {
     pub(super) log: FlowLog,
     pub(super) baseline: Baseline,
-    /// The sightings that wait for the name of an end.
+    /// The sightings that wait for the name of their source or destination.
     pub(super) pending: Vec<Sighting>,
     /// Whether the node has rebooted since the file was written. The log then has that gap.
     pub(super) has_rebooted: bool,
@@ -46,12 +46,14 @@ impl Content {
 pub(super) struct LogFile(pub(super) DataFile);
 
 impl LogFile {
-    /// Returns the saved state, or `None` if there is no usable file.
+    /// Returns the saved state, or `None` if there is no usable file. [`DataFile::load`] reports an
+    /// unreadable one, and keeps it under another name.
     pub(super) fn load(&self, clocks: &Clocks) -> Option<State> {
         self.0.load(|reader| {
             let mut content: Content = serde_json::from_reader(reader.take(MAX_FILE_BYTES))?;
             let has_rebooted = content.log.is_from_earlier_boot(clocks);
             if has_rebooted {
+                // The kernel's counters have started from zero again.
                 content.baseline = Baseline::default();
             }
             let shift = content.log.move_to_steady_clock(clocks);

@@ -1,4 +1,7 @@
 //! Follows who has the addresses of this node: its pods, its containers and the node itself.
+//!
+//! Each of these is the *holder* of its address, and appears in flows as an [`End`]. An [`Occupant`] describes
+//! a holder to [`Holders`], which keeps the history of each address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,6 +49,13 @@ enum Platform {
 struct HolderKey {
     address: IpAddr,
     id: String,
+}
+
+/// Whether an address had a holder at the last update.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastSeen {
+    Free,
+    Held,
 }
 
 #[derive(Debug, Default)]
@@ -100,6 +110,7 @@ impl LocalEnds {
         }
     }
 
+    /// Sets whether the replicas of a service appear as one workload, instead of as single containers.
     #[must_use]
     pub fn with_merged_replicas(self, merges_replicas: bool) -> Self {
         Self { merges_replicas, ..self }
@@ -126,7 +137,7 @@ impl LocalEnds {
         self.known().holders.addresses().collect()
     }
 
-    /// Notes the new holder of an address. Returns when the one before it has left.
+    /// Notes the new holder of an address. Returns the time in milliseconds at which the former one has left.
     pub(super) fn note_arrival(&self, address: IpAddr) -> Option<u64> {
         // One update notes all pods that start together.
         let is_noted =
@@ -154,6 +165,7 @@ impl LocalEnds {
         }
     }
 
+    /// Updates all holders, and returns the present and former ones of these addresses.
     pub(super) fn answer(&self, addresses: &[IpAddr]) -> HoldersAnswer {
         self.update();
         self.known().holders.answer(addresses, now_ms())
@@ -179,7 +191,8 @@ impl LocalEnds {
         let mut occupants = BTreeMap::new();
         for allocation in allocations {
             let address = allocation.address;
-            let occupant = self.occupant(&allocation, held.contains(&address));
+            let last_seen = if held.contains(&address) { LastSeen::Held } else { LastSeen::Free };
+            let occupant = self.occupant(&allocation, last_seen);
             let key = HolderKey { address, id: occupant.id.clone() };
             let described = match earlier.remove(&key) {
                 // A container loses its DNS names before its address.
@@ -195,7 +208,7 @@ impl LocalEnds {
 
         // The remaining ones have left before their names were known.
         for (key, former) in earlier {
-            let awaits_name = holders.rename_former(former.address, self.occupant(&former, true));
+            let awaits_name = holders.rename_former(former.address, self.occupant(&former, LastSeen::Held));
             if awaits_name {
                 unnamed.insert(key, former);
             }
@@ -214,8 +227,8 @@ impl LocalEnds {
         allocations
     }
 
-    /// Returns what has an address. `was_held` is true if the address had a holder at the last update.
-    fn occupant(&self, allocation: &AllocationStatus, was_held: bool) -> Occupant {
+    /// Describes the holder of an allocation.
+    fn occupant(&self, allocation: &AllocationStatus, last_seen: LastSeen) -> Occupant {
         let id = allocation.container.clone();
         if id == AttachmentKey::expose().container {
             let end = Arc::new(End::Node { name: self.node_name.clone(), address: Some(allocation.address) });
@@ -224,7 +237,7 @@ impl LocalEnds {
 
         match &allocation.pod {
             Some(pod) if self.is_in_kubernetes() => self.pod_occupant(id, pod),
-            Some(_) | None => self.container_occupant(allocation, was_held),
+            Some(_) | None => self.container_occupant(allocation, last_seen),
         }
     }
 
@@ -243,7 +256,7 @@ impl LocalEnds {
     }
 
     /// Returns the occupant for a container. It is provisional while a better name is expected.
-    fn container_occupant(&self, allocation: &AllocationStatus, was_held: bool) -> Occupant {
+    fn container_occupant(&self, allocation: &AllocationStatus, last_seen: LastSeen) -> Occupant {
         let id = allocation.container.clone();
         let container =
             self.identities.container_of(allocation).or_else(|| self.identities.departed_of(allocation));
@@ -263,7 +276,7 @@ impl LocalEnds {
         let expects_identity = !self.is_in_kubernetes() && allocation.host_interface.is_some();
         let is_pending = container.map_or(expects_identity, |container| container.is_pending);
         // A container that is being detached has lost its DNS names, which must not be replaced by its ID.
-        let expects_name = name.is_none() && (is_endpoint(allocation) || was_held);
+        let expects_name = name.is_none() && (is_endpoint(allocation) || last_seen == LastSeen::Held);
         let is_provisional = is_pending || expects_name;
         let end = End::Container { name: name.unwrap_or_else(|| short_id(allocation)), workload: None };
         Occupant { id, end: Arc::new(end), is_provisional }

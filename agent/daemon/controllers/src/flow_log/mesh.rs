@@ -1,5 +1,5 @@
-//! Collects the flows and the problems of all nodes inside the agent, for the web page. The command line
-//! collects them itself.
+//! Collects the flows, the containers and the problems of all nodes inside the agent, for the web page. The
+//! command line collects them itself.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -15,7 +15,7 @@ use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
 use weave_router::QueryResult;
 use weave_status::answers::fleet::{self, Fleet};
-use weave_status::answers::flows::{FlowCollector, NODE_TIMEOUT};
+use weave_status::answers::flows::{self, FlowCollector};
 use weave_status::answers::health::{self, NodeHealth};
 use weave_status::peers::{host_names, reachable_peers};
 use weave_status::{StatusReceiver, complete_status};
@@ -29,7 +29,7 @@ const MAX_PARALLEL: usize = 32;
 /// Limits the memory of a report. This is room for about 5,000 flows.
 const MAX_REPORT_BYTES: usize = 4 << 20;
 
-/// Asks the nodes of the mesh for their flows. Cheap to clone.
+/// Asks the nodes of the mesh for their flows, containers and problems. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct MeshFlows {
     event_loop: EventLoopHandle,
@@ -54,7 +54,7 @@ impl MeshFlows {
         self.with_isolation(Fleet { unanswered: Vec::new(), ..fleet }).await
     }
 
-    /// Returns the containers of all nodes.
+    /// Returns the containers of this node, and of the others that answer in time.
     pub async fn all_containers(&self) -> Fleet {
         let status = complete_status(&self.status).await;
         let mut fleet = Fleet::new(&status);
@@ -119,7 +119,7 @@ impl MeshFlows {
         let nodes = host_names(&*complete_status(&self.status).await);
         let peers: Vec<PeerName> = nodes.keys().copied().collect();
         let query = &Query::Flows(filter.clone());
-        let timeout = Duration::from_secs(NODE_TIMEOUT.into());
+        let timeout = Duration::from_secs(flows::NODE_TIMEOUT.into());
 
         let mut answers = pin!(self.ask_all(peers, query, timeout));
         let mut collector = FlowCollector::new(nodes, MAX_REPORT_BYTES);

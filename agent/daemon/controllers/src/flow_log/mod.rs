@@ -8,7 +8,7 @@
 //!
 //! A counter has addresses, and only the time of its last connection. So it must be read between two holders
 //! of an address. A node reads its counters before a pod leaves. Before it reuses the address within seconds,
-//! it has all other nodes read theirs.
+//! it has all other nodes read theirs. That request is a *handover*.
 
 mod access;
 mod clock;
@@ -75,7 +75,8 @@ impl FlowLogHandle {
         }))
     }
 
-    /// Returns when the connections of a new pod cannot be confused with those of its address's last holder.
+    /// Has the other nodes read their counters if a new pod reuses an address, so that its connections are not
+    /// confused with those of the last holder. Records a loss if that fails or takes too long.
     pub(crate) async fn before_attach(&self, address: IpAddr) {
         let Some(RunningLog { local, counters, event_loop, snapshots, .. }) = &self.0 else { return };
         let Some(until_ms) = local.note_arrival(address) else { return };
@@ -87,14 +88,16 @@ impl FlowLogHandle {
             Some(snapshot) => snapshot.table.routes.iter().map(|route| route.peer).collect(),
             None => Vec::new(),
         };
-        if !peers::notify_all(event_loop, peers, &Query::Handover { address, until_ms }).await {
+        let handover = Query::Handover { address, until_ms };
+        if let Err(error) = peers::notify_all(event_loop, peers, &handover).await {
+            tracing::debug!(%address, %error, "cannot hand over an address in the flow log");
             counters.lock().await.findings.losses.insert(Loss::Counters);
         }
     }
 
     /// Notes what a pod has done, while its name and its domain names are still known. Its device must be
     /// gone.
-    pub(crate) async fn before_detach(&self, address: IpAddr) {
+    pub(crate) async fn record_departure(&self, address: IpAddr) {
         let Some(RunningLog { local, counters, .. }) = &self.0 else { return };
         let requested = Instant::now();
         local.refresh(address);
@@ -119,8 +122,8 @@ impl FlowLogHandle {
         answer.await.map_err(|_| stopping())
     }
 
-    /// Returns who has these addresses of this node, and who had them in the last minutes. Without any,
-    /// returns the node's own.
+    /// Returns who has these addresses of this node, and who had them in the last minutes. As on the wire, an
+    /// empty list asks for the addresses of the node's own devices instead.
     pub fn holders(&self, addresses: &[IpAddr]) -> Result<HoldersAnswer, Failure> {
         if addresses.len() > MAX_ADDRESSES {
             let message = format!("a query may have at most {MAX_ADDRESSES} addresses");

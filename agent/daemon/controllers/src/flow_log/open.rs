@@ -29,6 +29,7 @@ pub(super) struct OwnAddresses<'a> {
     pub(super) snapshot: &'a NodeSnapshot,
     /// The IPv4 addresses of this node's pods and of its bridge.
     pub(super) in_overlay: BTreeSet<IpAddr>,
+    /// The node's addresses on all devices.
     pub(super) of_devices: &'a [IpAddr],
 }
 
@@ -55,11 +56,9 @@ impl OpenLister {
             if keys.len() < MAX_KEYS {
                 keys.insert(key, original.source_port);
             }
-            // The kernel also tracks a single datagram for a while, such as a test packet. A stream was in
-            // the last listing, too. If that listing has filled its table, the key may be missing anyway.
-            let is_lasting = is_assured
-                || self.last_keys.get(&key) == Some(&original.source_port)
-                || self.last_keys.len() >= MAX_KEYS;
+            // The kernel also tracks a single datagram for a while, such as a test packet. Only a stream
+            // appears in two listings.
+            let is_lasting = is_assured || self.may_have_listed(&key, original.source_port);
             let has_ended = key.protocol == Protocol::Udp && idle > max_idle;
             if is_lasting && !has_ended {
                 let last_packet_ms = now_ms.saturating_sub(idle.as_secs() * MS_PER_SECOND);
@@ -91,6 +90,12 @@ impl OpenLister {
         Some(if is_reply { reversed } else { tracked })
     }
 
+    /// Returns whether the last listing had this very connection, or had too many keys to remember it.
+    fn may_have_listed(&self, key: &SightingKey, client_port: u16) -> bool {
+        self.last_keys.get(key) == Some(&client_port) || self.last_keys.len() >= MAX_KEYS
+    }
+
+    /// Returns whether the last listing had a connection with the same key, from any port of the client.
     fn was_listed(&self, connection: &OpenConnection) -> bool {
         self.last_keys.contains_key(&key(connection))
     }
@@ -116,6 +121,7 @@ impl OwnAddresses<'_> {
         let source = original.source;
         let destination = replies.source;
         let is_masqueraded = replies.destination != source;
+        // A gateway forwards the connection of another host into the overlay, under its own address.
         let is_gateway = self.is_in_range(destination)
             && is_masqueraded
             && original.destination == destination

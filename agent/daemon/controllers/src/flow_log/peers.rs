@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::HoldersAnswer;
@@ -38,7 +39,7 @@ struct ReportedAddresses {
 }
 
 impl NodeAddresses {
-    /// Returns the peers that should be asked now.
+    /// Returns the peers that should be asked now, and schedules their retries. Forgets peers without a route.
     pub(super) fn take_due(&mut self, snapshot: &NodeSnapshot, now_ms: u64) -> Vec<PeerName> {
         let mut earlier = std::mem::take(&mut self.0);
         let mut due = Vec::new();
@@ -62,21 +63,21 @@ impl NodeAddresses {
     /// Returns the node of each address. An address that several report, such as that of Docker's bridge, has
     /// none.
     pub(super) fn owners(&self, snapshot: &NodeSnapshot) -> BTreeMap<IpAddr, PeerName> {
-        let mut owners = BTreeMap::new();
+        let mut reporters = BTreeMap::<IpAddr, Vec<PeerName>>::new();
         for route in &snapshot.table.routes {
             let Some(ReportedAddresses { addresses, .. }) = self.0.get(&route.peer) else { continue };
             // Hosts of this site may have the same private addresses as a node behind NAT.
             let is_direct = route.underlay.is_some_and(|underlay| addresses.contains(&underlay));
             for &address in addresses {
                 if is_direct || !is_private_ipv4(address) {
-                    owners.entry(address).and_modify(|owner| *owner = None).or_insert(Some(route.peer));
+                    reporters.entry(address).or_default().push(route.peer);
                 }
             }
         }
 
         let mut nodes = BTreeMap::new();
-        for (address, owner) in owners {
-            if let Some(peer) = owner {
+        for (address, peers) in reporters {
+            if let [peer] = peers[..] {
                 nodes.insert(address, peer);
             }
         }
@@ -116,7 +117,13 @@ pub(super) async fn ask_holders(
     let query = Query::Holders { addresses: addresses.to_vec() };
     match event_loop.ask(peer, &query, ASK_TIMEOUT).await {
         // A retry would get the same unreadable answer, or the same refusal.
-        Ok(text) => Some(serde_json::from_str(&text).unwrap_or_else(|_| HoldersAnswer::nobody(addresses))),
+        Ok(text) => match serde_json::from_str(&text) {
+            Ok(answer) => Some(answer),
+            Err(error) => {
+                tracing::debug!(%peer, %error, "cannot read a peer's holders of addresses");
+                Some(HoldersAnswer::nobody(addresses))
+            }
+        },
         Err(failure) if failure.code == FailureCode::Unsupported => Some(HoldersAnswer::nobody(addresses)),
         Err(failure) => {
             tracing::debug!(%peer, %failure, "cannot ask for the holders of addresses");
@@ -125,21 +132,56 @@ pub(super) async fn ask_holders(
     }
 }
 
-/// Sends a query to the peers, and waits a limited time for their answers. Returns false if that time is
-/// over.
-pub(super) async fn notify_all(event_loop: &EventLoopHandle, peers: Vec<PeerName>, query: &Query) -> bool {
-    let notified =
-        stream::iter(peers).for_each_concurrent(MAX_PARALLEL_QUERIES, |peer| notify(event_loop, peer, query));
-    timeout(ASK_TIMEOUT, notified).await.is_ok()
+/// Why some peer may not have carried out a query.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotifyError {
+    #[error("not all peers have answered in time")]
+    TimedOut(#[from] Elapsed),
+    #[error("{peer} has failed: {failure}")]
+    Failed { peer: PeerName, failure: Failure },
+}
+
+/// Sends a query to those of the peers that are reachable and have a flow log, and waits a limited time for
+/// their answers. The failure of one peer does not cancel the other queries.
+pub(super) async fn notify_all(
+    event_loop: &EventLoopHandle,
+    peers: Vec<PeerName>,
+    query: &Query,
+) -> Result<(), NotifyError> {
+    let queries = stream::iter(peers).map(|peer| notify(event_loop, peer, query));
+    let results: Vec<_> =
+        timeout(ASK_TIMEOUT, queries.buffer_unordered(MAX_PARALLEL_QUERIES).collect()).await?;
+    results.into_iter().collect()
 }
 
 /// Sends a query to a peer, and retries while the peer is busy.
-async fn notify(event_loop: &EventLoopHandle, peer: PeerName, query: &Query) {
+async fn notify(event_loop: &EventLoopHandle, peer: PeerName, query: &Query) -> Result<(), NotifyError> {
     // The caller's limit must expire first, so that a silent peer counts as a timeout.
     let limit = 2 * ASK_TIMEOUT;
-    while let Err(failure) = event_loop.ask(peer, query, limit).await
-        && failure.code == FailureCode::Busy
-    {
+    while let Err(failure) = event_loop.ask(peer, query, limit).await {
+        if matches!(failure.code, FailureCode::Unsupported | FailureCode::Unreachable) {
+            tracing::debug!(%peer, %failure, "skipping a peer that is unreachable or has no flow log");
+            break;
+        }
+        if failure.code != FailureCode::Busy {
+            return Err(NotifyError::Failed { peer, failure });
+        }
         sleep(BUSY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_handover_is_an_error() {
+        let stopped = EventLoopHandle::new(mpsc::channel(1).0, mpsc::channel(1).0);
+        let handover = Query::Handover { address: [10, 32, 0, 2].into(), until_ms: 0 };
+        let result = notify_all(&stopped, vec![PeerName::from_bits([2; 6])], &handover).await;
+        assert!(matches!(result, Err(NotifyError::Failed { .. })), "{result:?}");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use weave_flow_log::{
     Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol, Sighting,
 };
@@ -145,9 +145,10 @@ impl FlowLogger {
         block_in_place(|| self.load());
 
         let mut status = self.namer.status.clone();
-        let set_up = async { drop(status.wait_for(|status| status.node.mtu.is_some()).await) };
         tokio::select! {
-            _ = timeout(SETUP_TIMEOUT, set_up) => {}
+            // The status has an MTU once the node's network is set up.
+            _ = status.wait_for(|status| status.node.mtu.is_some()) => {}
+            () = sleep(SETUP_TIMEOUT) => {}
             () = wait_for_shutdown(&mut shutdown) => {}
         }
         // After an early crash, the next run must know when the log began, and what it has lost.
@@ -180,7 +181,7 @@ impl FlowLogger {
                 self.log.note_loss(Loss::Counters, None, clock::now());
             }
         } else {
-            // A stop before the first round is measured from here.
+            // The next run measures the agent's downtime from the last reading, so a new log needs one.
             self.log.note_reading(clock::now());
             if has_file {
                 self.log.note_loss(Loss::File, None, clock::now());
@@ -242,9 +243,10 @@ impl FlowLogger {
         if !self.namer.has_outside_address(snapshot) {
             return;
         }
-        // The next listing of open connections reports an error.
-        if let Ok(addresses) = own::all_addresses(snapshot.ipv6.is_some()) {
-            self.namer.own_addresses = addresses;
+        match own::all_addresses(snapshot.ipv6.is_some()) {
+            Ok(addresses) => self.namer.own_addresses = addresses,
+            // If the error lasts, the next listing of open connections shows it in the status.
+            Err(error) => tracing::debug!(%error, "cannot read the node's addresses for the flow log"),
         }
     }
 
@@ -309,8 +311,8 @@ impl FlowLogger {
         let totals = &mut self.totals;
         let now = clock::now();
         let naming = self.namer.name_pending(snapshot, |key, mut observation| {
-            // The time of its last packet names the ends of an open connection. But it is in use until it is
-            // closed.
+            // Naming has needed the time of an open connection's last packet. The log gets the present
+            // time, because the connection is in use until it is closed. UDP is never closed.
             if !observation.is_new() && key.protocol != Protocol::Udp {
                 observation.time_ms = now * clock::MS_PER_SECOND;
             }
@@ -337,6 +339,7 @@ impl FlowLogger {
         }
     }
 
+    /// Passes the owners of addresses to the log, which records a loss if one has left with its flows.
     fn note_nodes(&mut self) {
         let status = self.namer.status.borrow().clone();
         let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
@@ -367,7 +370,7 @@ impl FlowLogger {
 
         let pending: Vec<_> = self.namer.pending().collect();
         let saved = self.file.save(&self.log, baseline, pending, &clock::read_all());
-        // The file itself shows a failure in the status.
+        // The file was opened with `reporting_to`, so it has put an error into the status already.
         if let Ok(length) = saved {
             let mebibytes = u32::try_from(length.div_ceil(MEBIBYTE)).unwrap_or(u32::MAX);
             self.save_due = Instant::now() + SAVE_INTERVAL * mebibytes;
