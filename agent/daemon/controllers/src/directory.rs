@@ -184,6 +184,7 @@ fn all_names(server: &Server) -> Vec<NameStatus> {
     for ListedPeer { listing, .. } in server.live_peers() {
         let names = listing.entries.names.iter().filter(|entry| !is_announcement(entry));
         for NameEntry { name, address, container } in names.cloned() {
+            // On the wire, a name without a container has an empty ID.
             let container = if container.is_empty() { None } else { Some(container) };
             all.push(NameStatus { name, address, container, peer: listing.owner });
         }
@@ -205,8 +206,8 @@ async fn add_names(
     let address = own_address(addresses, &key).await?;
     if selection.addresses.is_empty() {
         selection.addresses.push(address);
-        // The allocation does not say whether the container has IPv6. It has if one of its names already has
-        // that address.
+        // The twin is the IPv6 address that corresponds to an IPv4 address. The allocation does not say
+        // whether the container has it, but the container's existing names do.
         let twin = addresses.status.borrow().node.ipv6_twin(address);
         if let Some(twin) = twin
             && names.addresses_of(&key).contains(&twin)

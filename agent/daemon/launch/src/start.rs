@@ -71,7 +71,8 @@ pub(crate) async fn start(
     handover::note_http_ports(settings);
 
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
-    let former_peer = lost_pods::find(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
+    let former_peer =
+        lost_pods::restore(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
 
     *fallback = start.take_fallback();
     let policies = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };

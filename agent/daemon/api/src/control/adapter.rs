@@ -88,7 +88,7 @@ impl Control for ControlAdapter {
 
     async fn leave(&self) -> Result<(PeerName, u64), Failure> {
         let (heir, addresses) = self.remove(Request::Leave).await?;
-        if !self.members.leave().await {
+        if let Err(_timed_out) = self.members.leave().await {
             let message = format!(
                 "{addresses} IPs handed over to {heir}, but the admin node has not confirmed that this node has left"
             );

@@ -35,9 +35,9 @@ pub fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
     Ok(former.filter(|former| *former != loaded.identity.name()))
 }
 
-/// Adds the pods that only the kernel knows to the loaded state. Returns the peer that this node was before,
-/// if some of them have its addresses.
-pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) -> Result<Option<PeerName>> {
+/// Saves the pods that only the kernel knows, and adds those in `range` to the loaded state. Returns the peer
+/// that this node was before, if some of them have its addresses.
+pub fn restore(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) -> Result<Option<PeerName>> {
     let files = AttachmentFiles::new(data_dir);
     let stored = loaded.ipam.allocations.iter().chain(&loaded.ipam.lost).map(|allocation| &allocation.key);
     let in_files = files.list().into_iter().filter(|attachment| !attachment.is_only_description());
@@ -73,7 +73,8 @@ pub fn find(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded) ->
 /// decided, or cannot be.
 pub async fn take_over_addresses(former: PeerName, event_loop: EventLoopHandle, mut status: StatusReceiver) {
     let has_ring = |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
-    if status.wait_for(has_ring).await.is_err() {
+    let is_stopping = status.wait_for(has_ring).await.is_err();
+    if is_stopping {
         return;
     }
     loop {
@@ -82,9 +83,9 @@ pub async fn take_over_addresses(former: PeerName, event_loop: EventLoopHandle, 
             Err(EventLoopError::Refused(RequestError::StillAlive(_) | RequestError::TimedOut { .. })) => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            // The former peer owned nothing, or the agent is stopping.
+            Err(EventLoopError::Stopping | EventLoopError::Refused(RequestError::OwnsNothing(_))) => return,
             Err(error) => {
-                return tracing::debug!(%former, %error, "cannot remove the former peer of this node yet");
+                return tracing::warn!(%former, %error, "cannot remove the former peer of this node yet");
             }
         }
     }

@@ -15,6 +15,8 @@ use weave_router::NodeSnapshot;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The most nodes that are pinged at once. Each needs a socket.
 const MAX_PINGS: usize = 64;
+/// Each ping has its own socket and random content, so all can have the same number.
+const PACKET_NUMBER: usize = 0;
 
 /// Pings the nodes of unreachable peers whose names the DNS server still serves, and reports each reply to
 /// that server. A node's kernel replies even without an agent, so a reply shows that its containers can be
@@ -29,8 +31,11 @@ pub async fn ping_lost_nodes(
     loop {
         let lost: Vec<_> =
             server.live_peers().into_iter().filter(is_lost).map(|peer| peer.listing.owner).collect();
-        if lost.is_empty() && directory.changed().await.is_err() {
-            return;
+        if lost.is_empty() {
+            let has_ended = directory.changed().await.is_err();
+            if has_ended {
+                return;
+            }
         }
 
         let mut pings = TaskGroup::new("ping for DNS names");
@@ -41,7 +46,8 @@ pub async fn ping_lost_nodes(
             let Some(pinger) = open_pinger(&snapshots, peer) else { continue };
             let server = Arc::clone(&server);
             pings.spawn(async move {
-                if pinger.ping(&TestPacket::random(), 0, SMALL).await {
+                let has_replied = pinger.ping(&TestPacket::random(), PACKET_NUMBER, SMALL).await;
+                if has_replied {
                     server.handle_ping_reply(peer);
                 }
             });
@@ -51,11 +57,17 @@ pub async fn ping_lost_nodes(
     }
 }
 
-/// Returns a pinger for a peer's node. `None` if no ping can reach it.
+/// Returns a pinger for a peer's node. `None` if no ping can reach it, or if the socket cannot be opened.
 fn open_pinger(snapshots: &watch::Receiver<Option<NodeSnapshot>>, peer: PeerName) -> Option<Pinger> {
     let snapshot = snapshots.borrow();
     let NodeSnapshot { address, table, .. } = snapshot.as_ref()?;
     // An encrypted path needs the agent.
     let route = table.route(peer).filter(|route| !route.path.is_encrypted())?;
-    Pinger::open((*address)?, route.overlay).ok()
+    match Pinger::open((*address)?, route.overlay) {
+        Ok(pinger) => Some(pinger),
+        Err(error) => {
+            tracing::debug!(%peer, %error, "cannot open a socket to ping an unreachable peer's node");
+            None
+        }
+    }
 }

@@ -14,7 +14,8 @@ use weave_router::{NodeSnapshot, Router};
 /// snapshot.
 const MIN_NODES_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_NODES_INTERVAL: Duration = Duration::from_secs(10);
-/// A reading takes time for each node. So both intervals grow by their own length for each so many nodes.
+/// A reading takes time for each node. So both intervals double at this many nodes, triple at twice as many,
+/// and so on.
 const NODES_PER_INTERVAL: usize = 500;
 
 /// Sends what `derive` returns for each snapshot, if it has changed. Returns when the event loop has ended.
@@ -53,7 +54,10 @@ pub async fn follow_node_names(
 
         let factor = 1 + (nicknames.len() / NODES_PER_INTERVAL) as u32;
         tokio::time::sleep(MIN_NODES_INTERVAL * factor).await;
-        let _ = tokio::time::timeout(MAX_NODES_INTERVAL * factor, snapshots.changed()).await;
+        tokio::select! {
+            changed = snapshots.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(MAX_NODES_INTERVAL * factor) => {}
+        }
     }
 }
 
@@ -72,6 +76,7 @@ pub fn multicast_remotes(snapshot: &NodeSnapshot) -> Option<Remotes> {
     Some(snapshot.table.routes.iter().map(|route| (route.peer, remote(route))).collect())
 }
 
+/// Leaves out the underlay address of an encrypted path, because packets to it would bypass the encryption.
 fn remote(route: &PeerRoute) -> Remote {
     let underlay = if route.path.is_encrypted() { None } else { route.underlay.filter(IpAddr::is_ipv4) };
     Remote { underlay, overlay: route.overlay, mtu: route.mtu }

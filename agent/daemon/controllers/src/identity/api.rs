@@ -15,14 +15,22 @@ use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::rules::named_namespace;
 
-/// Reads a response or one of its fields. Returns the default if it has another type, such as the `null` of
-/// an object that is gone.
+/// Reads a response. Returns the default for the `null` of an object that is gone. Any other unexpected type
+/// is logged, and also gives the default.
 pub(super) fn parse<T: DeserializeOwned + Default>(json: Value) -> T {
-    serde_json::from_value(json).unwrap_or_default()
+    if json.is_null() {
+        return T::default();
+    }
+    serde_json::from_value(json).unwrap_or_else(|error| {
+        tracing::debug!(%error, "ignoring an unexpected response of a container runtime");
+        T::default()
+    })
 }
 
+/// Reads a field, or returns its default. A mismatch is routine here: Docker sends `""` for a missing address.
 fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(field: D) -> Result<T, D::Error> {
-    Value::deserialize(field).map(parse)
+    let json = Value::deserialize(field)?;
+    Ok(serde_json::from_value(json).unwrap_or_default())
 }
 
 /// An entry of `/containers/json`.
@@ -88,6 +96,7 @@ impl ListedContainer {
         self.id.as_deref() == Some(id)
     }
 
+    /// Returns whether the health check fails. Docker's list reports that at the end of the status text.
     pub(super) fn is_unhealthy(&self) -> bool {
         self.status.ends_with("(unhealthy)")
     }

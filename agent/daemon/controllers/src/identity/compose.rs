@@ -1,4 +1,5 @@
-//! Finds the services that a project of Compose has besides its running containers, for DNS. It has no I/O.
+//! Reads the labels of Compose for DNS: finds the services of a project that do not run yet, and the service
+//! names that two projects share. It has no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +12,15 @@ use super::rules::{COMPOSE_PROJECT, named_namespace};
 /// The label with a service's dependencies, such as `db:service_started:false,cache:service_healthy:false`.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 
-/// Returns the services of its own namespace on which a container depends. A container that has left the
-/// namespace of its project has none, because their namespace is unknown.
+/// Returns the services of its own namespace on which a container depends. Returns nothing if a label
+/// overrides the container's namespace, because the namespace of those services is unknown then.
 pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &str> {
     let list = if labels.contains_key(NAMESPACE_LABEL) { None } else { labels.get(DEPENDS_ON) };
     list.into_iter().flat_map(|list| list.split_terminator(',')).filter_map(|item| item.split(':').next())
 }
 
 /// Returns the path in Docker's API that lists the project of a listed container, with the containers that do
-/// not run.
+/// not run. `None` if the container has no project, or one with a name that Compose would refuse.
 pub(super) fn project_path(listed: &ListedContainer) -> Option<String> {
     let project = listed.labels.get(COMPOSE_PROJECT)?;
     // Compose allows no other characters, and these need no escaping.

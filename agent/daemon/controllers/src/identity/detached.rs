@@ -30,20 +30,18 @@ pub async fn watch(
     notes: Notes,
 ) -> Result<()> {
     identities.table().wait_for(|table| !table.is_starting).await?;
+    let sockets = RuntimeSockets { docker, podman };
     let mut local = identities.local();
     let mut suspects = BTreeSet::new();
     loop {
-        let mut attached = Vec::from_iter(local.borrow_and_update().values().cloned());
-        let detached = find_in_runtimes(docker.as_deref(), podman.as_deref(), &attached).await;
-        notes.set(ProblemKind::DetachedContainers, warning(&(&detached & &suspects)));
+        let attached = Vec::from_iter(local.borrow_and_update().values().cloned());
+        let detached = sockets.detached_containers(&attached).await;
+        let confirmed = detached.intersection(&suspects).cloned().collect();
+        notes.set(ProblemKind::DetachedContainers, warning(&confirmed));
         suspects = detached;
 
-        // Without a suspect, the next check waits until a container of Docker loses its interface.
         if suspects.is_empty() {
-            while !attached.iter().any(|container| has_left_docker(container, &identities)) {
-                attached = Vec::from_iter(local.borrow_and_update().values().cloned());
-                local.changed().await?;
-            }
+            wait_for_docker_departure(&identities, attached).await?;
         }
 
         // These need no first check, because the agent knows of their loss without asking Docker.
@@ -56,23 +54,40 @@ pub async fn watch(
     }
 }
 
-/// Returns the names of the detached containers of the runtimes with these sockets.
-async fn find_in_runtimes(
-    docker: Option<&Path>,
-    podman: Option<&Path>,
-    attached: &[LocalContainer],
-) -> BTreeSet<String> {
-    let docker = if docker.is_some() && may_ask_docker() { docker } else { None };
-    let mut names = BTreeSet::new();
-    for socket in [docker, podman] {
-        // A runtime that does not respond may not be installed, so an error is no reason for a warning.
-        if let Some(socket) = socket
-            && let Ok(found) = find_detached(socket, attached).await
-        {
-            names.extend(found);
-        }
+/// Waits until a container of Docker loses its interface: one of `attached`, or one that is attached later.
+async fn wait_for_docker_departure(identities: &Identities, mut attached: Vec<LocalContainer>) -> Result<()> {
+    let mut local = identities.local();
+    while !attached.iter().any(|container| has_left_docker(container, identities)) {
+        attached = Vec::from_iter(local.borrow_and_update().values().cloned());
+        local.changed().await?;
     }
-    names
+    Ok(())
+}
+
+/// The API sockets of the runtimes. `None` for one that the agent must not ask.
+struct RuntimeSockets {
+    docker: Option<PathBuf>,
+    podman: Option<PathBuf>,
+}
+
+impl RuntimeSockets {
+    /// Returns the names of the detached containers of those runtimes that respond.
+    async fn detached_containers(&self, attached: &[LocalContainer]) -> BTreeSet<String> {
+        let docker = self.docker.as_ref().filter(|_| may_ask_docker());
+        let mut names = BTreeSet::new();
+        for socket in docker.into_iter().chain(&self.podman) {
+            match find_detached(socket, attached).await {
+                Ok(found) => names.extend(found),
+                // This is no warning, because the runtime need not be installed.
+                Err(error) => tracing::debug!(
+                    socket = %socket.display(),
+                    error = format!("{error:#}"),
+                    "cannot look for detached containers"
+                ),
+            }
+        }
+        names
+    }
 }
 
 /// Returns the names of the runtime's running containers that have no interface in `attached`.

@@ -87,7 +87,8 @@ pub(super) fn warning<'a>(
     let mut networks_by_namespace = BTreeMap::<&str, BTreeSet<&str>>::new();
     for ContainerNetworks { namespace, of_weave, dns_warning } in containers {
         warnings.extend(dns_warning.clone());
-        // Containers without a project need not be one application.
+        // Containers without a project need not be one application. Their networks count only if one
+        // container is in several of them.
         if namespace != DEFAULT_NAMESPACE || of_weave.len() > 1 {
             networks_by_namespace.entry(namespace).or_default().extend(of_weave.iter().map(String::as_str));
         }

@@ -52,6 +52,13 @@ const CONTAINER_WARNINGS: [ProblemKind; 3] =
 /// The path of the list of running containers.
 const RUNNING: &str = "/containers/json";
 
+/// What the task does after a read from Docker's event stream.
+enum AfterEvent {
+    Update,
+    KeepReading,
+    Close,
+}
+
 /// The task that asks Docker.
 pub struct DockerWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
@@ -71,6 +78,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// renamed. Never returns.
     pub async fn run(self) {
         let Some(engine) = &self.socket else {
+            // No description will arrive, so nothing must wait for one.
             self.identities.set_failing(Runtime::Docker, true);
             return std::future::pending().await;
         };
@@ -120,29 +128,40 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.notes.set(ProblemKind::DockerNames, warning);
     }
 
-    /// Returns when a container has started or was renamed. Closes the event stream when the last endpoint is
+    /// Returns after an event that calls for an update. Closes the event stream when the last endpoint is
     /// gone, because an open stream delays Docker's shutdown by 5 s.
     ///
     /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would
     /// make systemd start it.
     async fn wait_for_event(&self, events: &mut Option<Events>) {
         while let Some(lines) = events {
-            let Ok(Some(line)) = lines.next_line().await else {
-                *events = None;
-                break;
-            };
-            // A line that is no event has no action.
-            let event: Event = serde_json::from_str(&line).unwrap_or_default();
-            if self.needs_update_after(event.action) {
-                return;
-            }
-            // After an error, the stream must not delay Docker's shutdown either.
-            let has_endpoints = EndpointNames::read(&self.cni).await.is_ok_and(|names| !names.is_empty());
-            if !has_endpoints {
-                *events = None;
+            match self.read_event(lines).await {
+                Ok(AfterEvent::Update) => return,
+                Ok(AfterEvent::KeepReading) => {}
+                Ok(AfterEvent::Close) => *events = None,
+                Err(error) => {
+                    tracing::debug!(error = format!("{error:#}"), "cannot follow Docker's events");
+                    *events = None;
+                }
             }
         }
         std::future::pending().await
+    }
+
+    async fn read_event(&self, events: &mut Events) -> Result<AfterEvent> {
+        let Some(line) = events.next_line().await? else { return Ok(AfterEvent::Close) };
+        let action = match serde_json::from_str::<Event>(&line) {
+            Ok(event) => event.action,
+            Err(error) => {
+                tracing::debug!(%error, "cannot read an event of Docker");
+                EventAction::Other
+            }
+        };
+        if self.needs_update_after(action) {
+            return Ok(AfterEvent::Update);
+        }
+        let endpoints = EndpointNames::read(&self.cni).await?;
+        Ok(if endpoints.is_empty() { AfterEvent::Close } else { AfterEvent::KeepReading })
     }
 
     /// Returns whether an event with this action can change a name, the health of a container, or a warning.
@@ -174,18 +193,27 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
 
         if events.is_none() {
-            *events = open_events(engine).await;
+            match open_events(engine).await {
+                Ok(stream) => *events = Some(stream),
+                // New containers still get their names, because each `Join` causes an update.
+                Err(error) => {
+                    tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events");
+                }
+            }
         }
         let list = match list_containers(engine, RUNNING).await {
             Ok(list) => list,
             // Without the list, only a rename could be missed. That is not worth a warning.
-            Err(_) if known.naming() == Naming::Complete => return Ok(Naming::Complete),
+            Err(error) if known.naming() == Naming::Complete => {
+                tracing::debug!(error = format!("{error:#}"), "cannot list Docker's containers");
+                return Ok(Naming::Complete);
+            }
             Err(error) => return Err(error),
         };
 
         let list = list.as_slice();
         self.record_published_ports(list);
-        // The networks come before the labels, which release a new container's first query.
+        // DNS holds a new container's first query until its labels arrive. It needs the networks by then.
         self.report_to_dns(list);
         let endpoint_ids = known.ids();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
@@ -237,16 +265,16 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         // Ask for the container's details, because the list has no aliases.
         let container = inspect(engine, id).await?;
         for (endpoint_id, endpoint) in container.network_settings.by_id() {
-            let is_due = known.take(endpoint_id);
-            if !is_due {
+            if !known.contains(endpoint_id) {
                 continue;
             }
+            known.remove(endpoint_id);
             let addresses = Vec::from_iter(endpoint.ipv4.into_iter().chain(endpoint.ipv6));
             let names = names(&container, endpoint);
             // The labels come first, because network policies isolate the container until then.
             let described = self.cni.describe_endpoint(endpoint_id, container.description()).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
-            described.and(named).map_err(Error::msg)?;
+            described.and(named)?;
         }
         Ok(())
     }
@@ -343,5 +371,5 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
         .context("Docker does not list it")?;
     let name = listed.own_names().next().map(str::to_owned);
     let description = ContainerDescription { name, labels: listed.labels };
-    cni.describe_endpoint(endpoint_id, description).await.map_err(Error::msg)
+    Ok(cni.describe_endpoint(endpoint_id, description).await?)
 }

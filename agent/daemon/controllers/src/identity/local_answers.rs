@@ -35,8 +35,10 @@ impl ResolverOptions {
 
 /// Returns whether a container tries a short name with a search domain before it tries the name alone.
 fn searches_first(config: &HostConfig) -> bool {
-    config.dns_search.iter().any(|domain| domain != ".")
-        && config.dns_options.iter().any(|option| option.starts_with("ndots:") && option != "ndots:0")
+    // `--dns-search=.` means no search domain. Docker sets `ndots:0` unless the container has another value.
+    let has_search_domain = config.dns_search.iter().any(|domain| domain != ".");
+    let mut ndots = config.dns_options.iter().filter_map(|option| option.strip_prefix("ndots:"));
+    has_search_domain && ndots.any(|dots| dots != "0")
 }
 
 /// A container of Docker in networks of weave.

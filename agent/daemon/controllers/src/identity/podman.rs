@@ -19,7 +19,6 @@ use anyhow::{Context as _, Error, Result};
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::timeout;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_os::tick::sleep;
@@ -115,16 +114,23 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 Some(networks) => Ok(networks),
                 None => self.networks_of(&container.id).await,
             };
-            // The warning is only advice. After an error, the next change reads the container again.
-            if let Ok(networks) = networks {
-                known.insert(container, networks);
+            match networks {
+                Ok(networks) => {
+                    known.insert(container, networks);
+                }
+                // The networks are needed only for advice. The next change reads the container again.
+                Err(error) => tracing::debug!(
+                    container = container.id,
+                    error = format!("{error:#}"),
+                    "cannot read the networks of a container of podman"
+                ),
             }
         }
         known
     }
 
     async fn networks_of(&self, id: &str) -> Result<ContainerNetworks> {
-        let details = self.inspect(id).await?.unwrap_or_default();
+        let details = self.inspect(id).await?.context("podman does not know it")?;
         let mut networks = Vec::new();
         for name in details.network_settings.networks.as_ref().context("it has no networks")?.keys() {
             networks.push(parse(self.get(&format!("networks/{name}/json")).await?));
@@ -136,7 +142,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         self.policy_hash.borrow().is_some()
     }
 
-    /// Checks what DNS needs until the node has policies, and then what these need.
+    /// Warns of containers in the wrong namespace. Until the node has policies, that matters only to DNS.
     async fn watch_namespaces(&self) {
         while !self.has_policies() {
             self.check_shared_services();
@@ -170,7 +176,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                 });
                 self.notes.set(ProblemKind::PodmanLabels, warning);
             }
-            let _timed_out = timeout(interval, changes.changed()).await;
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = tokio::time::sleep(interval) => {}
+            }
         }
     }
 
@@ -224,16 +233,30 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Returns the description of an ended container, from its details or else from its event. `None` if
     /// podman reports neither. The container is not asked for again, because it has no more packets.
     async fn description_after_end(&self, id: &str) -> Option<ContainerDescription> {
-        if let Ok(Some(details)) = self.inspect(id).await {
-            return Some(details.description());
+        let log = |error: &Error| {
+            tracing::debug!(
+                container = id,
+                error = format!("{error:#}"),
+                "cannot describe an ended container"
+            );
+        };
+        match self.inspect(id).await {
+            Ok(Some(details)) => return Some(details.description()),
+            Ok(None) => {}
+            Err(error) => log(&error),
         }
-        // A container that was removed at its end has one such event.
+        self.description_from_event(id).await.inspect_err(log).ok()
+    }
+
+    /// Reads a description from the `start` event. A container that was removed at its end has exactly one.
+    async fn description_from_event(&self, id: &str) -> Result<ContainerDescription> {
+        // This is `{"container":["ID"],"event":["start"]}` in percent-encoding.
         let filters = format!("%7B%22container%22:%5B%22{id}%22%5D,%22event%22:%5B%22start%22%5D%7D");
-        let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await.ok()?;
+        let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await?;
         let mut labels = parse::<Event>(event).actor.attributes;
-        let name = labels.remove("name")?;
+        let name = labels.remove("name").context("podman has no event with its name")?;
         labels.retain(|key, _| !EVENT_PROPERTIES.contains(&key.as_str()));
-        Some(ContainerDescription { name: Some(name), labels })
+        Ok(ContainerDescription { name: Some(name), labels })
     }
 
     /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies
@@ -290,9 +313,9 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     async fn store(&self, key: &AttachmentKey, description: ContainerDescription) -> Result<()> {
         match self.cni.describe(key, description).await {
-            Err(error) if error.code != ErrorCode::UnknownContainer => Err(Error::msg(error)),
             // The container may have ended meanwhile.
-            Ok(()) | Err(_) => Ok(()),
+            Err(error) if error.code == ErrorCode::UnknownContainer => Ok(()),
+            result => Ok(result?),
         }
     }
 
@@ -318,7 +341,9 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 /// another.
 fn ignored_dns_warning(details: &ContainerDetails) -> Option<String> {
     let server = details.dns_servers().iter().find(|server| server.parse() != Ok(DNS_ADDRESS))?;
-    let used = weave_dns::resolvers(details.resolv_conf_path.as_deref()?).ok()?;
+    let used = weave_dns::resolvers(details.resolv_conf_path.as_deref()?)
+        .inspect_err(|error| tracing::debug!(container = details.id, %error, "cannot read resolv.conf"))
+        .ok()?;
     let name = details.name.as_deref()?;
     if !used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]) {
         return None;

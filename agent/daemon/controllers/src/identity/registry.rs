@@ -43,6 +43,7 @@ pub struct Identities {
 impl Identities {
     pub fn new(is_in_kubernetes: bool) -> Self {
         let mut table = IdentityTable::default();
+        // In Kubernetes, no task fills the table, so its readers must not wait.
         table.is_starting = !is_in_kubernetes;
         Self {
             is_in_kubernetes,
@@ -88,17 +89,16 @@ impl Identities {
     /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for
     /// servers of the host: recent versions for all of them, and older ones for those on the loopback device.
     pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
-        self.has_own_dns.borrow().get(&container.attached.port.netns) == Some(&false)
+        self.has_own_dns.borrow().get(docker_endpoint_id(container)) == Some(&false)
     }
 
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
     pub(crate) fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
         let all = self.published_ports.borrow();
-        let attached = &container.attached;
-        all.get(&attached.port.netns)
-            .or_else(|| all.get(&attached.key.container))
-            .cloned()
-            .unwrap_or_default()
+        // After `weave attach`, a container has no endpoint of weave, and is found by its own ID.
+        let ports =
+            all.get(docker_endpoint_id(container)).or_else(|| all.get(&container.attached.key.container));
+        ports.cloned().unwrap_or_default()
     }
 
     /// Returns the ports that Docker publishes for the container of this node with this address.
@@ -108,6 +108,7 @@ impl Identities {
         container.map(|container| self.published_ports(container)).unwrap_or_default()
     }
 
+    /// Records whether the last request to a runtime's API has failed.
     pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {
         self.failing
             .send_if_modified(|all| if is_failing { all.insert(runtime) } else { all.remove(&runtime) });
@@ -132,4 +133,10 @@ impl Identities {
         let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |workload| &workload.name);
         Some(ContainerIdentity { namespace: namespace.into(), workload: workload.into(), name: name.into() })
     }
+}
+
+/// Returns the ID of a container's endpoint, which the driver for Docker stores in the field `netns`. Other
+/// containers have a path there, which matches no ID.
+fn docker_endpoint_id(container: &LocalContainer) -> &str {
+    &container.attached.port.netns
 }

@@ -68,10 +68,11 @@ impl LocalContainer {
     /// names the network namespace by that ID, or lets Docker create it.
     pub(crate) fn lacks_nomad_namespace(&self) -> bool {
         let AttachedContainer { key, port, description, .. } = &self.attached;
-        key.container.split('-').map(str::len).eq(UUID_GROUPS)
-            && (port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/"))
-            && port.pod.is_none()
-            && description.as_ref().is_none_or(|description| named_namespace(&description.labels).is_none())
+        let has_uuid = key.container.split('-').map(str::len).eq(UUID_GROUPS);
+        let has_nomad_netns = port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/");
+        let has_namespace = port.pod.is_some()
+            || description.as_ref().is_some_and(|description| named_namespace(&description.labels).is_some());
+        has_uuid && has_nomad_netns && !has_namespace
     }
 }
 
@@ -81,6 +82,7 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
         None if container.runtime() == Runtime::Other && is_recovered(container) => {
             return Err(Unidentified::Lost);
         }
+        // Only Docker and podman report labels later.
         None if container.runtime() == Runtime::Other => ContainerLabels::new(),
         None => return Err(Unidentified::Unreported),
     };
@@ -130,10 +132,10 @@ fn name(container: &AttachedContainer) -> String {
 
 /// Returns the namespace that a container's labels name, if any.
 pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
-    // Nomad allows capital letters, and Compose allows underscores. A manifest cannot name such a namespace.
     if let Some(namespace) = labels.get(NAMESPACE_LABEL) {
         Some(namespace.clone())
     } else if let Some(namespace) = labels.get(NOMAD_NAMESPACE) {
+        // Nomad allows capital letters, but the namespace of a policy cannot have any.
         Some(namespace.to_ascii_lowercase())
     } else if is_only_built_by_compose(labels) {
         None
@@ -142,6 +144,7 @@ pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
     }
 }
 
+/// Returns the namespace for a project of Compose. A project may have underscores, and a namespace may not.
 fn project_namespace(labels: &ContainerLabels) -> Option<String> {
     Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
 }
@@ -196,6 +199,7 @@ pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
         .iter()
         .map(|(key, value)| (key.as_str(), value))
         .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
+    // A container that belongs to no service is its own workload, and policies select it by its name.
     let name_label = if kind == "Container" { Some((CONTAINER_NAME_LABEL, &container.name)) } else { None };
     Pod {
         namespace: container.namespace.as_str().into(),

@@ -18,8 +18,8 @@ use weave_state_files::data_dir::PEER_LABELS;
 
 /// The minimum interval between two writes of the listings. Containers that start together share one.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// In a large mesh, the file is long and changes often. So the interval grows with the listings, up to the
-/// next limit.
+/// In a large mesh, the file is long and changes often. So the interval grows with the listings, up to
+/// [`MAX_SAVE_INTERVAL`].
 const INTERVAL_PER_LISTING: Duration = Duration::from_millis(200);
 const MAX_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,7 +42,7 @@ pub async fn keep_listings(
 
         let listings: Vec<&Listing<NodeLabels>> = shared.iter().map(AsRef::as_ref).collect();
         let pause = INTERVAL_PER_LISTING * listings.len() as u32;
-        // The file reports a failed write in the status, and the next round retries.
+        // The file reports a failed write to `notes`. With `saved` cleared, the next round retries.
         let written = file.write_json_async(&listings).await;
         saved = if written.is_ok() { Some(shared) } else { None };
         tokio::time::sleep(pause.clamp(MIN_SAVE_INTERVAL, MAX_SAVE_INTERVAL)).await;

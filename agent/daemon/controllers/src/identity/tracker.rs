@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Error, Result};
+use anyhow::Result;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -81,8 +81,8 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
             self.publish_table().await?;
             self.requests.confirm();
 
-            // In a busy mesh, the last two are always ready. A waiting container comes first. Each round
-            // reads the peers' labels.
+            // In a busy mesh, the last two branches are always ready, so a waiting container must come first.
+            // The last one cannot starve, because `publish_table` reads the peers' labels after any branch.
             change = tokio::select! {
                 biased;
                 Some(()) = self.requests.accept() => Change::Local,
@@ -116,7 +116,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
 
     async fn read_containers(&self) -> Result<LocalContainers> {
         let mut containers = LocalContainers::new();
-        for mut attached in self.cni.containers().await.map_err(Error::msg)? {
+        for mut attached in self.cni.containers().await? {
             if attached.description.is_none() {
                 attached.description = self.description_without_file(&attached);
             }
@@ -163,8 +163,8 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         }
     }
 
-    /// Reports the services on which a container depends to DNS, before its identity releases its first
-    /// query.
+    /// Reports the services on which a container depends to DNS. That must precede publishing the container's
+    /// identity, because DNS holds its first query only until then.
     fn add_dependencies(&self, container: &LocalContainer) {
         if let Some(services) = &self.dns_services
             && let Some(description) = &container.attached.description
@@ -210,6 +210,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         let mut table = self.event_loop.read(Router::remote_identities).await?;
         table.ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
         for LocalContainer { attached, identity, is_pending } in self.identities.local.borrow().values() {
+            // In the table, `None` stands for a container whose identity is pending.
             if identity.is_ok() || *is_pending {
                 table.local.insert(attached.port.address, identity.clone().ok());
             }
@@ -222,5 +223,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
 }
 
 fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
-    sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
+    sender.send_if_modified(|value| {
+        let has_changed = *value != new;
+        *value = new;
+        has_changed
+    });
 }

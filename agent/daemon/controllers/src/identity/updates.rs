@@ -13,9 +13,10 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum UpdateError {
     #[error("the agent is stopping")]
     Stopping,
+    /// The task has not replied in time. Has the text that was passed to [`ContainerUpdates::new`].
     #[error("{0}: `weave status` shows the reason")]
     TimedOut(&'static str),
-    /// The task has reported this error.
+    /// The task has reported this error. It is kept as text, because each waiting caller gets a copy.
     #[error("{0}")]
     Failed(String),
 }
@@ -32,6 +33,7 @@ pub struct ContainerUpdates {
 
 impl ContainerUpdates {
     /// Returns the sender, and the task's end. The queue is unbounded, because each sender waits for its reply.
+    /// `timeout_error` tells the operator what is missing if the task is too slow.
     pub fn new(timeout_error: &'static str) -> (Self, UpdateRequests) {
         let (queue, receiver) = mpsc::unbounded_channel();
         (Self { queue, timeout_error }, UpdateRequests { queue: receiver, accepted: Vec::new() })
@@ -40,8 +42,7 @@ impl ContainerUpdates {
     /// Returns when the task has applied the containers as they are now.
     pub async fn update(&self) -> Result<(), UpdateError> {
         let (reply, result) = oneshot::channel();
-        // If the task has ended, the reply is dropped, which gives the error below.
-        let _ = self.queue.send(reply);
+        self.queue.send(reply).map_err(|_closed| UpdateError::Stopping)?;
         match tokio::time::timeout(UPDATE_TIMEOUT, result).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(UpdateError::Stopping),

@@ -2,8 +2,8 @@
 //! and so does the founder of a mesh that is not locked.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
@@ -20,6 +20,11 @@ use weave_topology::Target;
 
 /// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
 const MAX_ADDRESSES: usize = 4;
+
+/// Addresses for documentation (RFC 5737, RFC 3849), which take the default routes.
+const OUTSIDE_ADDRESSES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const DISCARD_PORT: u16 = 9;
 
 /// Creates join commands from the present state of the agent.
 #[derive(Debug, Clone)]
@@ -111,8 +116,7 @@ impl Inviter {
         if addresses.is_empty() {
             addresses = own::addresses(self.names)?;
         }
-        let to_target = |ip| SocketAddr::new(ip, self.port).to_string().parse().ok();
-        Ok(addresses.into_iter().filter_map(to_target).collect())
+        Ok(addresses.into_iter().filter_map(|ip| to_target(SocketAddr::new(ip, self.port))).collect())
     }
 
     /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not
@@ -139,8 +143,9 @@ impl Inviter {
             ),
             Err(error) => format!("To add a node: {error:#}\n"),
         };
-        // Ignore errors: standard output may be closed.
-        let _ = std::io::stdout().write_all(text.as_bytes());
+        if let Err(error) = io::stdout().write_all(text.as_bytes()) {
+            tracing::debug!(%error, "cannot print the command that adds a node");
+        }
         Ok(())
     }
 }
@@ -155,8 +160,13 @@ fn addresses(own: Vec<Target>, status: &Status) -> Vec<Target> {
     let tcp = first_few(named_tcp.into_iter().chain(own_tcp).chain(known.filter(Target::is_tcp)));
 
     let connected = router.connections.iter().filter(|connection| can_be_dialled(connection));
-    let others = connected.filter_map(|connection| connection.address.to_string().parse().ok());
+    let others = connected.filter_map(|connection| to_target(connection.address));
     [first_few(own.into_iter().chain(others)), tcp].concat()
+}
+
+/// Returns the target for an address. `None` if no peer can have it, as with an unspecified address.
+fn to_target(address: SocketAddr) -> Option<Target> {
+    address.to_string().parse().ok()
 }
 
 /// Returns whether a new node can dial the address of a connection. A peer that has dialled this one through
@@ -176,18 +186,25 @@ fn first_few(targets: impl Iterator<Item = Target>) -> Vec<Target> {
 /// Returns the source addresses of the default routes of IPv4 and IPv6.
 fn default_route_sources() -> Vec<IpAddr> {
     let mut sources = Vec::new();
-    // The destinations are addresses for documentation (RFC 5737, RFC 3849), which take the default route.
-    sources.extend(route_source("0.0.0.0:0", "192.0.2.1:9"));
-    sources.extend(route_source("[::]:0", "[2001:db8::1]:9"));
+    for destination in OUTSIDE_ADDRESSES {
+        match route_source(destination) {
+            Ok(source) => sources.push(source),
+            // This is no warning, because many nodes have a default route for only one family.
+            Err(error) => tracing::debug!(%destination, %error, "cannot find the source of a default route"),
+        }
+    }
     sources
 }
 
 /// Returns the source address of the route to `destination`. Connecting a UDP socket selects it, and sends
-/// nothing. Returns `None` on an error, which means that the node lacks that family or that route.
-fn route_source(unspecified: &str, destination: &str) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(unspecified).ok()?;
-    socket.connect(destination).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+/// nothing.
+fn route_source(destination: IpAddr) -> io::Result<IpAddr> {
+    let socket = match destination {
+        IpAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?,
+        IpAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?,
+    };
+    socket.connect((destination, DISCARD_PORT))?;
+    Ok(socket.local_addr()?.ip())
 }
 
 #[cfg(test)]

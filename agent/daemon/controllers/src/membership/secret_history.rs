@@ -39,6 +39,7 @@ impl SecretHistory {
 
 /// Keeps the history in `file` and the warning up to date. Never returns.
 pub async fn watch(mut trust: MeshTrust, file: DataFile, notes: Notes) {
+    // `load` reports an unreadable file. The history then starts empty, as on a new node.
     let mut history: SecretHistory = file.load(data_dir::json).unwrap_or_default();
     let mut is_saved = true;
     loop {

@@ -161,6 +161,7 @@ impl TrustPlan {
 
     /// Saves what later starts need.
     pub fn save(&self, settings: &Settings, store: &Store, loaded: &Loaded) -> Result<()> {
+        // A Node of Kubernetes is never outside its cluster, so the option does not create the mark there.
         let mark = OUTSIDE.at(&settings.paths.data_dir);
         if !settings.kubernetes.outside_cluster {
             mark.remove()?;
@@ -289,7 +290,7 @@ fn other_secret_warning(path: &Path) -> String {
     )
 }
 
-/// Refuses modes of the first split that need a common secret on several nodes.
+/// Refuses modes of the initial allocation that need a common secret on several nodes.
 fn check_init(init: &IpallocInit) -> Result<()> {
     match init {
         IpallocInit::Consensus(None) | IpallocInit::Observer => Ok(()),

@@ -1,4 +1,4 @@
-//! Warns of peers that differ from this one in a setting that the table compares.
+//! Warns of peers that differ from this one in a setting for which [`TABLE`] has a [`Comparison`].
 //!
 //! A difference is normal for a moment, until the listings of a new peer have arrived or files are copied to
 //! all nodes. So a warning needs two checks in a row.
@@ -35,8 +35,8 @@ struct Difference {
 impl Difference {
     /// Returns a text for each peer whose value the operator should correct.
     fn other_values(&self, resolved: &Resolved) -> BTreeSet<String> {
-        // What a locked mesh decides differs only until all nodes have applied it. A node that cannot has its
-        // own warning.
+        // A setting of a locked mesh differs only until all nodes have applied it. A node that cannot apply
+        // it shows its own warning.
         if resolved.chosen(self.setting).source.is_locked_mesh() {
             return BTreeSet::new();
         }
@@ -114,7 +114,8 @@ pub async fn watch(
 fn remedy(resolved: &Resolved, setting: &Setting, placeholder: &str) -> String {
     let own = resolved.chosen(setting).value;
     let is_locked = resolved.settings.is_locked;
-    // The default is more often forgotten than chosen.
+    // If this node has no value of its own, the operator has more likely forgotten the option here than set it
+    // by mistake on the peers.
     if own == setting.default || own == MESH_POLICIES {
         format!("to use theirs here, {}", setting.advice(placeholder, is_locked))
     } else {

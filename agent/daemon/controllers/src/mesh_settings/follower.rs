@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tokio::task::block_in_place;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use weave_event_loop::MembersReceiver;
 use weave_members::MembersView;
 use weave_os::random::random_bytes;
@@ -23,13 +23,13 @@ use super::published::PublishedSettings;
 use super::restart::{self, Restart};
 use super::start::StartSettings;
 use crate::identity::ContainerUpdates;
-use crate::policy_dir::MeshPolicies;
+use crate::policy_dir::{Interim, Joined, MeshPolicies};
 
 /// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that
 /// have begun.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(300);
 /// Agents restart at random times, so that most links stay. The period has this length for each member, up to
-/// the next limit.
+/// [`MAX_SPREAD_MEMBERS`].
 const SPREAD_PER_MEMBER: Duration = Duration::from_millis(100);
 const MAX_SPREAD_MEMBERS: usize = 100;
 /// The period is divided into one slot per value of a random byte.
@@ -114,8 +114,11 @@ impl ListFollower {
 
             if is_applied && self.published.is_saved() && self.policies.is_saved() {
                 self.members.changed().await?;
-            } else if let Ok(changed) = timeout(RETRY_INTERVAL, self.members.changed()).await {
-                changed?;
+            } else {
+                tokio::select! {
+                    changed = self.members.changed() => changed?,
+                    () = sleep(RETRY_INTERVAL) => {}
+                }
             }
         }
     }
@@ -177,6 +180,7 @@ impl ListFollower {
     /// Fails unless the next agent would start, and would have these values.
     fn check_restart(&self, mesh: &MeshValues) -> Result<()> {
         let mut next = self.start.sources.own.clone();
+        // An agent that restarts in place does not use the join token again.
         next.settings.identity.join = None;
         let stored = (self.check)(next)?;
         ensure!(stored.as_ref() == Some(mesh), "the new settings are not saved: is the disk full?");
@@ -194,7 +198,7 @@ impl ListFollower {
     }
 
     /// Passes the policies to the engine, and publishes the result with the `errors` of the settings. Returns
-    /// [`Progress::Retry`] if the engine has not confirmed them.
+    /// [`Progress::Retry`] if they have not arrived, or the engine has not confirmed them.
     async fn follow_policies(
         &mut self,
         list: &MemberList,
@@ -242,9 +246,15 @@ impl ListFollower {
     /// Holds new containers for a while, and then lets them start with the earlier policies.
     fn await_policies(&mut self, list: &MemberList) {
         const WAITING: &str = "the agent waits for a peer that has the new policies of the mesh";
-        let has_joined_before = list.member(self.me).is_some_and(|own| own.stamp < list.policies.stamp);
-        let enforces_earlier = self.engine.is_some() && self.policies.keep_earlier(has_joined_before);
-        if !enforces_earlier {
+        let joined = match list.member(self.me) {
+            Some(own) if own.stamp < list.policies.stamp => Joined::BeforeChange,
+            Some(_) | None => Joined::AfterChange,
+        };
+        if self.engine.is_none() {
+            return self.applied.hold(Some(WAITING));
+        }
+        let interim = self.policies.handle_missing_bundle(joined);
+        if interim == Interim::HoldContainers {
             return self.applied.hold(Some(WAITING));
         }
         let warning = format!(

@@ -21,7 +21,8 @@ use weave_store::Loaded;
 /// Stands for the path of `--policy-dir` in a warning, if the path was not saved.
 const UNKNOWN_FOLDER: &str = "FOLDER";
 
-/// The values stay until the agent restarts. Their sources change with the member list.
+/// The settings of the running agent. Their values stay until it restarts, but the member list can change
+/// where each value comes from.
 pub struct PublishedSettings {
     current: watch::Sender<Resolved>,
     file: DataFile,
@@ -31,7 +32,7 @@ pub struct PublishedSettings {
     expected: Values,
     last_warnings: Vec<String>,
     /// Whether the agent has started, and listens on its `--tcp-port`.
-    has_tcp_port: bool,
+    is_tcp_port_confirmed: bool,
 }
 
 impl PublishedSettings {
@@ -48,6 +49,7 @@ impl PublishedSettings {
 
         let mut expected = saved.clone().unwrap_or_default();
         if settings.kubernetes.kubernetes {
+            // The policies of a cluster come from its API server.
             expected.remove(POLICY_DIR.name);
         } else {
             if saved.is_none() && settings.tunnels.allows(Method::FastDp) && was_encrypted(loaded) {
@@ -60,14 +62,23 @@ impl PublishedSettings {
         }
 
         let current = watch::Sender::new(resolved.clone());
-        Self { current, file, saved, read_error, expected, last_warnings: Vec::new(), has_tcp_port: false }
+        Self {
+            current,
+            file,
+            saved,
+            read_error,
+            expected,
+            last_warnings: Vec::new(),
+            is_tcp_port_confirmed: false,
+        }
     }
 
     pub fn subscribe(&self) -> watch::Receiver<Resolved> {
         self.current.subscribe()
     }
 
-    /// Returns whether this node has encrypted, and the operator has not switched that off.
+    /// Returns whether this node has encrypted, and the operator has not switched that off. A value that was
+    /// only guessed from the saved paths does not count.
     pub fn expects_encryption(&self) -> bool {
         self.expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
     }
@@ -92,7 +103,7 @@ impl PublishedSettings {
         let warnings = Vec::from_iter(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
 
         // A new port is expected only after `confirm_tcp_port`.
-        if resolved.settings.network.tcp_port.is_some() && !self.has_tcp_port {
+        if resolved.settings.network.tcp_port.is_some() && !self.is_tcp_port_confirmed {
             self.expected.remove(TCP_PORT.name);
             if let Some(port) = last_port {
                 self.expected.insert(TCP_PORT.name.to_owned(), port);
@@ -103,7 +114,7 @@ impl PublishedSettings {
 
     /// Lets later starts expect the `--tcp-port`. A port that has never worked is no loss.
     pub fn confirm_tcp_port(&mut self, resolved: &Resolved, notes: &Notes) {
-        self.has_tcp_port = true;
+        self.is_tcp_port_confirmed = true;
         self.publish(resolved, notes);
     }
 
@@ -125,7 +136,7 @@ impl PublishedSettings {
         }
 
         // The command line has logged its own notes.
-        for warning in warnings.iter().skip(resolved.settings.notes.len()) {
+        for warning in warnings.iter().filter(|warning| !resolved.settings.notes.contains(warning)) {
             if !self.last_warnings.contains(warning) {
                 tracing::warn!("{warning}");
             }

@@ -5,6 +5,7 @@
 //! ones, and reports that.
 
 use std::path::Path;
+use std::{env, fs, io};
 
 use serde::{Deserialize, Serialize};
 use weave_cni::restart::MARKER;
@@ -43,7 +44,8 @@ impl Fallback {
 }
 
 impl Restart {
-    /// Returns a restart into another mesh, of whose values none is known to be good.
+    /// Returns a restart into another mesh. No values are known to work there, so the fallback has only the
+    /// settings that protect the node, such as `encrypt`.
     pub fn with_protections() -> Self {
         let mut last_good = Values::new();
         for setting in TABLE {
@@ -54,19 +56,35 @@ impl Restart {
         Self { last_good, failure: None }
     }
 
-    /// Returns the restart that has begun this run, if any.
+    /// Returns the restart that has begun this run, if any. An unreadable description is logged, and the run
+    /// then counts as an ordinary start.
     pub fn of_this_run() -> Option<Self> {
-        serde_json::from_str(std::env::var_os(RESTART_VARIABLE)?.to_str()?).ok()
+        let json = env::var_os(RESTART_VARIABLE)?;
+        match serde_json::from_slice(json.as_encoded_bytes()) {
+            Ok(restart) => Some(restart),
+            Err(error) => {
+                tracing::warn!(variable = RESTART_VARIABLE, %error, "ignoring an unreadable restart state");
+                None
+            }
+        }
     }
 }
 
 /// Makes commands and the CNI plugin wait for the next agent. If the marker cannot be written, they fail
 /// instead, as with a stopped agent.
 pub fn hold_clients(run_dir: &Path) {
-    let _ = std::fs::write(run_dir.join(MARKER), "");
+    let marker = run_dir.join(MARKER);
+    if let Err(error) = fs::write(&marker, "") {
+        tracing::warn!(file = %marker.display(), %error, "cannot make clients wait for the restart");
+    }
 }
 
 /// Ends the wait that [`hold_clients`] has begun, if any.
 pub fn release_clients(run_dir: &Path) {
-    let _ = std::fs::remove_file(run_dir.join(MARKER));
+    let marker = run_dir.join(MARKER);
+    match fs::remove_file(&marker) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!(file = %marker.display(), %error, "cannot remove the restart marker"),
+    }
 }

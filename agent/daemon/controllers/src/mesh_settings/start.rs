@@ -79,7 +79,8 @@ impl StartSettings {
             Some(restart) => restart,
             None => Restart { last_good: protective_values(&mesh.values), failure: None },
         };
-        // The values of an unlocked mesh keep their low rank.
+        // Sources are ordered by precedence. The last good values must not override more than the values that
+        // they replace, and those of an unlocked mesh have a low precedence.
         let source = mesh.source.min(Source::LastGood);
         let with_last_good = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
 

@@ -69,8 +69,14 @@ pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes
 /// Names a route to Flannel's pods by an unknown device. Nodes drop packets of weave's pods that arrive by
 /// such a device.
 fn route_warning(old: OldNetwork, names: &Names) -> Option<String> {
-    // The reconciler reports it if routes cannot be listed.
-    let routes = overlap::find_all(names, old.range).ok()?;
+    let routes = match overlap::find_all(names, old.range) {
+        Ok(routes) => routes,
+        // The task that sets up the node's network lists routes too, and shows such an error in the status.
+        Err(error) => {
+            tracing::debug!(%error, "cannot list the routes of the old network");
+            return None;
+        }
+    };
     for route in routes {
         if route.destination.prefix() >= old.range.prefix()
             && let Some(device) = route.device
@@ -90,19 +96,26 @@ fn route_warning(old: OldNetwork, names: &Names) -> Option<String> {
 async fn is_encrypted(kind: OldNetworkKind) -> bool {
     match kind {
         OldNetworkKind::Flannel => own::has_device("flannel-wg"),
-        OldNetworkKind::WeaveNet => {
-            matches!(tokio::time::timeout(WATCH_INTERVAL, is_weave_net_encrypted()).await, Ok(Ok(true)))
-        }
+        // The request fails routinely once Weave Net is removed, so that is no warning.
+        OldNetworkKind::WeaveNet => is_weave_net_encrypted().await.unwrap_or_else(|error| {
+            tracing::debug!(error = format!("{error:#}"), "cannot read the status of Weave Net");
+            false
+        }),
     }
 }
 
 /// Reads the encryption from the status text of Weave Net's router.
 async fn is_weave_net_encrypted() -> Result<bool> {
+    let status = tokio::time::timeout(WATCH_INTERVAL, weave_net_status()).await??;
+    Ok(status.contains("Encryption: enabled"))
+}
+
+async fn weave_net_status() -> Result<String> {
     let stream = TcpStream::connect(WEAVE_NET_API).await?;
     let (_, body) = weave_http_client::get(stream, "/status").await?;
     let mut status = String::new();
     body.take(MAX_STATUS).read_to_string(&mut status).await?;
-    Ok(status.contains("Encryption: enabled"))
+    Ok(status)
 }
 
 /// Lets packets of weave's pods arrive by the devices of the old network, although the route back uses

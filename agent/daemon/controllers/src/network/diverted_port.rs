@@ -8,7 +8,9 @@ mod rule;
 
 use std::process::Command;
 use std::time::Duration;
+use std::{fs, io};
 
+use anyhow::Result;
 use tokio::task::spawn_blocking;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::generation;
@@ -24,19 +26,30 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
     let mut checked_generation = None;
     loop {
-        // The check is only advice, so a thread that fails counts as one that has found nothing.
-        let current =
-            spawn_blocking(|| generation(&Netlink::open_netfilter().ok()?).ok()).await.unwrap_or(None);
-        // The generation counts the changes of nftables. The legacy iptables have no such number.
+        let current = match read_generation().await {
+            Ok(generation) => Some(generation),
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the generation of nftables");
+                None
+            }
+        };
+        // The legacy iptables have no generation.
         let may_have_new_rules = current != checked_generation || has_legacy_nat();
         // A warning must also end when the node's addresses change.
         if may_have_new_rules || notes.has(ProblemKind::DivertedTcpPort) {
             checked_generation = current;
-            let rule = spawn_blocking(move || find_rule(port, names)).await.unwrap_or(None);
-            notes.set(ProblemKind::DivertedTcpPort, rule.map(|rule| warning(port, &rule)));
+            match spawn_blocking(move || find_rule(port, names)).await {
+                Ok(rule) => notes.set(ProblemKind::DivertedTcpPort, rule.map(|rule| warning(port, &rule))),
+                Err(error) => tracing::debug!(%error, "the search for DNAT rules has not finished"),
+            }
         }
         weave_os::tick::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns the number with which the kernel counts the changes of nftables.
+async fn read_generation() -> Result<u32> {
+    Ok(spawn_blocking(|| generation(&Netlink::open_netfilter()?)).await??)
 }
 
 fn warning(port: u16, rule: &str) -> String {
@@ -48,22 +61,41 @@ fn warning(port: u16, rule: &str) -> String {
 
 /// Returns whether `iptables-legacy` has a NAT table. The kernel creates it when a program first uses it.
 fn has_legacy_nat() -> bool {
-    // The file exists only while the module ip_tables is loaded.
-    let tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-    tables.lines().any(|table| table == "nat")
+    match fs::read_to_string("/proc/thread-self/net/ip_tables_names") {
+        Ok(tables) => tables.lines().any(|table| table == "nat"),
+        // The file exists only while the module ip_tables is loaded.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => {
+            tracing::debug!(%error, "cannot list the tables of iptables-legacy");
+            false
+        }
+    }
 }
 
-/// Asks the tools with which an operator writes such rules. A node without one has no rules of it.
+/// Returns the first rule that takes the port. Asks the tools with which an operator writes such rules.
 fn find_rule(port: u16, names: &Names) -> Option<String> {
-    // After an error, only the rules for all destinations are found.
-    let own_addresses = own::addresses(names).unwrap_or_default();
+    let own_addresses = own::addresses(names).unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot list the node's addresses; checking only rules for all destinations");
+        Vec::new()
+    });
     let mut commands = vec![["iptables-save", "-t", "nat"], ["nft", "--terse", "list ruleset"]];
     if has_legacy_nat() {
         commands.push(["iptables-legacy-save", "-t", "nat"]);
     }
 
     for [program, arguments @ ..] in commands {
-        let Ok(output) = Command::new(program).args(arguments).output() else { continue };
+        let output = match Command::new(program).args(arguments).output() {
+            Ok(output) => output,
+            // A tool that is not installed has written no rules.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => {
+                tracing::debug!(program, %error, "cannot list the NAT rules");
+                continue;
+            }
+        };
+        if !output.status.success() {
+            tracing::debug!(program, status = %output.status, "the list of NAT rules may be incomplete");
+        }
         let listing = String::from_utf8_lossy(&output.stdout);
         if let Some(rule) = listing.lines().find(|rule| diverts(rule, port, &own_addresses)) {
             return Some(rule.trim().to_owned());

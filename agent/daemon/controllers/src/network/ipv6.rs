@@ -181,7 +181,9 @@ impl Ipv6Gate {
             Some(range) => self.decide(spec.options.names, spec.mtu, range, policies).await,
             None => {
                 // Pods get no IPv6 either way, and the next spec retries.
-                let _ = self.policy_range.send(None, policies).await;
+                if let Err(error) = self.policy_range.send(None, policies).await {
+                    tracing::debug!(%error, "cannot remove the IPv6 range from the network policies");
+                }
                 Admission::Unwanted
             }
         };
@@ -211,7 +213,7 @@ impl Ipv6Gate {
         self.kernel_check = Some(kernel);
 
         let routes = self.check_routes(names, range);
-        // An `unreachable` route for any other range could block another network.
+        // Only a range without overlapping routes may become `unreachable`, or another network is blocked.
         let free = if matches!(routes, RouteCheck::Free) { Some(range) } else { None };
         self.free_range = free.or(self.free_range);
 
@@ -243,7 +245,7 @@ impl Ipv6Gate {
     }
 
     /// Adds unreachable routes for the pods that have another prefix than the `own` one. `of_peers` are the
-    /// peers' other ranges.
+    /// peers' other ranges. Must follow [`Self::admit`], which replaces the spec's unreachable routes.
     pub(crate) fn block_other_ranges(
         &mut self,
         spec: &mut NodeSpec,
@@ -257,8 +259,8 @@ impl Ipv6Gate {
         let mut others = self.history.ranges();
         match own {
             Some(own) => others.retain(|range| *range != own),
-            // Without a prefix, the guard drops all IPv6 packets of pods. So such a node keeps no route for
-            // an earlier range.
+            // Without a prefix, the anti-spoofing filter drops all IPv6 packets of pods. So such a node keeps
+            // no route for an earlier range.
             None => others.retain(|range| of_peers.contains(range)),
         }
         self.other_ranges.retain(|range| others.contains(range));

@@ -21,7 +21,8 @@ const MAX_RANGES: usize = 16;
 pub(crate) struct Ipv6History {
     /// Has one range per line.
     file: DataFile,
-    /// When each range expires. `None` while a node has it.
+    /// When each range expires. `None` until an update finds that no node has it. The file has no times, so
+    /// the lifetime begins again after a restart.
     expiries: BTreeMap<Cidr, Option<Instant>>,
     /// `None` while the file is damaged, or after a failed write.
     saved: Option<BTreeSet<Cidr>>,
@@ -85,7 +86,10 @@ impl Ipv6History {
         // The file shows a failure in the status, and the next call retries.
         self.saved = match self.file.write(text) {
             Ok(_) => Some(self.ranges()),
-            Err(_) => None,
+            Err(error) => {
+                tracing::debug!(%error, "cannot save the IPv6 ranges");
+                None
+            }
         };
     }
 }

@@ -138,10 +138,13 @@ impl NodeSync {
 
         if self.ends_multicast {
             self.ends_multicast = false;
-            // Apply the spec first: the guard must drop multicast before the network policies stop filtering
-            // it. An error is ignored here, because the status shows it.
+            // Apply the spec first: the anti-spoofing filter must drop multicast before the network policies
+            // stop filtering it.
             self.node.set_spec(spec.clone());
-            let _ = self.node.wait_applied().await;
+            // The policies need the pods even after an error, which the status shows.
+            if let Err(error) = self.node.wait_applied().await {
+                tracing::debug!(%error, "cannot apply the spec that ends multicast");
+            }
         }
         self.policies.list(spec.pods.clone()).await;
         self.node.set_spec(spec);
@@ -180,8 +183,8 @@ impl NodeSync {
         snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations
     }
 
-    /// Returns [`HostOptions::translations`]. A snapshot lacks the newest containers, and the identities lack
-    /// all at the start.
+    /// Returns [`HostOptions::translations`]. It takes the containers from two sources: a snapshot can lack
+    /// the newest ones, and the identities are still empty at the start.
     fn translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
         // Kubernetes has no translations.
         self.options.translations.as_ref()?;

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use weave_node::net::NodeNetwork;
 use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
+use weave_proto::local::cni::PodPort;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::node_sync::pod_label;
@@ -68,6 +70,7 @@ impl LimitWatch {
         for result in found.unwrap_or_else(|error| vec![Err(error.into())]) {
             let (problem_kind, warning) = match result {
                 Ok(shortage) => self.describe(shortage).await,
+                // An error does not say which limit it concerns, so all are shown under one kind.
                 Err(error) => (
                     ProblemKind::TrackedConnections,
                     format!("cannot check a limit that pods share: {error}"),
@@ -81,23 +84,25 @@ impl LimitWatch {
 
     /// Returns the kind and the text of the warning about a shortage.
     async fn describe(&self, shortage: Shortage) -> (ProblemKind, String) {
-        let users = self.find_users(shortage.clone()).await;
+        let users = self.describe_users(shortage.clone()).await;
         warning(&shortage, &users)
     }
 
+    async fn find_users(&self, shortage: Shortage) -> Result<Vec<PodPort>> {
+        let pods = self.node.pods().await?;
+        let ipv6 = self.node.bridge().and_then(|bridge| bridge.ipv6);
+        Ok(tokio::task::spawn_blocking(move || shortage.users(&pods, ipv6)).await??)
+    }
+
     /// Returns the part of a warning that says which pods use the limit.
-    async fn find_users(&self, shortage: Shortage) -> String {
+    async fn describe_users(&self, shortage: Shortage) -> String {
         let introduction = match shortage {
             Shortage::Fragments | Shortage::Ipv6Fragments => "these pods send fragments:",
             Shortage::Connections { .. } | Shortage::MasqueradePorts(_) | Shortage::Neighbours(_) => {
                 "the pod with the most entries is"
             }
         };
-        // The shortage matters more than its cause, so it is reported even if the pods cannot be listed.
-        let pods = self.node.pods().await.unwrap_or_default();
-        let ipv6 = self.node.bridge().and_then(|bridge| bridge.ipv6);
-        let users = tokio::task::spawn_blocking(move || shortage.users(&pods, ipv6)).await;
-        match users.unwrap_or_else(|error| Err(error.into())) {
+        match self.find_users(shortage).await {
             Ok(users) if users.is_empty() => "no single pod of this node is the cause".to_owned(),
             Ok(users) => {
                 let labels: Vec<_> = users.iter().take(MAX_NAMED_PODS).map(pod_label).collect();

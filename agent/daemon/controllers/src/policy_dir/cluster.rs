@@ -24,8 +24,8 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    /// Returns the objects of the folder, and a node for each peer. A node has only its addresses in the
-    /// range.
+    /// Returns the objects of the folder, and a node for each peer. A node gets only its overlay
+    /// addresses. `snapshot` is `None` until the router has published one.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
         let container_ranges = Some(BTreeSet::new());
@@ -38,10 +38,10 @@ impl Objects {
             objects.cluster.resolvers.extend(snapshot.address);
             objects.cluster.resolvers.insert(weave_proto::ports::DNS_ADDRESS.into());
             for &own in snapshot.address.iter().chain(&snapshot.extra_addresses) {
-                objects.add_node(me, own);
+                objects.add_node_address(me, own);
             }
             for route in &snapshot.table.routes {
-                objects.add_node(route.peer, route.overlay);
+                objects.add_node_address(route.peer, route.overlay);
             }
         }
         objects
@@ -57,7 +57,7 @@ impl Objects {
         for route in &snapshot.dual_stack_table().routes {
             if let Some(extra_addresses) = peers.get(&route.peer) {
                 for &address in extra_addresses {
-                    self.add_node(route.peer, address);
+                    self.add_node_address(route.peer, address);
                 }
                 let ranges = self.cluster.container_ranges.get_or_insert_default();
                 for &range in route.ranges.iter() {
@@ -67,7 +67,7 @@ impl Objects {
         }
     }
 
-    fn add_node(&mut self, peer: PeerName, address: IpAddr) {
+    fn add_node_address(&mut self, peer: PeerName, address: IpAddr) {
         let addresses = self.with_twin(address);
         self.node_mut(peer).addresses.extend(addresses);
     }
@@ -87,7 +87,8 @@ impl Objects {
             .or_insert_with_key(|name| Node { name: name.clone(), ..Node::default() })
     }
 
-    /// Adds the pod for a container of this node, if its labels are known and usable.
+    /// Adds the pod for a container of this node, if its labels are known and usable. If they are still
+    /// expected, adds its addresses to the pending ones.
     pub(super) fn add_local(&mut self, container: &LocalContainer) {
         let port = &container.attached.port;
         if let Ok(identity) = &container.identity {

@@ -1,7 +1,7 @@
 //! Decides which policies are in force after the folder was read.
 //!
-//! A policy can be absent although nobody wants to remove it. So it stays while its file is a [`Gap`]: being
-//! written, unreadable or empty. Changes of the other files apply meanwhile.
+//! A reading can lack a policy that the operator has not removed. So a policy stays while its file is a
+//! [`Gap`]: being written, unreadable or empty. Changes of the other files apply meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,9 +26,9 @@ pub(super) struct FolderPolicies {
 impl FolderPolicies {
     /// Returns the hash by which peers compare their policies. Comments and the names of files do not change
     /// it.
+    #[expect(clippy::expect_used, reason = "serialization fails only for a map whose keys are no strings")]
     pub(super) fn hash(&self) -> u64 {
-        // All keys of the maps are texts, so the conversion cannot fail.
-        fnv1a(serde_json::to_vec(self).unwrap_or_default())
+        fnv1a(serde_json::to_vec(self).expect("all map keys of policies serialize as strings"))
     }
 }
 
@@ -99,7 +99,8 @@ impl Content {
         merged
     }
 
-    /// Returns whether the gap is this file, or a folder above it. Any gap may be an unknown file.
+    /// Returns whether the gap is this file, or a folder above it. `file` is `None` for an object that
+    /// 0.2.0 has saved, which may be in any gap.
     fn covers(&self, gap: &Path, file: Option<&String>) -> bool {
         file.is_none_or(|file| self.folder.join(file).starts_with(gap))
     }

@@ -25,7 +25,7 @@ use super::summary::first_of;
 /// The time between two *stamps*, which are hashes of the files' names and times. A change is read when two
 /// stamps in a row are equal, so that files that are copied together apply together.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The most stamps in a row on the blocking thread. Each change of threads causes more wake-ups than a stamp.
+/// The most polls per call of `spawn_blocking`. That call causes more wake-ups than a poll, so polls share it.
 const MAX_POLLS: u32 = 5;
 /// How long the content must stay the same before an absent policy is removed. Editors and scripts remove a
 /// file before they write the new one, or write it in several steps.
@@ -78,6 +78,7 @@ impl Folder {
         let saved = saved.unwrap_or_default();
         let in_force = match reader.content() {
             Ok(content) => content.merge(&saved, Keep::All),
+            // The reader keeps the errors, and `warning` shows them.
             Err(_) => saved,
         };
         Ok(Self {
@@ -109,6 +110,7 @@ impl Folder {
             self.saved_file.handle_damage(&error);
         }
         loop {
+            // Each change of `in_force` clears the flag. The policies apply even if they cannot be saved.
             if !self.is_saved {
                 // The file shows a failure in the status, and the next pass retries.
                 self.is_saved = self.saved_file.write_json_async(&self.in_force).await.is_ok();
@@ -166,6 +168,8 @@ impl Folder {
     /// Polls up to [`MAX_POLLS`] times. Returns after a poll that may have changed the policies. Blocks.
     fn poll_while_unchanged(&mut self, stopped: &mpsc::Receiver<()>) {
         for _ in 0..MAX_POLLS {
+            // A poll that first sees a change does not read it yet. So the policies can change only if a
+            // reading or a removal was outstanding before the poll.
             let was_settled = self.reader.is_current() && self.removal_due.is_none();
             if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;

@@ -22,14 +22,28 @@ pub struct UnreadableBundle {
     errors: String,
 }
 
+/// When this node has joined, relative to the last change of the mesh's policies.
+#[derive(Clone, Copy)]
+pub(crate) enum Joined {
+    BeforeChange,
+    AfterChange,
+}
+
+/// What the node does until the policies that its member list names arrive.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Interim {
+    HoldContainers,
+    EnforceEarlier,
+}
+
 /// The last good policies of the mesh.
 pub struct MeshPolicies {
     /// The bundle from which they were read.
     bundle: Option<Arc<PolicyBundle>>,
     /// `None` while the mesh has none for this node.
     policies: watch::Sender<Option<FolderPolicies>>,
-    /// The file of a folder's last good policies, unless the node has a folder. By it, a later start without
-    /// policies knows that it must remove their rules, also that of an older release.
+    /// Keeps the last good policies. `None` if the node has a folder of policies, which uses the same file. A
+    /// later agent without policies, even of an older release, sees by this file that it must remove rules.
     saved_file: Option<DataFile>,
     is_saved: bool,
     awaited_since: Option<Instant>,
@@ -49,9 +63,12 @@ impl MeshPolicies {
             is_saved: true,
             awaited_since: None,
         };
-        if bundle.is_some() {
-            // The next call returns the same error.
-            let _ = opened.set(bundle);
+        if bundle.is_none() {
+            return opened;
+        }
+        // The follower of the member list sets this bundle again, and then shows the error in the status.
+        if let Err(error) = opened.set(bundle) {
+            tracing::debug!(%error, "cannot read the stored policies of the mesh");
         }
         opened
     }
@@ -60,20 +77,28 @@ impl MeshPolicies {
         self.policies.borrow().is_none()
     }
 
-    /// Notes that newer policies have not arrived. Returns true once the earlier ones stand in for them.
+    /// Notes that newer policies have not arrived. After [`ARRIVAL_TIMEOUT`], the earlier ones stand in.
     ///
     /// A node that has joined after the change has no earlier state to keep, so it goes on waiting.
-    pub(crate) fn keep_earlier(&mut self, has_joined_before: bool) -> bool {
-        if self.awaited_since.get_or_insert_with(Instant::now).elapsed() < ARRIVAL_TIMEOUT {
-            return false;
+    pub(crate) fn handle_missing_bundle(&mut self, joined: Joined) -> Interim {
+        let awaited_since = *self.awaited_since.get_or_insert_with(Instant::now);
+        if awaited_since.elapsed() < ARRIVAL_TIMEOUT {
+            return Interim::HoldContainers;
         }
-        if has_joined_before
-            && self.is_missing()
-            && let Some(file) = &self.saved_file
-        {
-            self.policies.send_replace(Some(file.load(json).unwrap_or_default()));
+        if !self.is_missing() {
+            return Interim::EnforceEarlier;
         }
-        has_joined_before || !self.is_missing()
+
+        match joined {
+            Joined::AfterChange => Interim::HoldContainers,
+            Joined::BeforeChange => {
+                if let Some(file) = &self.saved_file {
+                    // Without the file, the node had no policies before. `load` reports a damaged one.
+                    self.policies.send_replace(Some(file.load(json).unwrap_or_default()));
+                }
+                Interim::EnforceEarlier
+            }
+        }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
@@ -83,17 +108,18 @@ impl MeshPolicies {
     /// Replaces the policies.
     ///
     /// # Errors
-    /// Returns an error, and changes nothing, if the bundle is unreadable for this release.
+    /// Returns an error, and keeps the present policies, if the bundle is unreadable for this release.
     pub fn set(&mut self, bundle: Option<Arc<PolicyBundle>>) -> Result<(), UnreadableBundle> {
         self.awaited_since = None;
+        // `None` always applies, because policies from the file have no bundle to compare with.
         if bundle.is_none() || bundle != self.bundle {
             let policies = bundle.as_deref().map(read).transpose()?;
-            self.is_saved = self.save(policies.as_ref());
+            self.save(policies.as_ref());
             self.bundle = bundle;
             self.policies.send_replace(policies);
         } else if !self.is_saved {
             let policies = self.policies.borrow().clone();
-            self.is_saved = self.save(policies.as_ref());
+            self.save(policies.as_ref());
         }
         Ok(())
     }
@@ -103,12 +129,16 @@ impl MeshPolicies {
         self.is_saved
     }
 
-    /// Writes or removes the file, and returns whether that has worked. The status shows a failed write.
-    fn save(&self, policies: Option<&FolderPolicies>) -> bool {
-        let Some(file) = &self.saved_file else { return true };
-        match policies {
-            Some(policies) => file.write_json(policies).is_ok(),
-            None => file.remove().is_ok(),
+    /// Writes or removes the file, and updates [`Self::is_saved`]. The status shows a failed write.
+    fn save(&mut self, policies: Option<&FolderPolicies>) {
+        let Some(file) = &self.saved_file else { return };
+        let saved = match policies {
+            Some(policies) => file.write_json(policies).map(drop),
+            None => file.remove(),
+        };
+        self.is_saved = saved.is_ok();
+        if let Err(error) = saved {
+            tracing::debug!(%error, "cannot save the policies of the mesh");
         }
     }
 }

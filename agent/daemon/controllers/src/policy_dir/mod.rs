@@ -50,6 +50,7 @@ use self::cluster::Objects;
 use self::content::FolderPolicies;
 pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
+pub(crate) use self::mesh::{Interim, Joined};
 use crate::identity::{Identities, LocalContainers, UpdateRequests};
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
@@ -187,15 +188,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let mut local = self.identities.local();
         let hold = PacketHold::default();
         loop {
-            let folder = policies.current();
-            self.publish_hash(folder.as_ref());
+            let in_force = policies.current();
+            self.publish_hash(in_force.as_ref());
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
             let MeshSnapshot { peers, identities, host_names } =
                 self.event_loop.read(MeshSnapshot::read).await?;
             let delay = if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY };
 
-            let mut objects = Objects::new(folder.unwrap_or_default(), self.me, snapshot.as_ref());
+            let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
                 objects.add_labelling_peers(&peers, snapshot);
             }
@@ -207,6 +208,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
             self.hold_packets(&hold, &objects.pending, delay);
             self.requests.answer(&result);
+            // Before the first snapshot, the nodes have no addresses, so references to them cannot be checked.
             if snapshot.is_some() {
                 engine_changed.notify_one();
             }
@@ -226,16 +228,22 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
     /// Holds the packets from the `pending` addresses, and releases all others after `delay`.
     fn hold_packets(&self, hold: &PacketHold, pending: &BTreeSet<IpAddr>, delay: Duration) {
-        let warning = block_in_place(|| hold.set(pending, delay, &self.notes)).err().map(|error| {
+        let result = block_in_place(|| hold.set(pending, delay, &self.notes));
+        // An earlier warning stays until the packets of a later container are held.
+        if pending.is_empty() {
+            if let Err(error) = result {
+                tracing::debug!(%error, "cannot end the delay of containers' first packets");
+            }
+            return;
+        }
+
+        let warning = result.err().map(|error| {
             format!(
                 "new containers of Docker and podman can lose their first packets, because the kernel cannot delay them: \
                  {error}; it needs the modules nft_compat, xt_NFQUEUE and nfnetlink_queue"
             )
         });
-        // The warning stays until the packets of a later container are held.
-        if !pending.is_empty() {
-            self.notes.set(ProblemKind::FirstPackets, warning);
-        }
+        self.notes.set(ProblemKind::FirstPackets, warning);
     }
 }
 

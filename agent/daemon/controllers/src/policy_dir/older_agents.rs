@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Notify, watch};
-use weave_event_loop::EventLoopHandle;
+use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Compiler, OlderAgentEffect, Policy, ignores_node_labels};
 use weave_proto::PeerName;
@@ -29,7 +29,7 @@ enum AgentVersion {
     Current,
     /// The agent ignores the labels of nodes.
     Older,
-    /// The peer has not answered.
+    /// The query has failed, or its answer is unreadable.
     Unknown,
 }
 
@@ -48,7 +48,14 @@ pub(super) async fn watch(
             weave_os::tick::sleep(CHECK_INTERVAL).await;
             // An engine that has stopped has no policies.
             let is_affected = engine.read(selects_nodes).await.unwrap_or(false);
-            let older = if is_affected { versions.ask_peers(event_loop).await } else { Vec::new() };
+            let asked = if is_affected { versions.ask_peers(event_loop).await } else { Ok(Vec::new()) };
+            let older = match asked {
+                Ok(older) => older,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list the peers that enforce policies");
+                    continue;
+                }
+            };
             if *names.borrow() != older {
                 names.send_replace(older);
                 changed.notify_one();
@@ -73,9 +80,8 @@ struct KnownVersions {
 impl KnownVersions {
     /// Asks the peers that enforce policies, and notes their answers. Returns the host names of the older
     /// ones.
-    async fn ask_peers(&mut self, event_loop: &EventLoopHandle) -> Vec<String> {
-        // This fails only while the agent stops.
-        let mut peers = event_loop.read(enforcing_peers).await.unwrap_or_default();
+    async fn ask_peers(&mut self, event_loop: &EventLoopHandle) -> Result<Vec<String>, EventLoopError> {
+        let mut peers = event_loop.read(enforcing_peers).await?;
         peers.retain(|(peer, _)| !self.current.contains(peer));
         let mut answers = stream::iter(peers)
             .map(|(peer, name)| async move { (peer, name, ask_version(event_loop, peer).await) })
@@ -97,7 +103,7 @@ impl KnownVersions {
                 names.push(name);
             }
         }
-        names
+        Ok(names)
     }
 }
 
@@ -113,10 +119,17 @@ async fn ask_version(event_loop: &EventLoopHandle, peer: PeerName) -> AgentVersi
         Ok(text) => match serde_json::from_str::<String>(&text) {
             Ok(version) if ignores_node_labels(&version) => AgentVersion::Older,
             Ok(_) => AgentVersion::Current,
-            Err(_) => AgentVersion::Unknown,
+            Err(error) => {
+                tracing::debug!(%peer, %error, "cannot read the version of a peer");
+                AgentVersion::Unknown
+            }
         },
+        // Each agent that knows the labels of nodes also knows this query.
         Err(failure) if failure.code == FailureCode::Unsupported => AgentVersion::Older,
-        Err(_) => AgentVersion::Unknown,
+        Err(failure) => {
+            tracing::debug!(%peer, %failure, "cannot ask for the version of a peer");
+            AgentVersion::Unknown
+        }
     }
 }
 

@@ -97,7 +97,7 @@ impl Bypass {
     }
 }
 
-/// Such containers by their host interfaces.
+/// The containers that policies restrict, by their host interfaces.
 #[derive(Default)]
 struct Restricted {
     /// Those with policies for ingress.
@@ -142,6 +142,7 @@ fn ingress_bypass(cluster: &ClusterState, pod: &Pod, published: &BTreeSet<Publis
 
 /// Returns whether the policy opens some port to all addresses. Its containers are then meant to be public.
 fn admits_anyone(policy: &Policy) -> bool {
+    // `None` is an unknown address, which only the block of all addresses contains.
     let is_anyone = |peer: &Peer| matches!(peer, Peer::Block(block) if block.contains(None));
     let mut accepting = policy.ingress.iter().flatten().filter(|rule| rule.action == Action::Accept);
     accepting.any(|rule| rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is_anyone)))

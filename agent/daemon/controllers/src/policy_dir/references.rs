@@ -40,6 +40,7 @@ pub(super) struct Inputs<'a> {
 /// Keeps the warning up to date. Never returns.
 pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, notes: &Notes) {
     let Inputs { engine, older, changed } = inputs;
+    // `load` reports an unreadable file. The present holders then count as the first ones.
     let mut references: References = file.load(json).unwrap_or_default();
     let mut saved = references.clone();
     loop {
@@ -87,8 +88,8 @@ struct PolicyReferences {
     policy: Option<Policy>,
     /// Who first had each address that the policy names.
     holders: BTreeMap<IpAddr, Holder>,
-    /// The workloads that the policy has selected, each with the namespaces in which an unselected namesake
-    /// ran at the same time.
+    /// The workloads that the policy has selected, each with the namespaces of its *namesakes*. These are
+    /// unselected workloads of the same name that ran at the same time, and so belong to other applications.
     workloads: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -183,7 +184,7 @@ impl PolicyReferences {
         problems
     }
 
-    /// Adds the workloads that the policy selects now.
+    /// Adds the workloads that the policy selects now. Above [`MAX_WORKLOADS`], forgets all others.
     fn note_workloads(&mut self, running: &BTreeSet<&str>) {
         if self.workloads.len() > MAX_WORKLOADS {
             self.workloads.retain(|name, _| running.contains(name.as_str()));

@@ -4,14 +4,14 @@
 //! files.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use weave_manifests::{has_manifest_extension, is_hidden};
 
-use super::writers::Writers;
+use super::writers::{FileState, Writers};
 
 /// The most files and folders below the folder. Each costs up to three system calls per stamp.
 const MAX_ENTRIES: usize = 2000;
@@ -33,6 +33,9 @@ pub(super) enum StampError {
 }
 
 /// Returns the stamp of a folder, or why it must not be read.
+///
+/// An I/O error is part of the stamp. So the folder is read when an error begins or ends, and the reader of
+/// manifests reports it with its path.
 pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, StampError> {
     let mut hasher = DefaultHasher::new();
     let mut visited = BTreeSet::new();
@@ -47,17 +50,25 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
             continue;
         }
 
-        // The reader of manifests reports what is missing or unreadable.
-        let Ok(file) = fs::metadata(&path) else { continue };
+        let file = match fs::metadata(&path) {
+            Ok(file) => file,
+            Err(error) => {
+                error.kind().hash(&mut hasher);
+                continue;
+            }
+        };
         (file.ino(), file.mode(), file.uid()).hash(&mut hasher);
 
         // Links can form a cycle.
         let is_new = visited.insert((file.dev(), file.ino()));
         if file.is_dir() && is_new {
             writers.watch(&path);
-            waiting.extend(sorted_entries(&path));
+            match sorted_entries(&path) {
+                Ok(entries) => waiting.extend(entries),
+                Err(error) => error.kind().hash(&mut hasher),
+            }
         } else if file.is_file() && (is_top || has_manifest_extension(&path)) {
-            if writers.is_writing(&path, &file) {
+            if writers.watch_file(&path, &file) == FileState::BeingWritten {
                 being_written.insert(path);
             } else {
                 (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher);
@@ -73,9 +84,7 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
     Ok(Stamp { hash: hasher.finish(), being_written })
 }
 
-/// Returns the paths in a folder, sorted so that the same content has the same hash. The list ends at the
-/// first error, which the reader of manifests reports.
-fn sorted_entries(folder: &Path) -> BTreeSet<PathBuf> {
-    let Ok(entries) = fs::read_dir(folder) else { return BTreeSet::new() };
-    entries.map_while(Result::ok).map(|entry| entry.path()).collect()
+/// Returns the paths in a folder, sorted so that the same content has the same hash.
+fn sorted_entries(folder: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
 }

@@ -45,8 +45,8 @@ pub(super) async fn watch(
     }
 }
 
-/// Names the containers that the policies of their image's project may be meant for. Version 0.2.0 has
-/// applied these to them.
+/// Warns of containers in the namespace `default` whose image was built by a project of Compose with policies.
+/// The operator may expect these policies to apply, as they do in version 0.2.0.
 fn built_image_warning(containers: &LocalContainers, folder: &FolderPolicies) -> Option<String> {
     // A ClusterNetworkPolicy has no namespace, and can select any.
     let has_policies = |project: &str| {

@@ -27,6 +27,14 @@ struct WatchedFile {
     name: OsString,
 }
 
+/// Whether a file can be read as a whole.
+#[derive(PartialEq, Eq)]
+pub(super) enum FileState {
+    BeingWritten,
+    /// No unfinished write is known. That includes a file whose folder cannot be watched.
+    Idle,
+}
+
 /// Watches folders with inotify.
 #[derive(Default)]
 pub(super) struct Writers {
@@ -40,19 +48,23 @@ pub(super) struct Writers {
 impl Writers {
     /// Reads the events that have arrived.
     pub(super) fn update(&mut self) {
-        self.error = None;
-        if self.inotify.is_none() {
-            match inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC) {
-                Ok(inotify) => self.inotify = Some(inotify),
-                Err(error) => self.error = Some(error.into()),
-            }
-        }
+        self.error = self.read_events().err();
+    }
 
-        let Some(inotify) = &self.inotify else { return };
+    fn read_events(&mut self) -> io::Result<()> {
+        let inotify = match &mut self.inotify {
+            Some(inotify) => inotify,
+            unopened @ None => unopened.insert(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?),
+        };
         let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_LEN];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
-        // The descriptor does not block, so an error means that no event is left.
-        while let Ok(event) = events.next() {
+        loop {
+            let event = match events.next() {
+                Ok(event) => event,
+                Err(Errno::AGAIN) => return Ok(()),
+                Err(Errno::INTR) => continue,
+                Err(error) => return Err(error.into()),
+            };
             if let Some(name) = event.file_name() {
                 let file =
                     WatchedFile { watch: event.wd(), name: OsStr::from_bytes(name.to_bytes()).to_owned() };
@@ -69,28 +81,33 @@ impl Writers {
     }
 
     /// Watches a folder until it is deleted. Returns the number of its watch, which is the same at each call.
+    /// `None` if the folder cannot be watched.
     pub(super) fn watch(&mut self, folder: &Path) -> Option<i32> {
         let events = WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE | WatchFlags::MOVE | WatchFlags::DELETE;
         let watch = inotify::add_watch(self.inotify.as_ref()?, folder, events | WatchFlags::EXCL_UNLINK);
-        // The reader of manifests reports a missing or unreadable folder.
-        if let Err(error @ (Errno::NOSPC | Errno::NOMEM)) = watch {
-            self.error = Some(error.into());
+        match watch {
+            Ok(watch) => Some(watch),
+            // The reader of manifests reports a missing or unreadable folder.
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::LOOP) => None,
+            Err(error) => {
+                self.error = Some(error.into());
+                None
+            }
         }
-        watch.ok()
     }
 
-    /// Returns whether a program is writing the file. For a link, it watches the folder of the target from
-    /// now on.
-    pub(super) fn is_writing(&mut self, path: &Path, file: &Metadata) -> bool {
+    /// Watches the folder of a file, or that of a link's target, and returns the file's state.
+    pub(super) fn watch_file(&mut self, path: &Path, file: &Metadata) -> FileState {
+        // A link that cannot be resolved cannot be opened either, which the reader of manifests reports.
         let target = if path.is_symlink() { path.canonicalize().ok() } else { None };
         let path = target.as_deref().unwrap_or(path);
-        let Some(folder) = path.parent() else { return false };
-        let Some(watch) = self.watch(folder) else { return false };
-        let Some(name) = path.file_name() else { return false };
+        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return FileState::Idle };
+        let Some(watch) = self.watch(folder) else { return FileState::Idle };
 
         // Setting the time of a file causes the same event as a write, but no close follows. A write makes
         // both times equal.
         let was_written = (file.mtime(), file.mtime_nsec()) == (file.ctime(), file.ctime_nsec());
-        was_written && self.unclosed.contains(&WatchedFile { watch, name: name.to_owned() })
+        let is_unclosed = self.unclosed.contains(&WatchedFile { watch, name: name.to_owned() });
+        if was_written && is_unclosed { FileState::BeingWritten } else { FileState::Idle }
     }
 }

@@ -16,8 +16,12 @@ pub(super) fn client_networks(list: &[ListedContainer]) -> ClientNetworks {
     clients
 }
 
-/// Returns the container's name, the aliases of the endpoint, and the host name. The host name also follows
-/// with its domain and a final dot, which counts only in the agent's domain.
+/// Returns the candidates for an endpoint's DNS names, in this order:
+///
+/// 1. The container's name. It keeps the first place even if it is empty.
+/// 2. The aliases that the user has chosen.
+/// 3. The host name if the user has chosen it, marked with [`HOST_NAME_SUFFIX`].
+/// 4. The fully qualified host name, with a final dot. DNS serves it only if it is in the agent's domain.
 pub(super) fn names(container: &ContainerDetails, endpoint: &Endpoint) -> Vec<String> {
     let id = &container.id;
     let ContainerConfig { hostname: host_name, domainname: domain, .. } = &container.config;

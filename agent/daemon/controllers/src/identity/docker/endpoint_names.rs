@@ -4,18 +4,18 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Error, Result};
+use anyhow::Result;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 
 use crate::identity::api::ListedContainer;
 
-/// The endpoints of weave that an update has not named yet, by ID. Each has the name from an earlier update,
-/// if any.
+/// The work list of one update. It starts with all endpoints of weave, by ID. Each has the stored name of its
+/// container, or `None` if Docker has never reported that.
 pub(super) struct EndpointNames(BTreeMap<String, Option<String>>);
 
 impl EndpointNames {
     pub(super) async fn read<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>) -> Result<Self> {
-        cni.endpoint_names().await.map(Self).map_err(Error::msg)
+        Ok(Self(cni.endpoint_names().await?))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -41,10 +41,13 @@ impl EndpointNames {
         names.any(|name| name.as_ref().is_none_or(|name| !listed.is_named_only(name)))
     }
 
-    /// Removes an endpoint that is about to be named. Returns false if it is not weave's, or is removed
-    /// already.
-    pub(super) fn take(&mut self, endpoint_id: &str) -> bool {
-        self.0.remove(endpoint_id).is_some()
+    pub(super) fn contains(&self, endpoint_id: &str) -> bool {
+        self.0.contains_key(endpoint_id)
+    }
+
+    /// Removes an endpoint that this update names, so that [`Self::naming`] no longer waits for it.
+    pub(super) fn remove(&mut self, endpoint_id: &str) {
+        self.0.remove(endpoint_id);
     }
 }
 

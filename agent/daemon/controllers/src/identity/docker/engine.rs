@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, Lines};
@@ -18,12 +18,12 @@ const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22
 /// Docker's answer for [`EVENTS`], with one event per line.
 pub(super) type Events = Lines<BodyReader>;
 
-/// Subscribes to Docker's events. Returns `None` if that fails: then only renamed containers keep their old
-/// names.
-pub(super) async fn open_events(engine: &Path) -> Option<Events> {
+/// Subscribes to Docker's events.
+pub(super) async fn open_events(engine: &Path) -> Result<Events> {
     let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
-    let (status, body) = timeout(API_TIMEOUT, request).await.ok()?.ok()?;
-    if status == StatusCode::OK { Some(body.lines()) } else { None }
+    let (status, body) = timeout(API_TIMEOUT, request).await??;
+    ensure!(status == StatusCode::OK, "the answer has the status {status}");
+    Ok(body.lines())
 }
 
 /// Returns the details of a container. They are empty if it is gone.
@@ -38,5 +38,6 @@ pub(super) async fn list_containers(engine: &Path, path: &str) -> Result<Vec<Lis
 
 /// Returns the object at a path of the API, or the default if it is gone.
 async fn get<T: DeserializeOwned + Default>(engine: &Path, path: &str) -> Result<T> {
+    // The text continues the warning "containers of Docker get no DNS names".
     weave_http_client::get_json(engine, path).await.map(parse).context("cannot ask Docker for them")
 }

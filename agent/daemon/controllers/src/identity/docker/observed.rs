@@ -1,4 +1,4 @@
-//! Keeps what Docker has last reported about its containers, for the warning about differences from one host.
+//! Keeps what Docker has last reported about its containers, for the warnings of [`differences`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +16,8 @@ use crate::identity::registry::Identities;
 pub(super) struct ObservedContainers {
     networks: Vec<ContainerNetworks>,
     clients: Vec<ResolverClient>,
-    /// The DNS warnings of containers outside weave, by ID. They do not change, and each needs a request.
+    /// The DNS warnings of containers outside weave, by ID. `None` if a container was checked and needs no
+    /// warning. The result does not change, and each check needs a request.
     dns_warnings: BTreeMap<String, Option<String>>,
     /// The options of containers in weave, by ID. Each needs a request, too.
     options: BTreeMap<String, ResolverOptions>,
@@ -34,7 +35,7 @@ impl ObservedContainers {
     ) {
         let mut earlier = std::mem::take(self);
         for listed in list {
-            let id = listed.id.as_deref().unwrap_or_default();
+            let Some(id) = listed.id.as_deref() else { continue };
             let mut networks = ContainerNetworks::from_docker(listed);
 
             // `weave attach` adds an interface that Docker does not know.
@@ -86,6 +87,7 @@ fn is_attached(identities: &Identities, container_id: &str) -> bool {
 
 /// Returns whether Compose has started the container, and it has an address in some network.
 fn is_service_with_address(listed: &ListedContainer) -> bool {
+    // Docker reports the prefix length 0 for an endpoint without an address.
     let has_address =
         listed.network_settings.by_id().any(|(_, endpoint)| endpoint.ipv4_prefix_len != Some(0));
     has_address && compose::service(listed).is_some()
@@ -94,5 +96,8 @@ fn is_service_with_address(listed: &ListedContainer) -> bool {
 /// Returns empty details, which lead to no warning, if Docker fails. A container that hangs is not asked for
 /// again, because the names of new ones would wait each time.
 async fn details_or_empty(engine: &Path, id: &str) -> ContainerDetails {
-    inspect(engine, id).await.unwrap_or_default()
+    inspect(engine, id).await.unwrap_or_else(|error| {
+        tracing::debug!(container = id, error = format!("{error:#}"), "cannot inspect a container of Docker");
+        ContainerDetails::default()
+    })
 }

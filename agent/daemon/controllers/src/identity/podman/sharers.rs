@@ -1,4 +1,6 @@
 //! Follows the containers of podman that use the network of another, such as the members of a pod.
+//!
+//! Such a container is a *sharer*, and the other one is the *owner* of the network.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +62,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                         let warning =
                             format!("cannot check the namespaces of containers in podman's pods: {error:#}");
                         self.notes.set(ProblemKind::PodmanSharedNetwork, Some(warning));
+                    } else {
+                        tracing::debug!(error = format!("{error:#}"), "cannot check podman's pods");
                     }
                     LastCheck::Failed
                 }
@@ -67,7 +71,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
     }
 
-    /// Moves pods into the namespaces of their members, and warns of the other differences.
+    /// Moves pods into the namespaces of their members, and warns of a sharer in another namespace than its
+    /// owner.
     async fn check_sharers(&self, owners: Vec<LocalContainer>, cache: &mut SharerCache) -> Result<LastCheck> {
         let mut list = if owners.is_empty() { Vec::new() } else { self.list().await? };
         list.retain(|listed| listed.state != ContainerState::Exited);
@@ -99,7 +104,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         })
     }
 
-    /// Returns the sharers among the listed containers.
+    /// Returns the sharers among the listed containers. The `cache` then has only containers of this list.
     pub(super) async fn sharers(
         &self,
         list: &[ListedContainer],
@@ -107,7 +112,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     ) -> Result<Vec<NetworkSharer>> {
         let mut earlier = std::mem::take(cache);
         for listed in list.iter().filter(|listed| named_namespace(&listed.labels).is_some()) {
-            let id = listed.id.as_deref().unwrap_or_default();
+            let Some(id) = listed.id.as_deref() else { continue };
             let sharer = match earlier.remove(id) {
                 Some(known) => known,
                 None => {

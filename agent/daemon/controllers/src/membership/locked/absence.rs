@@ -89,7 +89,7 @@ impl Absences {
 
             let left = match earlier.get(&member.name) {
                 Some(left) if counts_round => left.saturating_sub(ROUND_SECS),
-                // The node may be back already, and needs time to find the admin node again.
+                // This node may be cut off. Once it is connected again, the other needs time to find it.
                 Some(&left) => left.max(MIN_ABSENCE_SECS),
                 None => limit.max(MIN_ABSENCE_SECS),
             };
@@ -112,10 +112,11 @@ fn was_outside(status: &Status, peer: PeerName) -> bool {
 /// on.
 fn has_witnesses(steady: impl Iterator<Item = PeerName>, reachable: &BTreeSet<PeerName>) -> bool {
     let (present, missing): (Vec<_>, Vec<_>) = steady.partition(|peer| reachable.contains(peer));
+    // `reachable` includes this node.
     reachable.len() > 1 && present.len() > missing.len()
 }
 
-/// Returns whether an established link leaves the private networks.
+/// Returns whether an established link leaves the private networks. Each link over TCP counts as such.
 fn has_outside_link(status: &Status) -> bool {
     let mut links =
         status.router.connections.iter().filter(|link| link.state == ConnectionState::Established);

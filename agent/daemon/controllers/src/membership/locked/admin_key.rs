@@ -5,11 +5,15 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use weave_os::text;
+use weave_proto::PeerUid;
 use weave_proto::peer::Signer;
 use weave_state_files::data_dir::{ADMIN_KEY, DataFile};
 use weave_state_files::identity::Identity;
 use weave_store::backup::{MAX_BACKUP_MIB, key_to_text, parse_key};
 use zeroize::Zeroizing;
+
+/// The UID in the [`Identity`] of an admin key or an invitation. These belong to no peer, so it has no meaning.
+pub(super) const UNUSED_UID: PeerUid = PeerUid(1);
 
 #[derive(Debug)]
 pub struct AdminKeyFile(DataFile);
@@ -34,37 +38,47 @@ impl AdminKeyFile {
         self.0.remove()
     }
 
-    /// Saves a key, and calls `store`. If either fails, the file is as before. Returns the new path of the former file.
+    /// Saves a key, and calls `store`. Returns the new path of the former file, or `None` if no file was moved.
+    ///
+    /// If either step fails, this tries to put the former file back, and logs a failure to do so.
     pub(super) fn replace(
         &self,
         key: &Identity,
         store: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Option<PathBuf>> {
-        if self.read().is_ok_and(|found| found.is_some_and(|found| found.key() == key.key())) {
+        // A file that cannot be read may have another key, so it is moved aside like one.
+        let is_saved = matches!(self.read(), Ok(Some(found)) if found.key() == key.key());
+        if is_saved {
             return store().map(|()| None);
         }
 
-        let former = if self.0.exists() { self.unused_former_path() } else { None };
-        if let Some(former) = &former {
-            fs::rename(self.path(), former)?;
-        }
+        let former = if self.0.exists() { Some(self.move_aside()?) } else { None };
 
         let text = Zeroizing::new(key_to_text(key));
         if let Err(error) = self.0.write(text.as_bytes()).and_then(|()| store()) {
-            // If this fails too, the status reports the wrong key.
-            let _ = match former {
-                Some(former) => fs::rename(former, self.path()),
-                None => self.remove(),
-            };
+            self.roll_back(former.as_deref());
             return Err(error);
         }
         Ok(former)
     }
 
-    /// Returns the first path with the extension `former-N` that does not exist.
-    fn unused_former_path(&self) -> Option<PathBuf> {
+    /// Puts the `former` file back, or removes the new one if there was no file before.
+    fn roll_back(&self, former: Option<&Path>) {
+        let restored = match former {
+            Some(former) => fs::rename(former, self.path()),
+            None => self.remove(),
+        };
+        if let Err(error) = restored {
+            tracing::warn!(file = %self.path().display(), %error, "cannot undo the change of the admin key");
+        }
+    }
+
+    /// Renames the file to the first free path with the extension `former-N`, and returns that path.
+    fn move_aside(&self) -> io::Result<PathBuf> {
         let mut paths = (1..u32::MAX).map(|number| self.path().with_extension(format!("former-{number}")));
-        paths.find(|path| !path.exists())
+        let unused = paths.find(|path| !path.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
+        fs::rename(self.path(), &unused)?;
+        Ok(unused)
     }
 }
 
@@ -75,7 +89,6 @@ pub(super) fn signer(key: Identity) -> Arc<dyn Signer> {
 #[cfg(test)]
 mod tests {
     use weave_lab::releases::{archives_with, unpack};
-    use weave_proto::PeerUid;
     use weave_proto::name::bytes_to_hex;
 
     use super::*;

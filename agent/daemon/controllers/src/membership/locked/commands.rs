@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
 use tokio::task::block_in_place;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
 use weave_members::{ChangeError, MembersCommand, MembersView, sign_request};
 use weave_os::text::trim;
+use weave_proto::PeerKey;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::status::MembershipStatus;
 use weave_proto::name::bytes_from_hex;
 use weave_proto::peer::members::{Change, MemberAction};
-use weave_proto::{PeerKey, PeerUid};
 use weave_settings::table::Values;
 use weave_settings::{Settings, shared};
 use weave_state_files::identity::Identity;
@@ -27,10 +29,11 @@ use weave_status::membership;
 use weave_store::Store;
 
 use self::invite::InvitationRequest;
-use super::admin_key::AdminKeyFile;
+use super::admin_key::{AdminKeyFile, UNUSED_UID};
 use crate::membership::invitation::Inviter;
 
-/// How long a leaving member waits for a connected admin node. If the entry stays, nobody has its key any more.
+/// How long a leaving member waits for a connected admin node. An entry that stays in the list admits no
+/// node, because its key is gone.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Reads and changes the member list for the operator. Cheap to clone.
@@ -40,7 +43,7 @@ pub struct MemberCommands {
     pub members: MembersReceiver,
     /// Locked during each change, because the file and the router may have different keys meanwhile.
     pub key_file: Arc<Mutex<AdminKeyFile>>,
-    /// Locked while an invitation gets its mark.
+    /// Locked while an invitation gets its absence mark, so that two do not overwrite each other's.
     pub marking: Arc<Mutex<()>>,
     pub identity: Identity,
     pub inviter: Inviter,
@@ -114,13 +117,16 @@ impl MemberCommands {
         Ok(accepted)
     }
 
-    /// Asks the admin node to drop this member from the list. Returns false if that node is connected, and
-    /// has not done so in time.
-    pub async fn leave(&self) -> bool {
+    /// Asks the admin node to drop this member from the list. Does nothing in a mesh that is not locked, and
+    /// on the admin node itself.
+    ///
+    /// # Errors
+    /// Returns an error if the admin node may be connected, and has not dropped this member in time.
+    pub async fn leave(&self) -> Result<(), Elapsed> {
         let view = self.members.borrow().clone();
-        let Some(list) = view.list else { return true };
+        let Some(list) = view.list else { return Ok(()) };
         if !list.locked.value || list.admin_node.value == self.identity.name() {
-            return true;
+            return Ok(());
         }
 
         let request = sign_request(MemberAction::Leave, &self.identity);
@@ -128,14 +134,16 @@ impl MemberCommands {
             router.leave_members(request, now);
             router.topology().is_reachable(list.admin_node.value)
         });
-        // After an error, the request may have been sent all the same.
-        let is_connected = sent.await.unwrap_or(true);
-        if !is_connected {
-            return true;
+        match sent.await {
+            Ok(is_admin_reachable) if !is_admin_reachable => return Ok(()),
+            Ok(_) => {}
+            // The request may have been sent all the same.
+            Err(error) => tracing::debug!(%error, "the router has not confirmed the request to leave"),
         }
 
+        // Peers refuse a node that the list has dropped. The wait also ends when the agent stops.
         let mut members = self.members.clone();
-        tokio::time::timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await.is_ok()
+        timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await.map(drop)
     }
 
     /// Changes the settings of the mesh. `None` removes a key.
@@ -180,9 +188,9 @@ const fn needs_admin_key(request: &MembersRequest) -> bool {
     )
 }
 
-/// Creates a key for an admin or an invitation. It belongs to no peer, so its UID has no meaning.
+/// Creates a key for an admin or an invitation.
 fn new_key() -> Result<Identity, Failure> {
-    Identity::generate(PeerUid(1)).map_err(internal)
+    Identity::generate(UNUSED_UID).map_err(internal)
 }
 
 fn unchanged(reason: impl std::fmt::Display) -> Failure {

@@ -23,7 +23,6 @@ use weave_members::{Admin, Lists, MembersConfig, sign_request};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
 use weave_peer::InvitationKeys;
-use weave_proto::PeerUid;
 use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
@@ -34,6 +33,7 @@ use weave_store::backup::{Backup, read_text};
 use weave_store::{Loaded, SavedRequest, Store, StoreOp};
 
 pub use self::admin_key::AdminKeyFile;
+use self::admin_key::UNUSED_UID;
 pub use self::commands::MemberCommands;
 pub use self::monitor::MembershipMonitor;
 use super::trust;
@@ -90,8 +90,8 @@ pub fn finish_restore(data_dir: &Path, machine: &Machine) -> Result<()> {
     }
 
     let failed = || format!("cannot restore the backup {}", staged.path().display());
-    let backup =
-        Backup::read(&read_text(RESTORE, data_dir)?.unwrap_or_default(), data_dir).with_context(failed)?;
+    let text = read_text(RESTORE, data_dir)?.with_context(failed)?;
+    let backup = Backup::read(&text, data_dir).with_context(failed)?;
     let _lock = backup.install(data_dir, machine).with_context(failed)?;
     let former = AdminKeyFile::at(data_dir).replace(&backup.key, || Ok(()))?;
 
@@ -171,9 +171,10 @@ impl MembershipPlan {
         }
 
         if let Some(keys) = &self.invitation {
-            let signer = Identity::from_seed(keys.seed, PeerUid(1))?;
+            let signer = Identity::from_seed(keys.seed, UNUSED_UID)?;
             let invitation = Some(signer.key());
-            // The invitation of an earlier start must not replace the request of a successor.
+            // A node that has changed its identity has saved a request to succeed its former self. The
+            // invitation of an earlier start must not replace that request.
             if members.request.as_ref().is_none_or(|saved| saved.invitation != invitation) {
                 let action =
                     MemberAction::Join { key: identity.key(), nickname: resolved.settings.nickname() };
@@ -195,7 +196,7 @@ impl MembershipPlan {
 /// Creates and saves an admin key, and returns a list with this node as the only member.
 fn first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
     let settings = &resolved.settings;
-    let key = Identity::generate(PeerUid(1))?;
+    let key = Identity::generate(UNUSED_UID)?;
     AdminKeyFile::at(&settings.paths.data_dir).replace(&key, || Ok(()))?;
 
     let admin = Admin {
@@ -219,7 +220,10 @@ pub fn router_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
 
     let members = loaded.members.clone();
     // The monitor reports an unreadable key. Packets and containers do not need it.
-    let key = AdminKeyFile::at(&settings.paths.data_dir).read().ok().flatten();
+    let key = AdminKeyFile::at(&settings.paths.data_dir).read().unwrap_or_else(|error| {
+        tracing::debug!(%error, "starting without the admin key");
+        None
+    });
     MembersConfig {
         is_enabled: true,
         request: members.lists.admin_key.and(members.request).map(|saved| saved.request),

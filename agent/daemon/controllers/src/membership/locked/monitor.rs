@@ -113,10 +113,17 @@ impl MembershipMonitor {
         if router_lacks_key && problem.is_none() {
             // The operator may have put the file back. If a step fails, the router still lacks the key, and
             // the next check tries again.
-            let signer = file.read().ok().flatten().map(admin_key::signer);
-            drop(self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await);
+            if let Err(error) = self.pass_key_to_router(file).await {
+                tracing::debug!(%error, "cannot pass the admin key to the router");
+            }
         }
         self.notes.set(ProblemKind::AdminKey, problem);
+    }
+
+    async fn pass_key_to_router(&self, file: &AdminKeyFile) -> Result<()> {
+        let signer = file.read()?.map(admin_key::signer);
+        self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await?;
+        Ok(())
     }
 
     /// Raises or clears the problems that follow from the list.
@@ -134,8 +141,10 @@ impl MembershipMonitor {
 
     /// Says which members have returned to a restored admin node.
     async fn restore_progress(&self, list: &MemberList) -> String {
-        // This fails only while the agent stops.
-        let reachable = self.event_loop.read(Router::reachable_names).await.unwrap_or_default();
+        let reachable = match self.event_loop.read(Router::reachable_names).await {
+            Ok(reachable) => reachable,
+            Err(error) => return format!("{RESTORED} (cannot list the members that are back: {error})"),
+        };
         let own_name = self.status.borrow().name;
         let others = list.members.iter().filter(|member| member.name != own_name);
         let (back, missing): (Vec<_>, Vec<_>) = others.partition(|member| reachable.contains(&member.name));
@@ -147,8 +156,8 @@ impl MembershipMonitor {
         )
     }
 
-    /// Shows why no peer accepts this node. Returns an error once a final refusal has lasted for
-    /// [`REFUSAL_TIMEOUT`].
+    /// Shows why no peer accepts this node. Returns an error for a final refusal, if the first one was at
+    /// least [`REFUSAL_TIMEOUT`] ago.
     fn check_admission(&self, view: &MembersView, refused_since: &mut Option<Instant>) -> Result<()> {
         let status = self.status.borrow().clone();
         let refusal = effective_refusal(view, &status);
@@ -190,16 +199,24 @@ impl MembershipMonitor {
     /// revocation.
     async fn delete_key(&self, file: &AdminKeyFile) {
         // The router forgets the key even if the disk cannot be written. `key_problem` then reports the file.
-        drop(self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await);
-        if file.remove().is_ok() {
-            tracing::info!("another node is the admin node now; deleted this node's admin key");
+        if let Err(error) = self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await {
+            tracing::debug!(%error, "the router has not confirmed that it has dropped the admin key");
+        }
+        match file.remove() {
+            Ok(()) => tracing::info!("another node is the admin node now; deleted this node's admin key"),
+            Err(error) => tracing::warn!(%error, "cannot delete this node's admin key"),
         }
     }
 
     fn update_mark(&self, is_locked: bool) {
-        if self.mark.exists() != is_locked {
-            // The status shows a failed write. A mark that stays does no harm next to a list.
-            drop(if is_locked { self.mark.write("") } else { self.mark.remove() });
+        if self.mark.exists() == is_locked {
+            return;
+        }
+        let updated = if is_locked { self.mark.write("") } else { self.mark.remove() };
+        // The status shows a failed write, and the next check retries. A mark that stays does no harm next to
+        // a list.
+        if let Err(error) = updated {
+            tracing::debug!(%error, "cannot update the file that marks the mesh as locked");
         }
     }
 }

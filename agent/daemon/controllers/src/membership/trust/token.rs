@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 use weave_peer::JoinToken;
+use weave_settings::table::Values;
 use weave_settings::{Settings, Target, token_options};
 use weave_state_files::data_dir::{DataFile, MESH_OPTIONS, SECRET, USED_TOKENS, json};
 use weave_store::{Loaded, Store, StoreOp};
@@ -27,7 +28,38 @@ enum TokenUse {
 /// Returns the fingerprints of the used tokens. An unreadable file counts as missing, because
 /// [`TokenUse::Unknown`] only adds targets, and [`save_token`] writes the file again.
 fn used_tokens(settings: &Settings) -> Option<BTreeSet<String>> {
-    USED_TOKENS.at(&settings.paths.data_dir).read(json).ok().flatten()
+    USED_TOKENS.at(&settings.paths.data_dir).read(json).unwrap_or_else(|error| {
+        tracing::debug!(%error, "ignoring the list of used tokens");
+        None
+    })
+}
+
+/// The file with the options of an earlier token.
+enum SavedOptions {
+    Missing,
+    Unreadable,
+    Present(Values),
+}
+
+impl SavedOptions {
+    fn read(settings: &Settings) -> Self {
+        match token_options::load(&settings.paths.data_dir) {
+            Ok(Some(values)) => Self::Present(values),
+            Ok(None) => Self::Missing,
+            Err(error) => {
+                tracing::debug!(%error, "replacing the saved options with those of the token");
+                Self::Unreadable
+            }
+        }
+    }
+
+    fn differ_from(&self, wanted: &Values) -> bool {
+        match self {
+            Self::Missing => !wanted.is_empty(),
+            Self::Unreadable => true,
+            Self::Present(values) => values != wanted,
+        }
+    }
 }
 
 fn use_of(settings: &Settings, loaded: &Loaded, token: &JoinToken) -> TokenUse {
@@ -44,7 +76,7 @@ fn use_of(settings: &Settings, loaded: &Loaded, token: &JoinToken) -> TokenUse {
 /// Returns the token of this start if its options replace the saved ones.
 pub(crate) fn token_with_options<'a>(settings: &'a Settings, loaded: &Loaded) -> Option<&'a JoinToken> {
     let token = settings.identity.join.as_ref()?;
-    let has_saved = matches!(token_options::load(&settings.paths.data_dir), Ok(Some(_)));
+    let has_saved = matches!(SavedOptions::read(settings), SavedOptions::Present(_));
     if has_saved && use_of(settings, loaded, token) == TokenUse::Used {
         return None;
     }
@@ -77,9 +109,8 @@ pub(super) fn save_token(
     token: &JoinToken,
 ) -> Result<()> {
     let data_dir = &settings.paths.data_dir;
-    let saved_options = token_options::load(data_dir).ok().map(Option::unwrap_or_default);
     if token_with_options(settings, loaded).is_some()
-        && saved_options != token_options::parse(&token.options).ok()
+        && SavedOptions::read(settings).differ_from(&token_options::parse(&token.options)?)
     {
         MESH_OPTIONS.at(data_dir).write(format!("{}\n", token.options))?;
     }
@@ -94,16 +125,25 @@ pub(super) fn save_token(
         store.commit(vec![StoreOp::Targets(targets)])?;
     }
 
-    // After a crash in between, a node with only the secret could not find its mesh, or would not encrypt.
+    // The secret follows the options and the targets. After a crash, a node with only the secret could not
+    // find its mesh, or would not encrypt.
     let file = SECRET.at(data_dir);
     if takes_secret(&file, loaded) {
         secret_copy::write(&file, &token.secrets.to_lines())?;
     }
 
-    let mut used = used_tokens(settings).unwrap_or_default();
-    if used.insert(token.fingerprint()) {
-        // The next start tries again, and the status names a disk that cannot be written.
-        drop(USED_TOKENS.at(data_dir).write_json(&used));
-    }
+    remember_token(settings, token);
     Ok(())
+}
+
+/// Adds a token to the used ones. A failed write does not fail the start, and the next start tries again.
+fn remember_token(settings: &Settings, token: &JoinToken) {
+    let mut used = used_tokens(settings).unwrap_or_default();
+    let is_new = used.insert(token.fingerprint());
+    if !is_new {
+        return;
+    }
+    if let Err(error) = USED_TOKENS.at(&settings.paths.data_dir).write_json(&used) {
+        tracing::warn!(%error, "cannot record the token as used");
+    }
 }

@@ -7,7 +7,8 @@
 //! ip daddr 192.0.2.1 tcp dport { 80, 443 } dnat to 10.32.0.2
 //! ```
 //!
-//! Only the protocol, the ports and the destination are read. The result causes no more than a warning.
+//! Only the protocol, the ports and the destination are read, and port ranges and named sets are not
+//! recognised. The result causes no more than a warning.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -51,16 +52,14 @@ struct Destination {
 }
 
 impl Destination {
-    /// Returns `None` if the rule matches all of the node's addresses.
+    /// Returns `None` if the rule names no destination address.
     fn parse(words: &[&str]) -> Option<Self> {
-        for (index, pair) in words.windows(2).enumerate() {
-            let (is_negated, values) = match pair {
-                ["-d", _] => (words[..index].ends_with(&["!"]), &words[index + 1..]),
+        for start in 0..words.len() {
+            let (is_negated, values) = match &words[start..] {
                 // `fib daddr type local` names no address.
-                [protocol, "daddr"] if *protocol != "fib" => match &words[index + 2..] {
-                    ["!=", values @ ..] => (true, values),
-                    values => (false, values),
-                },
+                ["fib", "daddr", ..] => continue,
+                ["!", "-d", values @ ..] | [_, "daddr", "!=", values @ ..] => (true, values),
+                ["-d", values @ ..] | [_, "daddr", values @ ..] => (false, values),
                 _ => continue,
             };
             return Some(Self { networks: parse_values(values, parse_network), is_negated });
@@ -87,7 +86,8 @@ fn parse_network(word: &str) -> Option<Cidr> {
     word.parse().or_else(|_| format!("{word}/32").parse()).ok()
 }
 
-/// Returns whether peers that reach `lost` probably reach `other`: it is public, or in the same /24.
+/// Returns whether peers that reach `lost` probably reach `other`: it is public, or in the same /24. Only IPv4
+/// addresses count as alternatives.
 fn is_alternative(lost: IpAddr, other: IpAddr) -> bool {
     let (IpAddr::V4(lost), IpAddr::V4(other)) = (lost, other) else { return false };
     is_public(other) || lost.octets()[..3] == other.octets()[..3]

@@ -13,6 +13,7 @@ use weave_proto::local::status::PeerTraffic;
 pub(super) struct Counters {
     /// What each peer has sent by VXLAN.
     pub(super) received: Reading<BTreeMap<PeerName, PeerTraffic>>,
+    /// The timer's ticks since `received` was last read. A large mesh skips some.
     pub(super) intervals_since_received: usize,
     /// The number of VXLAN packets with a wrong checksum.
     pub(super) damaged: u64,
@@ -42,13 +43,10 @@ impl<T> Reading<T> {
 }
 
 impl Counters {
+    /// Returns a warning with the first error, if the last attempt of any reading has failed.
     pub(super) fn warning(&self) -> Option<String> {
-        let error = self
-            .drops
-            .error
-            .as_ref()
-            .or(self.dropped_pods.error.as_ref())
-            .or(self.received.error.as_ref())?;
+        let errors = [&self.drops.error, &self.dropped_pods.error, &self.received.error];
+        let error = errors.into_iter().find_map(Option::as_ref)?;
         Some(format!("the counters of packets in the status and the metrics are outdated: {error}"))
     }
 }

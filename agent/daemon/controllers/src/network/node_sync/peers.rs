@@ -42,6 +42,7 @@ pub(super) fn peer_specs(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec
     for route in &table.routes {
         let vtep = vteps.remove(&route.peer);
         let uses_tun = route.path.is_encrypted();
+        // A peer with an encrypted path keeps a VXLAN address only if unencrypted traffic is accepted.
         let (underlay, mtu) = if uses_tun {
             (vtep.map(|vtep| vtep.underlay), route.mtu.or_else(|| unmeasured_mtu(route)))
         } else {
@@ -60,7 +61,8 @@ pub(super) fn peer_specs(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec
     peers
 }
 
-/// Returns the largest packet that fits through the tunnels to all of these addresses.
+/// Returns the largest packet that fits through the tunnels to all of these addresses. Assumes Ethernet if
+/// the kernel cannot be asked.
 pub(super) fn derived_mtu(names: &Names, towards: &[IpAddr]) -> u32 {
     match mtu::underlay(names, towards) {
         Ok(underlay) => underlay.overlay_mtu,

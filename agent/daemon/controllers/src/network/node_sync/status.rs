@@ -48,8 +48,14 @@ impl NodeSync {
         if rates.is_empty() {
             return BTreeMap::new();
         }
-        // The list is only a hint, and the next interval measures again.
-        let Ok(pods) = self.node.pods().await else { return BTreeMap::new() };
+        let pods = match self.node.pods().await {
+            Ok(pods) => pods,
+            // The list is only a hint, and the next interval measures again.
+            Err(error) => {
+                tracing::debug!(%error, "cannot name the pods that send the most");
+                return BTreeMap::new();
+            }
+        };
         pods.iter()
             .filter_map(|pod| rates.get(&pod.host_interface).map(|&rate| (pod_label(pod), rate)))
             .collect()
@@ -79,7 +85,7 @@ impl NodeSync {
         let status = self.node_status(health, counters);
         if *self.status.borrow() != status {
             self.status.send_replace(status);
-            // If the queue is full, its inputs cause an update anyway.
+            // If the queue is full, its inputs cause an update anyway. If it is closed, the agent is stopping.
             let _ = self.inputs.try_send(Input::Refresh);
         }
     }

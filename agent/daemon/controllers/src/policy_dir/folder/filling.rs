@@ -1,10 +1,12 @@
 //! Tells a folder that the operator has emptied from a new one whose files are still to come, such as a mount
 //! point. Only the first removes policies.
 
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+/// Tracks whether the folder at a path has ever had files.
 pub(super) struct Filling {
     /// The last folder at the path in which this run has seen a file.
     last_filled: Option<FolderId>,
@@ -19,13 +21,22 @@ impl Filling {
     }
 
     pub(super) fn update(&mut self, path: &Path) {
-        let id = FolderId::read(path);
-        if is_empty(path) {
-            self.awaits_files = id != self.last_filled;
-        } else {
+        if let Err(error) = self.try_update(path) {
+            // A missing or unreadable folder keeps its policies anyway, and its reader warns of it.
+            tracing::debug!(folder = %path.display(), %error, "cannot check whether the folder is empty");
+            *self = Self { last_filled: None, awaits_files: false };
+        }
+    }
+
+    fn try_update(&mut self, path: &Path) -> io::Result<()> {
+        let id = Some(FolderId::read(path)?);
+        if has_files(path)? {
             self.awaits_files = false;
             self.last_filled = id;
+        } else {
+            self.awaits_files = id != self.last_filled;
         }
+        Ok(())
     }
 
     /// Returns whether the folder is empty, and is another one than the last that had files.
@@ -39,23 +50,25 @@ impl Filling {
 struct FolderId {
     device: u64,
     inode: u64,
-    /// A new folder can get the inode of a deleted one.
+    /// A new folder can get the inode of a deleted one. `None` if the file system does not record the time.
     created: Option<SystemTime>,
 }
 
 impl FolderId {
-    /// Returns `None` if the folder is missing or unreadable. Its content has that error.
-    fn read(path: &Path) -> Option<Self> {
-        let metadata = path.metadata().ok()?;
-        Some(Self { device: metadata.dev(), inode: metadata.ino(), created: metadata.created().ok() })
+    fn read(path: &Path) -> io::Result<Self> {
+        let metadata = path.metadata()?;
+        Ok(Self { device: metadata.dev(), inode: metadata.ino(), created: metadata.created().ok() })
     }
 }
 
-/// Returns whether a folder has none of the operator's files. A new volume has `lost+found`, and a clone
+/// Returns whether a folder has any of the operator's files. A new volume has `lost+found`, and a clone
 /// begins with `.git`.
-fn is_empty(folder: &Path) -> bool {
-    // An unreadable folder keeps its policies for that reason, and has its own warning.
-    let Ok(entries) = folder.read_dir() else { return false };
-    let mut names = entries.flatten().map(|entry| entry.file_name());
-    names.all(|name| name.as_encoded_bytes().starts_with(b".") || name == "lost+found")
+fn has_files(folder: &Path) -> io::Result<bool> {
+    for entry in folder.read_dir()? {
+        let name = entry?.file_name();
+        if !name.as_encoded_bytes().starts_with(b".") && name != "lost+found" {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -1,4 +1,6 @@
 //! Reads the folder of policies again after its files have changed, as soon as they stay the same.
+//!
+//! A change shows in the [`Stamp`], a hash of the files' names, sizes and times.
 
 use std::path::Path;
 

@@ -22,6 +22,7 @@ impl MemberCommands {
         };
 
         let key_text = Zeroizing::new(key_to_text(&key));
+        // Given only a key, `Backup::read` takes the state from the data directory.
         let backup = block_in_place(|| Backup::read(&key_text, &self.settings.paths.data_dir));
         let mut backup = backup.map_err(internal)?;
         let state = &mut backup.state;

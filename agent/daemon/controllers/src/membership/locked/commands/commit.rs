@@ -38,9 +38,12 @@ impl MemberCommands {
                 Ok(proposal) => (Some(proposal), Ok(())),
                 Err(failure) => (None, Err(failure)),
             };
+            // The router must also learn of a failure, which `None` reports.
             let concluded = commands.event_loop.change(|router, now| router.conclude_members(stored, now));
             // A stored change holds, even if the disk is full by now or the agent stops.
-            drop(Handle::current().block_on(concluded));
+            if let Err(error) = Handle::current().block_on(concluded) {
+                tracing::debug!(%error, "the router has not confirmed the end of a member list change");
+            }
             result
         });
         committed.await.map_err(internal)?
@@ -83,9 +86,13 @@ fn replace_key(
     let had_trusted_key = matches!(file.read(), Ok(Some(former)) if Some(former.key()) == trusted);
     let Some(former) = file.replace(key, write).map_err(unchanged)? else { return Ok(()) };
 
-    let is_deleted = had_trusted_key && std::fs::remove_file(&former).is_ok();
-    if !is_deleted {
+    if !had_trusted_key {
         tracing::warn!(file = %former.display(), "kept the admin key that this node had before");
+        return Ok(());
+    }
+    // The change is stored, so a file that stays must not fail it.
+    if let Err(error) = std::fs::remove_file(&former) {
+        tracing::warn!(file = %former.display(), %error, "kept the admin key that this node had before");
     }
     Ok(())
 }

@@ -42,27 +42,27 @@ impl MemberCommands {
         let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
         self.change(Change::Invite { key: signer.key(), lifetime_secs, uses }).await?;
 
-        let id = InvitationId::from_key(&signer.key()).to_string();
-        let invitation = self.status().invitations.into_iter().find(|invitation| invitation.id == id);
+        let id = InvitationId::from_key(&signer.key());
+        let id_text = id.to_string();
+        let invitation = self.status().invitations.into_iter().find(|invitation| invitation.id == id_text);
         let invitation = invitation.ok_or_else(|| internal("the member list lacks the new invitation"))?;
         if let Some(mark) = mark {
-            self.mark_or_cancel(&invitation.id, mark).await?;
+            self.mark_or_cancel(id, mark).await?;
         }
         Ok(MembersAnswer::Invited { invitation, command: SecretText(command) })
     }
 
     /// Stores the mark of a new invitation in the settings of the mesh. Cancels the invitation if that fails.
-    async fn mark_or_cancel(&self, invitation: &str, mark: AbsenceMark) -> Result<(), Failure> {
+    async fn mark_or_cancel(&self, id: InvitationId, mark: AbsenceMark) -> Result<(), Failure> {
         // Two invitations at the same time must not overwrite each other's marks.
         let _turn = self.marking.lock().await;
-        let settings = with_mark(&self.status(), invitation, mark);
-        let marked = self.change(Change::Set(settings)).await;
-        if marked.is_err()
-            && let Ok(id) = invitation.parse::<InvitationId>()
-        {
-            // An invitation that stays admits no node either, because the operator does not get its token.
-            let _ = self.change(Change::Cancel(id)).await;
+        let settings = with_mark(&self.status(), &id.to_string(), mark);
+        let Err(failure) = self.change(Change::Set(settings)).await else { return Ok(()) };
+
+        // An invitation that stays admits no node either, because the operator does not get its token.
+        if let Err(error) = self.change(Change::Cancel(id)).await {
+            tracing::warn!(invitation = %id, %error, "cannot cancel an incomplete invitation");
         }
-        marked
+        Err(failure)
     }
 }

@@ -28,7 +28,8 @@ impl MemberCommands {
         })
     }
 
-    /// Locks the mesh. The peers with these keys become its members.
+    /// Locks the mesh. Those peers of [`Self::preview`] that have one of the `keys` become its members. A key
+    /// of no known peer is ignored.
     pub(super) async fn lock(&self, view: &MembersView, keys: Vec<PeerKey>) -> Result<(), Failure> {
         if let Some(option) = self.settings.option_against_lock() {
             return Err(refused(format!("an agent with {option} cannot lock its mesh")));
@@ -66,6 +67,7 @@ fn candidates(router: &Router) -> Vec<LockCandidate> {
         let supported = saved.is_some_and(|peer| peer.features.has(Features::MEMBERS));
         peers.insert(name, LockCandidate { name, nickname, key, reachable: false, supported });
     }
+    // What a reachable peer advertises replaces what was saved about it.
     for peer in router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement) {
         let name = peer.name;
         let nickname = Some(peer.nickname.clone());
