@@ -1,4 +1,7 @@
 //! Finds the new connections in the kernel's counters, by comparing each reading with the one before it.
+//!
+//! The counters are elements of nftables sets, in one table per [`Verdict`]. A *reading* lists them all: the
+//! caller passes each to [`Baseline::update`], and then calls [`Baseline::end_reading`].
 
 use std::collections::BTreeMap;
 
@@ -7,40 +10,25 @@ use weave_nftables::IpFamily;
 use weave_nftables::flow_counters::{self, FlowCounter};
 
 use crate::clock::ClockShift;
-use crate::flow::Protocol;
+use crate::flow::{Protocol, Verdict};
 use crate::sighting::{MIN_REPEATS, Observation, ObservationKind, Sighting, SightingKey};
 
 /// How long the kernel keeps a counter that does not grow.
 const LIFETIME_MS: u64 = flow_counters::LIFETIME.as_secs() * 1000;
-/// The age at which a counter may have been removed. A single reading can skip one, if the kernel resizes its
-/// set meanwhile.
+/// The [`CounterValue::age`] of a counter that the last reading has not listed. The kernel may have removed
+/// it. It is still kept, because a single reading can skip a counter if the kernel resizes its set meanwhile.
 const MAX_AGE: u8 = 2;
-
-/// What happens to the connections that a table counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The firewall's table counts the connections that pass.
-    Allowed,
-    /// The table of the network policies counts those that it drops.
-    Denied,
-}
-
-impl Verdict {
-    const fn of(key: &SightingKey) -> Self {
-        if key.is_denied { Self::Denied } else { Self::Allowed }
-    }
-}
 
 /// The kernel's counters at the last reading. It is saved with the log, because the kernel counts on while
 /// the agent restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Baseline(BTreeMap<SightingKey, Reading>);
+pub struct Baseline(BTreeMap<SightingKey, CounterValue>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Reading {
+struct CounterValue {
     connections: u64,
     time_ms: u64,
-    /// How many readings have ended since the counter was last listed.
+    /// How many readings have ended since the counter was last listed, including the one that listed it.
     #[serde(rename = "missed")]
     age: u8,
 }
@@ -48,23 +36,24 @@ struct Reading {
 impl Baseline {
     /// Moves all times to another clock.
     pub fn shift(&mut self, shift: ClockShift) {
-        for reading in self.0.values_mut() {
-            reading.time_ms = shift.apply_ms(reading.time_ms);
+        for value in self.0.values_mut() {
+            value.time_ms = shift.apply_ms(value.time_ms);
         }
     }
 
     /// Ends a reading of all counters. Forgets those that this reading and the one before it lacked.
     pub fn end_reading(&mut self) {
-        self.0.retain(|_, reading| {
-            reading.age = reading.age.saturating_add(1);
-            reading.age <= MAX_AGE
+        self.0.retain(|_, value| {
+            value.age = value.age.saturating_add(1);
+            value.age <= MAX_AGE
         });
     }
 
-    /// Forgets the counters of a set of keys that was emptied, because their successors begin at 0.
+    /// Forgets the counters with both addresses, after the caller has emptied their set. The kernel counts
+    /// from 0 again.
     pub fn forget_keys(&mut self, family: IpFamily, verdict: Verdict) {
         self.0.retain(|key, _| match (key.source, key.destination) {
-            (Some(source), Some(_)) => IpFamily::of(source) != family || Verdict::of(key) != verdict,
+            (Some(source), Some(_)) => IpFamily::of(source) != family || key.verdict() != verdict,
             // The counters for connections that did not fit have only one address, and are in other sets.
             _ => true,
         });
@@ -72,7 +61,7 @@ impl Baseline {
 
     /// Forgets all counters of a table that was replaced.
     pub fn forget_table(&mut self, verdict: Verdict) {
-        self.0.retain(|key, _| Verdict::of(key) != verdict);
+        self.0.retain(|key, _| key.verdict() != verdict);
     }
 
     /// Returns whether the kernel had no counters.
@@ -80,16 +69,18 @@ impl Baseline {
         self.0.is_empty()
     }
 
-    /// Notes the value of a counter. Returns the connections that it has gained.
+    /// Notes the value of a counter. Returns the connections that it has gained, or `None` if it has not
+    /// grown.
     pub fn update(&mut self, counter: &FlowCounter, verdict: Verdict, now_ms: u64) -> Option<Sighting> {
         let FlowCounter { source, destination, protocol, port, connections, idle } = *counter;
         let protocol = protocol.map_or(Protocol::Any, Protocol::from_number);
         let key = SightingKey { source, destination, protocol, port, is_denied: verdict == Verdict::Denied };
         let time_ms = now_ms.saturating_sub(idle.as_millis().try_into().unwrap_or(u64::MAX));
 
-        let reading = Reading { connections, time_ms, age: 0 };
-        let counted = match self.0.insert(key, reading) {
-            Some(earlier) if reading.continues(earlier) => earlier.connections,
+        let value = CounterValue { connections, time_ms, age: 0 };
+        let earlier = self.0.insert(key, value);
+        let counted = match earlier {
+            Some(earlier) if value.continues(earlier) => earlier.connections,
             Some(_) | None => 0,
         };
         if connections <= counted {
@@ -106,13 +97,14 @@ impl Baseline {
     }
 }
 
-impl Reading {
-    /// Returns whether both readings are of the same counter. The kernel removes an idle counter, and its
+impl CounterValue {
+    /// Returns whether both values are of the same counter. The kernel removes an idle counter, and its
     /// successor begins at 0.
     const fn continues(self, earlier: Self) -> bool {
         let pause_ms = self.time_ms.saturating_sub(earlier.time_ms);
         if self.connections == earlier.connections {
-            // The same counter has the same time, apart from the delay of the reading.
+            // An unchanged counter has the same time, and a successor is at least a lifetime later. The limit
+            // is midway, because the delay of a reading makes both times inexact.
             pause_ms < LIFETIME_MS / 2
         } else {
             let has_expired = earlier.age >= MAX_AGE && pause_ms >= LIFETIME_MS;

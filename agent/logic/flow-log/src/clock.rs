@@ -1,7 +1,8 @@
-//! Keeps the log's times right when the wall clock steps.
+//! Converts the log's times between clocks, and formats periods.
 //!
-//! A running log uses a *steady* clock, which begins at the time of day and never steps. Its times are moved to the wall clock
-//! for the file and for answers. The kernel's uptime measures how long the agent was stopped.
+//! A running log uses a *steady* clock, which begins at the time of day and never steps. Its times are moved
+//! to the wall clock for the file and for answers. The kernel's uptime measures how long the agent was
+//! stopped.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,26 +36,32 @@ pub struct Uptime {
 
 /// Converts the times of one clock to another.
 #[derive(Debug, Clone, Copy)]
-pub struct ClockShift(i64);
+pub struct ClockShift {
+    /// How far the target clock is ahead. Negative if it is behind.
+    seconds: i64,
+}
 
 impl ClockShift {
     /// Returns the shift between two clocks, from their readings at the same moment.
     pub(crate) const fn between(from: u64, to: u64) -> Self {
-        Self(if from.abs_diff(to) <= MAX_ROUNDING { 0 } else { to.wrapping_sub(from).cast_signed() })
+        if from.abs_diff(to) <= MAX_ROUNDING {
+            return Self { seconds: 0 };
+        }
+        Self { seconds: to.wrapping_sub(from).cast_signed() }
     }
 
     /// Converts seconds. The result is never 0, which earlier releases read as no time.
     pub(crate) fn apply(self, time: u64) -> u64 {
-        time.saturating_add_signed(self.0).max(1)
+        time.saturating_add_signed(self.seconds).max(1)
     }
 
     /// Converts milliseconds.
     pub const fn apply_ms(self, time_ms: u64) -> u64 {
-        time_ms.saturating_add_signed(self.0.saturating_mul(1000))
+        time_ms.saturating_add_signed(self.seconds.saturating_mul(1000))
     }
 }
 
-/// Returns seconds in the largest unit of which there are at least two, such as `90s` or `5h`.
+/// Formats seconds in the largest unit of which there are at least two, such as `90s` or `5h`. Rounds down.
 pub fn period(seconds: u64) -> String {
     let (unit, length) = UNITS.into_iter().find(|(_, length)| seconds >= 2 * length).unwrap_or(('s', 1));
     format!("{}{unit}", seconds / length)

@@ -19,8 +19,8 @@ pub const VARYING_VALUE: &str = "*";
 /// The labels with the suffix of a ReplicaSet's name, and the kind of controller that sets each.
 const TEMPLATE_HASHES: [(&str, &str); 2] =
     [("pod-template-hash", "Deployment"), ("rollouts-pod-template-hash", "Rollout")];
-/// How the keys end whose values change with each rollout or run. With them, each run of a workload would be
-/// another end.
+/// The endings of the keys of labels whose values change with each rollout or run. With these labels, the log
+/// would list each run of a workload separately.
 const VOLATILE_ENDINGS: [&str; 5] = [
     "pod-template-hash",
     "controller-revision-hash",
@@ -36,9 +36,12 @@ const PIPELINE_RUN: &str = "tekton.dev/pipelineRun";
 /// The labels that name one run of a Tekton pipeline.
 const PIPELINE_RUN_LABELS: [&str; 3] =
     [PIPELINE_RUN, "tekton.dev/taskRun", "triggers.tekton.dev/triggers-eventid"];
-/// Airflow's pods have no owner. Their names end in eight random characters, and their label `run_id` names
-/// the run.
+/// The kind that the log shows for Airflow's pods, which have no owner.
 const AIRFLOW_KIND: &str = "AirflowTask";
+/// The label by which such a pod is recognised.
+const AIRFLOW_DAG_LABEL: &str = "dag_id";
+const AIRFLOW_RUN_LABEL: &str = "run_id";
+/// The number of random characters at the end of such a pod's name.
 const AIRFLOW_SUFFIX_LEN: usize = 8;
 /// A CronJob appends the minutes since 1970 to the names of its Jobs. These are the years 2019 to 2046. A
 /// date such as 20261231 is a smaller number.
@@ -58,7 +61,7 @@ pub struct Controller<'a> {
 
 /// Returns the controller of a pod.
 pub fn controller(pod: &Pod) -> Controller<'_> {
-    let owner = Owner::direct(pod).without_generated_suffix(pod);
+    let owner = Owner::direct(pod).controller(pod);
     let name = match PipelineTask::of(pod) {
         Some(task) => Cow::Owned(task.name()),
         None => Cow::Borrowed(owner.name),
@@ -82,9 +85,14 @@ impl<'a> Owner<'a> {
         }
     }
 
-    /// Returns the controller that has generated this owner's name, or else the owner itself.
-    fn without_generated_suffix(self, pod: &'a Pod) -> Self {
-        let (stem, suffix) = self.name.rsplit_once('-').unwrap_or((self.name, ""));
+    /// Returns the controller that has generated this owner's name, or else the owner itself. A static pod is
+    /// its own controller.
+    fn controller(self, pod: &'a Pod) -> Self {
+        // The owner of a static pod is its Node.
+        if self.kind == "Node" {
+            return Self { name: &pod.name, kind: "Pod" };
+        }
+        let Some((stem, suffix)) = self.name.rsplit_once('-') else { return self };
         match self.kind {
             "ReplicaSet" => {
                 for (label, kind) in TEMPLATE_HASHES {
@@ -95,11 +103,9 @@ impl<'a> Owner<'a> {
                 self
             }
             "Job" if is_cron_time(suffix) => Self { name: stem, kind: "CronJob" },
-            "Pod" if suffix.len() == AIRFLOW_SUFFIX_LEN && pod.labels.get("dag_id").is_some() => {
+            "Pod" if suffix.len() == AIRFLOW_SUFFIX_LEN && pod.labels.get(AIRFLOW_DAG_LABEL).is_some() => {
                 Self { name: stem, kind: AIRFLOW_KIND }
             }
-            // The owner of a static pod is its Node.
-            "Node" => Self { name: &pod.name, kind: "Pod" },
             kind if RUN_KINDS.contains(&kind) && is_generated(suffix) => Self { name: stem, kind },
             _ => self,
         }
@@ -152,8 +158,8 @@ fn is_cron_time(suffix: &str) -> bool {
     suffix.parse::<u32>().is_ok_and(|minutes| CRON_MINUTES.contains(&minutes))
 }
 
-/// Returns whether a part of a name is a time, a hash or a random suffix. It must have a digit, because
-/// `pgsql` is a word.
+/// Returns whether a part of a name looks like a time, a hash or a random suffix. It must have a digit,
+/// because ordinary words such as `pgsql` also consist of the characters of random suffixes.
 pub fn is_generated(part: &str) -> bool {
     let is_hash = part.len() >= MIN_SUFFIX_LEN && part.chars().all(|letter| letter.is_ascii_hexdigit());
     (is_hash || may_be_random(part)) && part.contains(|letter: char| letter.is_ascii_digit())
@@ -164,10 +170,11 @@ pub fn may_be_random(part: &str) -> bool {
     part.len() >= MIN_SUFFIX_LEN && part.chars().all(|letter| RANDOM_CHARACTERS.contains(letter))
 }
 
-/// Returns the labels of a pod without those that tell its revision or run from the next one.
+/// Returns the labels of a pod in a form that is the same for each revision and run. The well-known labels
+/// that differ are dropped. Others that name the run keep their key, and get [`VARYING_VALUE`].
 pub(crate) fn lasting_labels(pod: &Pod) -> Labels {
     let direct = Owner::direct(pod);
-    let controller = direct.without_generated_suffix(pod);
+    let controller = direct.controller(pod);
     let run_suffix = run_suffix(direct, controller);
     let task = PipelineTask::of(pod);
 
@@ -179,7 +186,7 @@ pub(crate) fn lasting_labels(pod: &Pod) -> Labels {
 
         let names_run = task.as_ref().is_some_and(|task| task.is_run_label(key, value))
             || run_suffix.is_some_and(|suffix| value.contains(suffix) || is_uid_label(key))
-            || (controller.kind == AIRFLOW_KIND && key == "run_id");
+            || (controller.kind == AIRFLOW_KIND && key == AIRFLOW_RUN_LABEL);
         labels.push((key, if names_run { VARYING_VALUE } else { value }));
     }
     labels.into_iter().collect()

@@ -1,4 +1,6 @@
 //! Remembers when and why the log has missed connections.
+//!
+//! All times are in seconds. A *reading* is one pass of the agent over the kernel's counters of connections.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +49,10 @@ pub enum Loss {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LossRecord {
     pub(crate) loss: Loss,
-    /// The stored name in the record's [`Scope`].
+    /// A namespace or a host name, depending on `loss`. The stored format has one field for both, which
+    /// [`Self::scope`] decodes.
     subject: Option<String>,
+    /// When the loss ended.
     pub(crate) until: u64,
     /// For how many seconds the log has seen nothing at all.
     downtime: u64,
@@ -140,6 +144,7 @@ impl Coverage {
         let Some(position) = self.losses.iter().position(|record| record.loss == loss) else { return };
         let oldest = self.losses.remove(position);
         if let Some(next) = self.losses.iter_mut().find(|record| record.loss == loss) {
+            // The two records may name different namespaces or nodes, so the merged one covers all.
             next.subject = None;
             next.downtime = next.downtime.saturating_add(oldest.downtime);
         }
@@ -152,6 +157,8 @@ impl Coverage {
         self.last_reading = Some(now);
     }
 
+    /// Adds the time since the last reading as a loss. Without a reading, it begins when the log was
+    /// `written`.
     pub(crate) fn note_reboot(&mut self, written: u64, now: u64) {
         let downtime = now.saturating_sub(self.last_reading.unwrap_or(written));
         self.last_reading = Some(now);
@@ -210,8 +217,13 @@ impl Coverage {
 
     /// Returns for how many seconds the log has seen nothing since a time.
     pub(crate) fn downtime(&self, since: u64, now: u64) -> u64 {
-        let losses = self.losses(since, None, now).into_iter();
-        losses.map(|record| record.downtime.min(record.until - since)).fold(0, u64::saturating_add)
+        let mut total: u64 = 0;
+        for record in self.losses(since, None, now) {
+            // An outage may have begun before `since`.
+            let within_period = record.downtime.min(record.until.saturating_sub(since));
+            total = total.saturating_add(within_period);
+        }
+        total
     }
 
     /// Returns the time before which connections are forgotten. Reboots do not count towards [`RETENTION`],

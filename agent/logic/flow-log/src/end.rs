@@ -1,4 +1,7 @@
 //! The ends of flows: what had an address at the time of a connection.
+//!
+//! The *details* of an end are what only the evaluation of policies needs: the labels and named ports of a
+//! workload, and the address of a node. An answer includes them only if the query asks for them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,7 +22,7 @@ const END_BYTES: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum End {
-    /// Pods of Kubernetes, or containers of a node with a folder of policies.
+    /// Pods of Kubernetes, or containers of a node that reads policies from `--policy-dir`.
     Workload(Workload),
     /// Any other container.
     Container {
@@ -44,7 +47,7 @@ pub enum End {
         /// The name that the source has resolved to this address, if it is known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         domain: Option<String>,
-        /// Further such names. All names are in alphabetical order.
+        /// Further such names, which follow `domain` in alphabetical order. [`End::domains`] returns all.
         #[serde(default, skip_serializing_if = "is_default")]
         other_domains: Vec<String>,
         /// The node through which this source has reached a pod of another node. Policies see that node as
@@ -66,7 +69,7 @@ pub enum End {
         /// The address.
         address: IpAddr,
     },
-    /// The unknown ends of a remainder.
+    /// The unknown ends of connections that did not fit into the log, and are summed in one flow.
     Many,
 }
 
@@ -114,7 +117,8 @@ impl From<&Pod> for Workload {
 }
 
 impl Workload {
-    /// Returns whether this is a single container, which belongs to no service of Compose and no job of Nomad.
+    /// Returns whether this is a single container, which belongs to no service of Compose and no job of
+    /// Nomad.
     pub fn is_container(&self) -> bool {
         self.kind == CONTAINER_KIND
     }
@@ -250,7 +254,7 @@ pub(crate) struct EndPool {
 
 impl EndPool {
     /// Returns the pool's copy of an end. Adds the end if it is new.
-    pub(crate) fn share(&mut self, end: &Arc<End>) -> Arc<End> {
+    pub(crate) fn intern(&mut self, end: &Arc<End>) -> Arc<End> {
         if let Some(known) = self.ends.get(end) {
             return Arc::clone(known);
         }

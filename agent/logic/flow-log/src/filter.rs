@@ -42,9 +42,10 @@ fn may_be_in(end: &End, namespace: &str) -> bool {
     *end == End::Many || end.namespace() == Some(namespace)
 }
 
-/// Returns whether an end of the flow is a pod or container whose namespace is unknown.
+/// Returns whether an end of the flow is likely to be a pod or container whose namespace is unknown.
 pub(crate) fn lacks_namespace(key: &FlowKey) -> bool {
-    // An unnamed destination is usually an address that no pod had.
+    // An unnamed source has sent packets, so it existed. An unnamed destination does not count, because it is
+    // usually an address that no pod had.
     matches!(*key.source, End::Container { workload: None, .. } | End::Unnamed { .. })
         || matches!(*key.destination, End::Container { workload: None, .. })
 }
@@ -59,7 +60,8 @@ fn may_be(end: &End, text: &str) -> bool {
     is_called(end, text) || (matches!(end, End::Hosts { .. }) && is_address(text))
 }
 
-/// Returns whether `text` is a name or the address of the end, or a network with its address.
+/// Returns whether `text` is a name or the address of the end, or a network with its address. Any text
+/// matches [`End::Many`], which may include the wanted end.
 pub fn is_called(end: &End, text: &str) -> bool {
     match end {
         End::Workload(workload) => names_workload(text, workload),
@@ -71,10 +73,11 @@ pub fn is_called(end: &End, text: &str) -> bool {
         }
         End::Node { name, address } => {
             // The operator may copy `node NAME` from the output.
-            let host_name = text.trim_start_matches("node ");
+            let host_name = text.strip_prefix("node ").unwrap_or(text);
             host_name == name || address.is_some_and(|address| covers(text, address))
         }
         End::Outside { address, .. } => covers(text, *address) || end.domains().any(|name| name == text),
+        // A group without domain names can be named only as the output shows it.
         End::Hosts { .. } => end.domains().any(|name| name == text) || text == end.to_string(),
         End::Unnamed { address } => covers(text, *address),
         End::Many => true,

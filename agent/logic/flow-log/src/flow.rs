@@ -1,4 +1,7 @@
 //! Flows as the operator sees them.
+//!
+//! A *flow* is all connections with the same [`FlowKey`]. A *remainder* is a flow that sums the connections
+//! which did not fit into the log. Times are seconds since 1970.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,6 +17,9 @@ const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 const IPPROTO_ICMPV6: u8 = 58;
 const IPPROTO_SCTP: u8 = 132;
+
+/// What the operator sees as [`FlowKey::denied_by`] if the names of the policies are not known.
+const UNKNOWN_POLICIES: &str = "network policies";
 
 /// The protocol of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,6 +75,15 @@ impl fmt::Display for Protocol {
     }
 }
 
+/// Whether connections may pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// They pass, and the firewall's table counts them.
+    Allowed,
+    /// The table of the network policies counts and drops them.
+    Denied,
+}
+
 /// What all connections of a flow have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct FlowKey {
@@ -87,9 +102,16 @@ pub struct FlowKey {
 impl FlowKey {
     /// Returns a key without a protocol, a port and the name of a policy. If an end is [`End::Many`], it is
     /// that of a remainder.
-    pub fn between(source: Arc<End>, destination: Arc<End>, is_denied: bool) -> Self {
-        let denied_by = if is_denied { Some("network policies".to_owned()) } else { None };
+    pub fn between(source: Arc<End>, destination: Arc<End>, verdict: Verdict) -> Self {
+        let denied_by = match verdict {
+            Verdict::Allowed => None,
+            Verdict::Denied => Some(UNKNOWN_POLICIES.to_owned()),
+        };
         Self { source, destination, protocol: Protocol::Any, port: 0, denied_by }
+    }
+
+    pub(crate) const fn verdict(&self) -> Verdict {
+        if self.denied_by.is_some() { Verdict::Denied } else { Verdict::Allowed }
     }
 
     /// Returns whether the flow is the sum of connections that did not fit into the log.
@@ -122,7 +144,7 @@ pub struct Flow {
     pub first: u64,
     /// When a connection last began or was in use.
     pub last: u64,
-    /// The nodes that have counted the connections, or eight of them.
+    /// The nodes that have counted the connections, up to a limit. Further nodes are not named.
     pub nodes: BTreeSet<String>,
     /// Whether a UDP reply came after the kernel had forgotten its request. Network policies take it for a
     /// new connection.

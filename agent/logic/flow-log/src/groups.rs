@@ -1,5 +1,8 @@
 //! Finds the ends that can become one without changing what a policy must allow: outside hosts, and the runs
 //! of a job.
+//!
+//! A *group* is one flow for all outside hosts with the same domain names, gateway, other end and port. A
+//! *run* is a short-lived workload that differs from many others only in generated names and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +14,9 @@ use crate::flow::FlowKey;
 const MAX_NAMED_HOSTS: usize = 16;
 /// Limits the listed hosts without a name, per workload and port.
 const MAX_NAMELESS_HOSTS: usize = 64;
+/// The same limits for a workload whose part of the log is full.
+const MAX_NAMED_HOSTS_WHEN_FULL: usize = 1;
+const MAX_NAMELESS_HOSTS_WHEN_FULL: usize = 16;
 /// More ends than this with nearly the same name are taken for the runs of one job.
 const MAX_RUNS: usize = 64;
 /// A label or name with more values than this among these ends identifies a run.
@@ -18,8 +24,8 @@ const MAX_STABLE_VALUES: usize = 16;
 /// The kinds of workloads whose names are the same in each run.
 const STABLE_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Compose"];
 
-/// Returns the key with [`End::Hosts`] in place of its outside host. `None` if it has none, or has no other
-/// end.
+/// Returns the key with [`End::Hosts`] in place of its outside host. `None` if it has none, or if its other
+/// end is unknown.
 pub(crate) fn host_group(key: &FlowKey) -> Option<FlowKey> {
     if key.is_remainder() {
         return None;
@@ -51,11 +57,12 @@ pub(crate) fn max_hosts(group: &FlowKey) -> usize {
     if has_domain(group) { MAX_NAMED_HOSTS } else { MAX_NAMELESS_HOSTS }
 }
 
-/// Like [`max_hosts`], for a share that lacks room.
+/// Like [`max_hosts`], for a workload whose part of the log is full.
 pub(crate) fn max_hosts_when_full(group: &FlowKey) -> usize {
-    if has_domain(group) { 1 } else { MAX_NAMED_HOSTS }
+    if has_domain(group) { MAX_NAMED_HOSTS_WHEN_FULL } else { MAX_NAMELESS_HOSTS_WHEN_FULL }
 }
 
+/// Only destinations have domain names, because these come from the DNS queries of the source.
 fn has_domain(group: &FlowKey) -> bool {
     group.destination.domains().next().is_some()
 }
@@ -106,7 +113,10 @@ fn add_jobs(runs: &Runs<'_>, jobs: &mut BTreeMap<Arc<End>, Arc<End>>) {
             job.name = format!("{}-*", name_stem(run));
         }
         // No policy can be judged for a job that has lost all its labels.
-        job.is_partial |= job != *run && job.labels.iter().next().is_none();
+        let has_labels = job.labels.iter().next().is_some();
+        if job != *run && !has_labels {
+            job.is_partial = true;
+        }
         jobs.insert(Arc::clone(end), Arc::new(End::Workload(job)));
     }
 }

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{ClockShift, DAY, HOUR, MINUTE};
 
-/// Limits the buckets of a flow. Seven days need fewer, but the log of a node that is often switched off
-/// spans more days.
+/// Limits the buckets of a flow. Seven days need about 60 + 24 + 7. The log of a node that is often switched
+/// off spans more days, and then its oldest buckets are joined.
 const MAX_BUCKETS: usize = 99;
 
 /// When the connections of a flow began.
@@ -25,9 +25,17 @@ pub(crate) struct History {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "(u32, u32)", into = "(u32, u32)")]
 struct Bucket {
-    /// The time of the latest one. Buckets take most of the log's memory, so both numbers are short.
+    /// The time of the latest connection, in seconds since 1970. Buckets take most of the log's memory, so it
+    /// has 32 bits, which last until 2106.
     last: u32,
     connections: u32,
+}
+
+impl Bucket {
+    fn absorb(&mut self, other: Self) {
+        self.last = self.last.max(other.last);
+        self.connections = self.connections.saturating_add(other.connections);
+    }
 }
 
 impl History {
@@ -37,8 +45,9 @@ impl History {
 
     /// Adds connections that began at `time`. With 0 connections, it only notes that the flow was in use.
     pub(crate) fn add(&mut self, connections: u64, time: u64, now: u64) {
+        // The log's memory limit does not allow for a doubled capacity.
         self.buckets.reserve_exact(1);
-        self.buckets.push(Bucket { last: shorten(time), connections: shorten(connections) });
+        self.buckets.push(Bucket { last: saturating_u32(time), connections: saturating_u32(connections) });
         self.join_buckets(now);
     }
 
@@ -54,19 +63,19 @@ impl History {
     /// Joins the buckets that have come to lie in the same minute, hour or day.
     fn join_buckets(&mut self, now: u64) {
         self.buckets.sort_unstable();
+        // `dedup_by` removes the later bucket, so the earlier one takes its connections first.
         self.buckets.dedup_by(|later, earlier| {
             let length = bucket_length(now.abs_diff(later.last.into()));
             let is_joined = u64::from(later.last) / length == u64::from(earlier.last) / length;
             if is_joined {
-                earlier.last = later.last;
-                earlier.connections = earlier.connections.saturating_add(later.connections);
+                earlier.absorb(*later);
             }
             is_joined
         });
 
         while self.buckets.len() > MAX_BUCKETS {
             let oldest = self.buckets.remove(0);
-            self.buckets[0].connections = self.buckets[0].connections.saturating_add(oldest.connections);
+            self.buckets[0].absorb(oldest);
         }
     }
 
@@ -74,7 +83,7 @@ impl History {
         self.first = shift.apply(self.first);
         self.late_reply = self.late_reply.map(|time| shift.apply(time));
         for bucket in &mut self.buckets {
-            bucket.last = shorten(shift.apply(bucket.last.into()));
+            bucket.last = saturating_u32(shift.apply(bucket.last.into()));
         }
     }
 
@@ -88,6 +97,11 @@ impl History {
         self.buckets.last().map(|bucket| bucket.last.into())
     }
 
+    /// Returns the number of all connections that are not forgotten.
+    pub(crate) fn connections(&self) -> u64 {
+        self.buckets.iter().map(|bucket| u64::from(bucket.connections)).sum()
+    }
+
     /// Returns the number of connections since `time`. The bucket into which that time falls counts as a
     /// whole.
     pub(crate) fn connections_since(&self, time: u64) -> u64 {
@@ -96,7 +110,7 @@ impl History {
     }
 }
 
-fn shorten(number: u64) -> u32 {
+fn saturating_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 

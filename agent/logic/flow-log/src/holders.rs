@@ -79,6 +79,8 @@ pub struct HoldersAnswer {
     pub node_addresses: Vec<IpAddr>,
 }
 
+/// Returns the first of `holders` that had the address at `time_ms`. The oldest must come first: it wins
+/// where [`NOTICE_DELAY_MS`] lets its successor overlap with it.
 fn holder_at(holders: &[Holder], time_ms: u64) -> Naming {
     match holders.iter().find(|holder| holder.held_at(time_ms)) {
         Some(holder) => Naming::Known(Arc::clone(&holder.end)),
@@ -87,7 +89,7 @@ fn holder_at(holders: &[Holder], time_ms: u64) -> Naming {
 }
 
 impl HoldersAnswer {
-    /// Returns what stands for the answer of an agent that names no holders.
+    /// Returns an answer in which no address has a holder. It stands in for an agent that names no holders.
     pub fn nobody(addresses: &[IpAddr]) -> Self {
         Self { holders: addresses.iter().map(|&address| (address, Vec::new())).collect(), ..Self::default() }
     }
@@ -97,18 +99,27 @@ impl HoldersAnswer {
 mod tests {
     use super::*;
 
+    fn end(name: &str) -> Arc<End> {
+        Arc::new(End::Container { name: name.to_owned(), workload: None })
+    }
+
+    fn named(id: &str, name: &str) -> Occupant {
+        Occupant { id: id.to_owned(), end: end(name), is_provisional: false }
+    }
+
     #[test]
     fn late_name_and_slow_answer_confuse_no_holders() {
         let address = IpAddr::from([10, 32, 0, 2]);
-        let end = |name: &str| Arc::new(End::Container { name: name.to_owned(), workload: None });
-        let occupant =
-            |id: &str, name, is_provisional| Occupant { id: id.to_owned(), end: end(name), is_provisional };
-        let mut holders = Holders::default();
-        holders.update([(address, occupant("1", "1", true))].into(), 1000);
-        holders.update([(address, occupant("2", "heir", false))].into(), 1100);
-        assert_eq!(holders.name(address, 1050, 1200), Naming::Pending);
-        assert!(!holders.rename_former(address, occupant("1", "job", false)));
 
+        // The first holder leaves before its name is known.
+        let mut holders = Holders::default();
+        holders.update([(address, Occupant { is_provisional: true, ..named("1", "1") })].into(), 1000);
+        holders.update([(address, named("2", "heir"))].into(), 1100);
+        assert_eq!(holders.name(address, 1050, 1200), Naming::Pending);
+        let awaits_name = holders.rename_former(address, named("1", "job"));
+        assert!(!awaits_name);
+
+        // The answer takes 500 ms. Without the handover, the first holder would seem to stay until 1600.
         let mut remote = RemoteHolders::default();
         remote.note_handover(address, holders.last_departure_ms(address).unwrap(), 1110);
         remote.forget_outdated(2000);

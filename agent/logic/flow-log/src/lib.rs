@@ -10,8 +10,8 @@
 //!                                         FlowLog ── select ──▶ NodeFlows ── ReportBuilder ──▶ FlowReport
 //! ```
 //!
-//! The log's memory is bounded. Connections that do not fit are added to a *remainder*: a flow of which only
-//! one end is known. What the log has not seen at all is a [`Loss`], which a report names as a [`Gap`].
+//! The log's memory is bounded. Connections that do not fit are added to a *remainder*: a flow of which at
+//! most one end is known. What the log has not seen at all is a [`Loss`], which a report names as a [`Gap`].
 //!
 //! Times of flows are seconds since 1970. Times of sightings and holders are milliseconds, and their names
 //! end in `_ms`.
@@ -36,7 +36,7 @@ mod table;
 mod tests;
 mod totals;
 
-pub use baseline::{Baseline, Verdict};
+pub use baseline::Baseline;
 pub use clock::{ClockShift, Clocks, Uptime, period};
 pub use controller::{
     CONTAINER_NAME_LABEL, Controller, VARYING_VALUE, controller, is_generated, may_be_random,
@@ -44,7 +44,7 @@ pub use controller::{
 pub use coverage::{Loss, RETENTION};
 pub use end::{End, Workload};
 pub use filter::is_called;
-pub use flow::{Flow, FlowKey, Protocol};
+pub use flow::{Flow, FlowKey, Protocol, Verdict};
 pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
 pub use log::FlowLog;
 pub use open_connections::{OpenConnections, Origin};

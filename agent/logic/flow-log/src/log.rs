@@ -40,7 +40,7 @@ const LARGE_SHARE_FLOWS: usize = 32;
 /// sustained.
 const MAX_UNSUSTAINED_FLOWS: usize = 32;
 /// For how many seconds a flow counts as recent when a flood begins.
-const RECENT: u64 = 15 * 60;
+const RECENT_SECONDS: u64 = 15 * 60;
 /// For how many seconds a flood lasts after its last folded connection.
 const FLOOD_LIFETIME: u64 = 120;
 
@@ -69,7 +69,7 @@ struct Share {
     /// `None` if the share has never been flooded.
     flooded_until: Option<u64>,
     /// For how many further new flows the full share is not searched for groups.
-    skipped_searches: usize,
+    searches_to_skip: usize,
 }
 
 #[derive(Debug)]
@@ -93,17 +93,16 @@ impl ShareId {
         end
     }
 
-    fn kind(&self) -> Option<&str> {
+    fn workload_kind(&self) -> Option<&str> {
         Some(&self.end().workload()?.kind)
     }
 
     /// Returns the key of the share's remainder for connections with the same verdict as `key`.
     fn remainder(&self, key: &FlowKey) -> FlowKey {
         let many = Arc::new(End::Many);
-        let is_denied = key.denied_by.is_some();
         match self {
-            Self::From(end) => FlowKey::between(Arc::clone(end), many, is_denied),
-            Self::To(end) => FlowKey::between(many, Arc::clone(end), is_denied),
+            Self::From(end) => FlowKey::between(Arc::clone(end), many, key.verdict()),
+            Self::To(end) => FlowKey::between(many, Arc::clone(end), key.verdict()),
         }
     }
 }
@@ -145,10 +144,12 @@ impl Share {
 }
 
 impl LoggedFlow {
-    /// Returns whether a flood folds the flow.
+    /// Returns whether the flow is recent, and has had only a few short connections.
     fn looks_like_scan(&self, now: u64) -> bool {
-        let is_repeated = self.is_sustained || self.history.connections_since(0) >= MIN_REPEATS;
-        !is_repeated && !self.key.is_plain_remainder() && now <= self.history.first.saturating_add(RECENT)
+        let is_repeated = self.is_sustained || self.history.connections() >= MIN_REPEATS;
+        !is_repeated
+            && !self.key.is_plain_remainder()
+            && now <= self.history.first.saturating_add(RECENT_SECONDS)
     }
 }
 
@@ -165,7 +166,7 @@ impl FlowLog {
         }
     }
 
-    /// Loads a saved log. `None` if it is damaged.
+    /// Loads a saved log. `None` if it is damaged: a flow refers to an end that the file lacks.
     pub fn from_saved(saved: SavedLog, now: u64) -> Option<Self> {
         let coverage = saved.coverage.unwrap_or_else(|| Coverage::from_old_agent(saved.written));
         let mut log = Self { coverage, ..Self::new(saved.started) };
@@ -208,13 +209,15 @@ impl FlowLog {
         self.coverage.note_nodes(owners, now);
     }
 
-    /// Adds connections. Open ones count only if the log cannot have counted them before. An unknown source
-    /// with a known protocol and destination stands for outside hosts.
+    /// Adds connections. Open ones count only if the log cannot have counted them before. A late reply
+    /// only marks its flow.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
         if observation.kind == ObservationKind::LateReply {
             return self.note_late_reply(key, observation.time_ms / 1000, now);
         }
 
+        // Connections that did not fit keep their destination and port only if they come from outside the
+        // mesh.
         let is_from_outside_hosts =
             *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder();
         if is_from_outside_hosts {
@@ -243,9 +246,10 @@ impl FlowLog {
             self.join_full_share(id, now);
         }
 
-        // A folded key shows that connections did not fit before they reached the log.
+        // A key for many addresses shows that the kernel or the caller had no room to list them, as in a
+        // scan.
         if added.is_folded() || self.share_entry(id).is_over_limit() {
-            self.detect_flood(id, now);
+            self.fold_scan(id, now);
         }
         self.fold_excess(id, now);
     }
@@ -297,7 +301,7 @@ impl FlowLog {
         self.unlisted
     }
 
-    /// Returns the most memory that the log takes, in bytes.
+    /// Returns an upper estimate of the log's present memory, in bytes.
     pub const fn bytes(&self) -> usize {
         self.flow_bytes + self.ends.bytes()
     }
@@ -330,8 +334,8 @@ impl FlowLog {
 
     /// Returns a flow. If it is new, creates it with `first` as its beginning.
     fn flow_entry(&mut self, key: &FlowKey, first: u64) -> &mut LoggedFlow {
-        let source = self.ends.share(&key.source);
-        let destination = self.ends.share(&key.destination);
+        let source = self.ends.intern(&key.source);
+        let destination = self.ends.intern(&key.destination);
         let key = FlowKey { source, destination, ..key.clone() };
         let share = self.shares.entry(ShareId::of(&key)).or_default();
         if let Some(position) = share.position(&key) {
@@ -365,8 +369,8 @@ impl FlowLog {
         let mut ends = EndPool::default();
         let mut bytes = 0;
         for LoggedFlow { key, .. } in self.flows() {
-            ends.share(&key.source);
-            ends.share(&key.destination);
+            ends.intern(&key.source);
+            ends.intern(&key.destination);
             bytes += flow_bytes(key);
         }
         self.ends = ends;

@@ -30,7 +30,16 @@ pub enum Origin {
 pub struct OpenConnections {
     sums: BTreeMap<SightingKey, Observation>,
     /// A share is identified by the key of its remainder.
-    keys_per_share: BTreeMap<SightingKey, usize>,
+    shares: BTreeMap<SightingKey, ShareUsage>,
+}
+
+/// How many sums a share has.
+#[derive(Debug, Default)]
+struct ShareUsage {
+    /// Sums with both addresses.
+    keys: usize,
+    /// Sums of all further outside clients of one port.
+    public_ports: usize,
 }
 
 impl OpenConnections {
@@ -44,7 +53,7 @@ impl OpenConnections {
         sum.is_sustained |= is_sustained;
     }
 
-    /// Counts a new key for its share. Returns the key, or that of a remainder if there is no room.
+    /// Counts a new key for its share. Returns the key, or the most exact one for which there is room.
     fn admit(&mut self, key: SightingKey, origin: Origin) -> SightingKey {
         let unknown =
             SightingKey { source: None, destination: None, protocol: Protocol::Any, port: 0, ..key };
@@ -56,9 +65,9 @@ impl OpenConnections {
             Origin::Overlay => SightingKey { source: key.source, ..unknown },
             Origin::Outside => SightingKey { destination: key.destination, ..unknown },
         };
-        let keys = self.keys_per_share.entry(remainder).or_default();
-        *keys += 1;
-        if *keys <= MAX_OPEN_KEYS_PER_SHARE {
+        let share = self.shares.entry(remainder).or_default();
+        if share.keys < MAX_OPEN_KEYS_PER_SHARE {
+            share.keys += 1;
             return key;
         }
         if origin == Origin::Overlay {
@@ -68,11 +77,13 @@ impl OpenConnections {
         // The clients of a public server keep its port, unless they scan it.
         let all_clients = SightingKey { source: None, ..key };
         if self.sums.contains_key(&all_clients) {
-            // That sum needs no further key.
-            *keys -= 1;
             return all_clients;
         }
-        if *keys <= MAX_OPEN_KEYS_PER_SHARE + MAX_PUBLIC_PORTS { all_clients } else { remainder }
+        if share.public_ports < MAX_PUBLIC_PORTS {
+            share.public_ports += 1;
+            return all_clients;
+        }
+        remainder
     }
 
     /// Returns one sighting per key.

@@ -1,4 +1,7 @@
 //! The flows of all nodes as one report, which also names what is missing.
+//!
+//! A *remainder* is a flow that sums the connections which did not fit into a node's log. Times are seconds
+//! since 1970.
 
 mod builder;
 mod node_flows;
@@ -116,6 +119,12 @@ impl FlowReport {
 
     /// Returns a sentence for each reason why the report is incomplete. Nodes with the same reason share one.
     pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.gap_warnings();
+        warnings.extend(self.remainder_warning());
+        warnings
+    }
+
+    fn gap_warnings(&self) -> Vec<String> {
         let mut groups = BTreeMap::<_, Vec<&str>>::new();
         for Gap { node, kind, message } in &self.gaps {
             groups.entry((*kind, message)).or_default().extend(node.as_deref());
@@ -126,22 +135,25 @@ impl FlowReport {
             let node = if nodes.is_empty() { None } else { Some(abridged(&nodes, MAX_NAMED_NODES)) };
             warnings.push(Gap { node, kind, message: message.clone() }.to_string());
         }
+        warnings
+    }
 
+    fn remainder_warning(&self) -> Option<String> {
         let remainders = self.flows.iter().filter(|flow| flow.key.is_remainder());
         let unlisted = remainders.fold(0_u64, |sum, flow| sum.saturating_add(flow.connections));
-        if unlisted > 0 {
-            warnings.push(format!(
-                "{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)"
-            ));
+        if unlisted == 0 {
+            return None;
         }
-        warnings
+        Some(format!(
+            "{unlisted} connections did not fit into the log, and are summed in the flows with the end (many)"
+        ))
     }
 }
 
 /// Returns the workload of a container as an end. Returns any other end unchanged.
 fn workload_end(end: &Arc<End>, pool: &mut EndPool) -> Arc<End> {
     let End::Container { workload: Some(workload), .. } = end.as_ref() else { return Arc::clone(end) };
-    pool.share(&Arc::new(End::Workload(workload.as_ref().clone())))
+    pool.intern(&Arc::new(End::Workload(workload.as_ref().clone())))
 }
 
 /// Adds the connections of `other`, which has the same key.

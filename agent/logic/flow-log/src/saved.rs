@@ -1,4 +1,7 @@
 //! The log as it is written to the disk, and the conversion of its times between the clocks of two runs.
+//!
+//! The file has times of the wall clock. A running log uses the *steady* clock of [`Clocks`], which never
+//! steps.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +16,9 @@ const MAX_DOWNTIME: u64 = 365 * DAY;
 /// The log as it is written to the disk.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedLog {
+    /// When the log was created. Like all times here, it is in seconds since 1970.
     pub(crate) started: u64,
+    /// When the log was saved. A file without this time counts as very old.
     #[serde(default)]
     pub(crate) written: u64,
     pub(crate) flows: FlowTable<History>,

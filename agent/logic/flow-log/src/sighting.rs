@@ -1,4 +1,4 @@
-//! Defines *sightings*: connections between two addresses that the log has not seen yet.
+//! Defines *sightings*: connections between two addresses as the kernel reports them, without names.
 //!
 //! New connections come from the kernel's counters ([`Baseline`](crate::Baseline)). Connections that stay
 //! open come from connection tracking ([`OpenConnections`](crate::OpenConnections)), because they may be
@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weave_nftables::flow_counters::FlowCounter;
 
-use crate::flow::Protocol;
+use crate::flow::{Protocol, Verdict};
 
 /// From this many connections on, a key is no part of a scan. A scanner tries each port once, or twice.
 pub(crate) const MIN_REPEATS: u64 = 3;
@@ -27,6 +27,13 @@ pub struct SightingKey {
     pub port: u16,
     /// Whether a network policy has dropped the connections.
     pub is_denied: bool,
+}
+
+impl SightingKey {
+    /// Returns whether the connections were allowed or denied.
+    pub const fn verdict(&self) -> Verdict {
+        if self.is_denied { Verdict::Denied } else { Verdict::Allowed }
+    }
 }
 
 /// What the kernel has seen.

@@ -2,6 +2,10 @@
 //! than a flow.
 //!
 //! A row is written as an array of its fields, because their names would take most of the space.
+//!
+//! Version 0.2.0 must be able to read the table, but does not know [`End::Hosts`]. So the row of a flow for
+//! many addresses is written as a *plain remainder*: with [`End::Many`], and without protocol, port and
+//! policy. The true values are in a separate field, which that version ignores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +70,7 @@ impl FoldedRow {
         let source_hosts = take_hosts(&mut source);
         let destination_hosts = take_hosts(&mut destination);
 
-        *key = FlowKey::between(source, destination, denied_by.is_some());
+        *key = FlowKey::between(source, destination, key.verdict());
         Self { source: source_hosts, destination: destination_hosts, protocol, port, denied_by }
     }
 
@@ -100,10 +104,13 @@ struct EndList {
 impl EndList {
     /// Returns the position of an end. Appends the end if it is new.
     fn insert(&mut self, end: Arc<End>) -> usize {
-        *self.positions.entry(Arc::clone(&end)).or_insert_with(|| {
-            self.ends.push(end);
-            self.ends.len() - 1
-        })
+        if let Some(&position) = self.positions.get(&end) {
+            return position;
+        }
+        let position = self.ends.len();
+        self.positions.insert(Arc::clone(&end), position);
+        self.ends.push(end);
+        position
     }
 }
 

@@ -30,7 +30,11 @@ fn outside(number: u32) -> Arc<End> {
 }
 
 fn tcp(source: &Arc<End>, destination: &Arc<End>, port: u16) -> FlowKey {
-    FlowKey { protocol: Protocol::Tcp, port, ..FlowKey::between(source.clone(), destination.clone(), false) }
+    FlowKey {
+        protocol: Protocol::Tcp,
+        port,
+        ..FlowKey::between(source.clone(), destination.clone(), Verdict::Allowed)
+    }
 }
 
 fn add(log: &mut FlowLog, key: &FlowKey, connections: u64, now: u64) {
@@ -224,7 +228,7 @@ fn filters_select_by_name_network_port_and_verdict() {
     );
     add(&mut log, &tcp(&web, &outside(7), 443), 2, START);
     add(&mut log, &tcp(&cache, &web, 80), 3, START);
-    add(&mut log, &FlowKey::between(db, Arc::new(End::Many), false), 4, START);
+    add(&mut log, &FlowKey::between(db, Arc::new(End::Many), Verdict::Allowed), 4, START);
     let selected = |filter: &str| -> Vec<u64> {
         report(&[&log], &serde_json::from_str(filter).unwrap(), START)
             .flows
@@ -391,7 +395,7 @@ fn replicas_of_a_service_are_summed_by_workload() {
     let workload = Workload { namespace: "shop".to_owned(), name: "web".to_owned(), ..Workload::default() };
     let flow = |name: &str, time| {
         let source = End::Container { name: name.to_owned(), workload: Some(Box::new(workload.clone())) };
-        let key = FlowKey::between(Arc::new(source), Arc::new(End::Many), false);
+        let key = FlowKey::between(Arc::new(source), Arc::new(End::Many), Verdict::Allowed);
         Flow {
             key,
             connections: 2,

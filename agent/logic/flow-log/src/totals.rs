@@ -18,7 +18,7 @@ pub struct NamespaceTotals(BTreeMap<(String, String), NamespaceConnections>);
 impl NamespaceTotals {
     /// Counts new connections of a flow.
     pub fn add(&mut self, key: &FlowKey, connections: u64) {
-        let mut pair = (group(&key.source).to_owned(), group(&key.destination).to_owned());
+        let mut pair = (label(&key.source).to_owned(), label(&key.destination).to_owned());
         if self.0.len() >= MAX_PAIRS && !self.0.contains_key(&pair) {
             pair = (OTHERS.to_owned(), OTHERS.to_owned());
         }
@@ -41,8 +41,9 @@ impl NamespaceTotals {
     }
 }
 
-/// Returns the namespace of an end, or what stands for it. No namespace has parentheses in its name.
-fn group(end: &End) -> &str {
+/// Returns the metric's label for an end: the namespace of a workload, or else the kind of the end. No
+/// namespace has parentheses in its name.
+fn label(end: &End) -> &str {
     match end {
         End::Workload(workload) => &workload.namespace,
         End::Container { .. } => "(container)",

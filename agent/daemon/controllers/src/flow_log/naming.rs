@@ -266,7 +266,7 @@ impl Namer {
     /// Returns the flow of a sighting, without the name of a policy. `None` if it should wait for a name.
     fn flow_key(&self, network: &Network<'_>, pending: &Pending, may_wait: bool) -> Option<FlowKey> {
         let Pending { sighting, domains, .. } = pending;
-        let SightingKey { source, destination, protocol, port, is_denied } = sighting.key;
+        let SightingKey { source, destination, protocol, port, .. } = sighting.key;
         let end = |address| self.flow_end(network, address, sighting.observation.time_ms, may_wait);
 
         let mut destination_end = end(destination)?;
@@ -274,7 +274,11 @@ impl Namer {
             destination_end = Arc::new(End::outside(address, domains.iter().map(ToString::to_string)));
         }
         let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
-        Some(FlowKey { protocol, port, ..FlowKey::between(source_end, destination_end, is_denied) })
+        Some(FlowKey {
+            protocol,
+            port,
+            ..FlowKey::between(source_end, destination_end, sighting.key.verdict())
+        })
     }
 
     /// Returns one end of a flow. `None` if it should wait for a name.

@@ -32,7 +32,8 @@ pub struct Holders {
     present: BTreeMap<IpAddr, Tenancy>,
     /// The oldest first.
     former: Vec<FormerTenancy>,
-    /// False until the first update.
+    /// False until the first update. All names are pending until then, and the occupants in that update have
+    /// had their addresses for an unknown time.
     is_started: bool,
 }
 
@@ -115,7 +116,8 @@ impl Holders {
     }
 
     /// Gives a former holder its proper name, if it had left before that was known. Returns whether it still
-    /// waits for one.
+    /// waits for one. A holder that has been forgotten does not.
+    #[must_use]
     pub fn rename_former(&mut self, address: IpAddr, occupant: Occupant) -> bool {
         let found = self
             .former
@@ -140,7 +142,8 @@ impl Holders {
         Some(last.until_ms)
     }
 
-    /// Returns the holders of an address, the oldest first. `None` while the name of one is pending.
+    /// Returns the holders of an address, the oldest first. `None` while the name of one is pending, and
+    /// before the first update.
     fn holders_of(&self, address: IpAddr, now_ms: u64) -> Option<Vec<Holder>> {
         if !self.is_started {
             return None;

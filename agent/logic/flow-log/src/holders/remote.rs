@@ -1,4 +1,8 @@
 //! Caches what other nodes have answered about the holders of their addresses.
+//!
+//! A *holder* is the pod, container or node that has an address. In a *handover*, the address's node reports
+//! that a holder has left, and this node reads its counters. That reading separates the holder's connections
+//! from those of its successor more exactly than a comparison of the two nodes' clocks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,10 +14,10 @@ use crate::end::EndPool;
 const MAX_REMOTE_BYTES: usize = 1 << 20;
 /// The memory of one address or holder in [`RemoteHolders`], without its end.
 const ENTRY_BYTES: usize = 64;
-/// Limits the handovers that a node remembers.
+/// Limits the handovers that a node remembers. Further departures are dated by comparing the clocks.
 const MAX_HANDOVERS: usize = 4096;
 
-/// What other nodes have answered about their addresses. All times are those of this node's clock.
+/// What other nodes have answered about their addresses. Their times are converted to this node's clock.
 #[derive(Debug, Default)]
 pub struct RemoteHolders {
     answers: BTreeMap<IpAddr, RemoteAnswer>,
@@ -21,9 +25,16 @@ pub struct RemoteHolders {
     /// The number of addresses and holders in `answers`, including those that were replaced since the last
     /// cleanup.
     entries: usize,
-    /// When this node has read the last connections of a holder, by its address and the `until_ms` of its own
-    /// node.
-    handovers: BTreeMap<(IpAddr, u64), u64>,
+    /// When this node has read the last connections of each holder that has left.
+    handovers: BTreeMap<Departure, u64>,
+}
+
+/// Identifies a holder that has left.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Departure {
+    address: IpAddr,
+    /// On the clock of the address's node.
+    until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -55,7 +66,7 @@ impl RemoteHolders {
         for address in asked {
             let Some(mut holders) = answer.holders.remove(address) else { continue };
             for holder in &mut holders {
-                holder.end = self.ends.share(&holder.end);
+                holder.end = self.ends.intern(&holder.end);
                 holder.since_ms = holder.since_ms.map(|since_ms| clocks.to_local(since_ms));
                 holder.until_ms =
                     holder.until_ms.map(|until_ms| self.departure_ms(*address, until_ms, clocks));
@@ -71,7 +82,7 @@ impl RemoteHolders {
 
     /// Returns when a holder has left, on this node's clock.
     fn departure_ms(&self, address: IpAddr, until_ms: u64, clocks: AnswerClocks) -> u64 {
-        match self.handovers.get(&(address, until_ms)) {
+        match self.handovers.get(&Departure { address, until_ms }) {
             // A converted time is late by the delay of the answer, so the next holder may have connected
             // before it.
             Some(&read_ms) => read_ms,
@@ -80,11 +91,11 @@ impl RemoteHolders {
     }
 
     /// Notes a *handover*: all connections after `read_ms` belong to the successors of the holder that has
-    /// left at `until_ms`.
+    /// left at `until_ms`, on the clock of its own node. The cached answer for the address is forgotten.
     pub fn note_handover(&mut self, address: IpAddr, until_ms: u64, read_ms: u64) {
         self.answers.remove(&address);
         if self.handovers.len() < MAX_HANDOVERS {
-            self.handovers.entry((address, until_ms)).or_insert(read_ms);
+            self.handovers.entry(Departure { address, until_ms }).or_insert(read_ms);
         }
     }
 
@@ -109,12 +120,15 @@ impl RemoteHolders {
             self.answers.clear();
         }
         self.answers.retain(|_, answer| now_ms <= answer.valid_until_ms);
+        self.recompute_memory();
+    }
 
-        // Count the memory of the remaining answers again.
+    /// Counts the entries again, and forgets the ends that no answer has any more.
+    fn recompute_memory(&mut self) {
         self.ends = EndPool::default();
         self.entries = self.answers.len();
         for holder in self.answers.values().flat_map(|answer| &answer.holders) {
-            self.ends.share(&holder.end);
+            self.ends.intern(&holder.end);
             self.entries += 1;
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! To *join* flows is to sum them in a group that keeps their protocol and port. To *fold* a flow loses these
 //! too, so it is the last resort.
+//!
+//! A *share* is the flows of one end, and its *remainder* is the flow that sums its folded ones: see the
+//! [parent module](super). [`crate::groups`] finds the groups, and the *runs* of a job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,11 +36,12 @@ impl FlowLog {
         }
     }
 
-    /// Joins the runs and the hosts of a share that exceeds its limit.
+    /// Joins the runs and the hosts of a share that exceeds its limit. If it stays too large, the next
+    /// [`SKIPPED_SEARCHES`] calls do nothing.
     pub(super) fn join_full_share(&mut self, id: &ShareId, now: u64) {
         let share = self.share_entry(id);
-        if share.skipped_searches > 0 {
-            share.skipped_searches -= 1;
+        if share.searches_to_skip > 0 {
+            share.searches_to_skip -= 1;
             return;
         }
 
@@ -46,7 +50,7 @@ impl FlowLog {
         self.join_large_groups(id, now);
         let share = self.share_entry(id);
         if share.is_over_limit() {
-            share.skipped_searches = SKIPPED_SEARCHES;
+            share.searches_to_skip = SKIPPED_SEARCHES;
         }
     }
 
@@ -104,10 +108,13 @@ impl FlowLog {
     }
 
     /// Begins a flood if the share has many flows that look like a scan and form no group, and folds these.
-    pub(super) fn detect_flood(&mut self, id: &ShareId, now: u64) {
-        if self.share_entry(id).has_scan(now) {
-            self.join_large_groups(id, now);
+    pub(super) fn fold_scan(&mut self, id: &ShareId, now: u64) {
+        if !self.share_entry(id).has_scan(now) {
+            return;
         }
+
+        // The many clients of a public server look like a scan, too, until they are joined.
+        self.join_large_groups(id, now);
         let share = self.share_entry(id);
         if !share.has_scan(now) {
             return;
@@ -132,7 +139,7 @@ impl FlowLog {
     /// Adds a removed flow to a remainder of the share `into`.
     fn fold(&mut self, flow: LoggedFlow, into: &ShareId, now: u64) {
         if !flow.key.is_remainder() {
-            self.unlisted += flow.history.connections_since(0);
+            self.unlisted += flow.history.connections();
         }
         let remainder = into.remainder(&flow.key);
         self.merge_into(flow, &remainder, now);
@@ -143,6 +150,7 @@ impl FlowLog {
         if self.bytes() <= MAX_BYTES {
             return;
         }
+        // The running total still includes the flows that were joined or folded.
         self.recompute_bytes();
 
         // Joining keeps more details than folding, so it comes first.
@@ -168,7 +176,8 @@ impl FlowLog {
         }
     }
 
-    /// Joins the runs and the outside hosts in the shares of a namespace.
+    /// Joins the runs and the outside hosts in the shares of a namespace. `None` selects the shares whose
+    /// ends have no namespace, such as nodes.
     fn join_namespace(&mut self, namespace: Option<&str>, now: u64) {
         let shares = self.shares.iter().filter(|(id, _)| id.end().namespace() == namespace);
         let flows = shares.flat_map(|(_, share)| &share.flows);
@@ -195,8 +204,8 @@ impl FlowLog {
             return Some(largest.clone());
         }
 
-        let kind = key_with_largest_sum(candidates.clone().map(|(id, _)| (id.kind(), 1)))?;
-        let of_kind = candidates.filter(|(id, _)| id.kind() == kind);
+        let kind = key_with_largest_sum(candidates.clone().map(|(id, _)| (id.workload_kind(), 1)))?;
+        let of_kind = candidates.filter(|(id, _)| id.workload_kind() == kind);
         let (stalest, _) = of_kind.min_by_key(|(_, share)| share.last_use())?;
         Some(stalest.clone())
     }
@@ -212,14 +221,16 @@ impl FlowLog {
         if self.share_entry(id).flows.len() > LARGE_SHARE_FLOWS {
             return self.fold_stalest(id, now);
         }
-        let nobody = ShareId::To(Arc::new(End::Many));
-        for flow in self.shares.remove(id).unwrap_or_default().flows {
-            self.fold(flow, &nobody, now);
+        let Some(share) = self.shares.remove(id) else { return };
+        let unknown_ends = ShareId::To(Arc::new(End::Many));
+        for flow in share.flows {
+            self.fold(flow, &unknown_ends, now);
         }
     }
 }
 
-/// Adds up the numbers of each key, and returns the key with the largest sum. In a tie, the last in order wins.
+/// Adds up the numbers of each key, and returns the key with the largest sum. In a tie, the last in order
+/// wins.
 fn key_with_largest_sum<K: Ord>(numbers: impl Iterator<Item = (K, usize)>) -> Option<K> {
     let mut sums = BTreeMap::<K, usize>::new();
     for (key, number) in numbers {

@@ -30,7 +30,8 @@ impl FlowLog {
         for (LoggedFlow { key, history, .. }, last) in self.flows_since(since) {
             let Some(key) = shown_key(key, filter, &groups) else { continue };
             if history.late_reply.is_some_and(|time| time >= since) {
-                late_replies.insert(flows.len());
+                let position = flows.len();
+                late_replies.insert(position);
             }
             let sum = Sum { connections: history.connections_since(since), first: history.first, last };
             flows.push((key, sum));
@@ -68,8 +69,10 @@ impl FlowLog {
         })
     }
 
-    /// Returns the groups that also stand for the hosts which came after the group was joined. A filter by
-    /// address needs the single hosts instead.
+    /// Returns the keys of the flows that stand for many addresses.
+    ///
+    /// Hosts that appear after their group was formed get flows of their own. The answer lists them under the
+    /// group's key. A filter by address needs the single hosts, so the set is empty then.
     fn shown_groups(&self, filter: &FlowFilter, since: u64) -> BTreeSet<&FlowKey> {
         if filter.from.as_deref().is_some_and(is_address) || filter.to.as_deref().is_some_and(is_address) {
             return BTreeSet::new();

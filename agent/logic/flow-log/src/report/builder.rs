@@ -15,8 +15,8 @@ use crate::flow::{Flow, FlowKey};
 const FLOW_BYTES: usize = 800;
 
 const PENDING_MESSAGE: &str = "recent connections still wait for the name of an end, for up to a minute";
-const OLD_AGENT_MESSAGE: &str = "version 0.2.0 does not note what it misses, and knows the namespaces of containers only with \
-                                 --policy-dir: update the agent";
+const OLD_AGENT_MESSAGE: &str = "version 0.2.0 does not note what it misses, and knows the namespaces of \
+                                 containers only with --policy-dir: update the agent";
 
 /// Collects the answers of nodes, in bounded memory.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct ReportBuilder {
     ends: EndPool,
     flow_bytes: usize,
     max_bytes: usize,
-    /// Number of the nodes' flows for which there was no room.
+    /// Number of the nodes' flows for which there was no room. A flow counts once per node that has it.
     left_out: usize,
     /// For each kind of loss, the affected nodes and the seconds since their last such loss.
     losses: BTreeMap<Loss, BTreeMap<String, u64>>,
@@ -136,8 +136,8 @@ impl ReportBuilder {
         }
 
         self.flow_bytes += FLOW_BYTES + key.denied_by.as_ref().map_or(0, String::len);
-        let source = self.ends.share(&key.source);
-        let destination = self.ends.share(&key.destination);
+        let source = self.ends.intern(&key.source);
+        let destination = self.ends.intern(&key.destination);
         self.flows.insert(
             FlowKey { source, destination, ..key },
             MergedFlow { sum, nodes: vec![node.to_owned()], has_late_replies },
@@ -152,8 +152,9 @@ impl ReportBuilder {
     pub fn finish(self) -> FlowReport {
         let mut report = self.report;
         for (loss, nodes) in self.losses {
-            // All nodes get the same message, so that they share one warning.
-            let (kind, message) = describe(loss, nodes.values().copied().min().unwrap_or(0));
+            // All nodes get the message of the latest loss, so that they share one warning.
+            let Some(&least_age) = nodes.values().min() else { continue };
+            let (kind, message) = describe(loss, least_age);
             for node in nodes.into_keys() {
                 report.gaps.push(Gap { node: Some(node), kind, message: message.clone() });
             }

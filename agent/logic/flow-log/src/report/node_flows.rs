@@ -14,7 +14,8 @@ const MAX_ANSWER_AGE: u64 = 10;
 /// The answer of one node to a query for flows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFlows {
-    /// The time to which its log reaches back, plus the time in which it has seen nothing.
+    /// The start of the node's log, moved forward by the length of its outages. The period since then is as
+    /// long as the node has really counted.
     pub(crate) started: u64,
     pub(crate) flows: FlowTable<Sum>,
     /// The positions of the flows with [`crate::Flow::has_late_replies`].
@@ -29,7 +30,8 @@ pub struct NodeFlows {
 }
 
 impl NodeFlows {
-    /// Moves all times to the clock that shows `now`.
+    /// Moves all times to the clock that shows `now`. They stay unchanged if the answer names no clock, or if
+    /// its delay can explain the difference.
     #[must_use]
     pub fn on_clock(mut self, now: u64) -> Self {
         let Some(then) = self.now else { return self };
@@ -66,6 +68,7 @@ impl Sum {
     }
 }
 
+// The derived `Deserialize` reads a struct from an array, too.
 impl Serialize for Sum {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.connections, self.first, self.last).serialize(serializer)

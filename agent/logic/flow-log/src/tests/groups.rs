@@ -30,7 +30,7 @@ proptest! {
                 tcp(&many, &web, 8080),
                 tcp(&web, &named(number, &["store.test", "cdn.test"]), 443),
                 tcp(&web, &outside(number), 25),
-                FlowKey::between(web.clone(), many.clone(), false),
+                FlowKey::between(web.clone(), many.clone(), Verdict::Allowed),
             ];
             now += pause;
             add(&mut log, &keys[kind], 1, now);
