@@ -65,7 +65,7 @@ pub(crate) enum Unusable {
 impl Unusable {
     /// Returns the reason and what helps. `names` has the ports that the advice names.
     pub(crate) fn explain(&self, names: &Names) -> String {
-        String::from(match self {
+        let text = match self {
             Self::UnsupportedHere => "disabled on this node, or not supported by its kernel",
             Self::UnsupportedByPeer => "disabled on the peer, or not supported by its kernel",
             Self::Unencrypted => "not encrypted, but encryption is required with this peer",
@@ -73,6 +73,7 @@ impl Unusable {
             Self::NoRelay => "no encrypted path to the relay",
             Self::NotReported => "not ready yet: no session with the peer",
             Self::Down(reason) => reason,
-        })
+        };
+        text.to_owned()
     }
 }

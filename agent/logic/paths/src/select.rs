@@ -63,7 +63,7 @@ use weave_proto::{Names, PeerName};
 use self::budget::Budget;
 use self::early::EarlyPeers;
 use self::peer::{PathId, PeerState, SurveyState, TransportState};
-use self::relays::Relays;
+use self::relays::{RelayUse, Relays};
 use self::survey::Survey;
 use self::timers::Timers;
 use self::traffic::TrafficSign;
@@ -128,7 +128,9 @@ impl Overlay {
         for mut stored in config.saved_paths {
             stored.path = stored.path.filter(|&path| is_supported(path, config.own_features));
             let state = PeerState::restored(stored);
-            relays.move_user(stored.peer, None, state.selected_relay());
+            if let Some(relay) = state.selected_relay() {
+                relays.add_user(RelayUse { relay, user: stored.peer });
+            }
             peers.insert(stored.peer, Box::new(state));
             saved.insert(stored.peer, stored);
         }
@@ -200,8 +202,10 @@ impl Overlay {
         let Some(path) = peer.paths.get_mut(&id) else { return };
 
         // The nonce belongs to a small probe, or to one that tests the path MTU.
-        let small_probe = path.health.take_probe(reply.nonce);
-        let sent = small_probe.or_else(|| path.pmtu.on_reply(reply.nonce, reply.packet_len, usage, now));
+        let sent = match path.health.take_probe(reply.nonce) {
+            Some(sent) => Some(sent),
+            None => path.pmtu.on_reply(reply.nonce, reply.packet_len, usage, now),
+        };
         let Some(sent) = sent else { return };
 
         path.health.on_reply(sent, now);
@@ -216,13 +220,17 @@ impl Overlay {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         let Some(path) = state.paths.get_mut(&PathId::Direct(method)) else { return };
         path.health.on_contact(now);
+        // A contact proves only the direction from the peer. That is not enough while packets need the path.
         if !state.traffic.has_any(now) {
             path.health.count_contact_as_reply(now);
         }
         self.update_peer(peer, now);
     }
 
-    /// Handles the last message of a peer whose agent stops. Only `fastdp` works without the agent.
+    /// Handles the last message of a peer whose agent stops.
+    ///
+    /// A selected `fastdp` stays, because it works without the agent. Otherwise all paths count as down at
+    /// once: no probe will get a reply, and `fastdp` becomes the last resort only if no path is alive.
     pub fn handle_agent_stopping(&mut self, peer: PeerName, now: Instant) {
         if let Some(state) = self.peers.get_mut(&peer)
             && state.selected.is_some_and(|selected| selected.id.is_encrypted())
@@ -267,6 +275,7 @@ impl Overlay {
         let awaits_session = state.is_on_demand && !state.paths.contains_key(&PathId::SLEEVE);
         if has_begun || awaits_session {
             self.update_peer(peer, now);
+            // A relay is probed more often while it carries traffic.
             if let Some(relay) = self.peers.get(&peer).and_then(|state| state.selected_relay()) {
                 self.update_peer(relay, now);
             }
@@ -299,7 +308,7 @@ impl Overlay {
 
     /// Returns when to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        match (self.timers.next(), self.survey.due()) {
+        match (self.timers.next_wake(), self.survey.due()) {
             (Some(probe), Some(turn)) => Some(probe.min(turn)),
             (probe, turn) => probe.or(turn),
         }

@@ -1,7 +1,8 @@
 //! What the overlay knows of peers, and the forwarding table that it builds from that.
 //!
 //! A *VTEP* is a node's end of the VXLAN tunnels. The *FDB* is the kernel's table that maps a VTEP's MAC
-//! address to its underlay address.
+//! address to its underlay address. A *link* is a control connection between two peers. A mesh is *large* if
+//! it has too many peers for a link between each pair.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -99,10 +100,10 @@ pub struct ForwardingTable {
     pub relay_routes: Vec<RelayRoute>,
     /// Peers with which there should be a QUIC connection for packets.
     pub quic_requests: Vec<QuicRequest>,
-    /// Peers that `fastdp` does not reach, because a NAT or a network without UDP is in between. Their idle
+    /// Peers that `fastdp` does not reach, across a NAT, the internet or a network without UDP. Their idle
     /// paths are rarely probed.
     pub remote_peers: BTreeSet<PeerName>,
-    /// Whether the mesh is large.
+    /// Whether the mesh is large, which shows in [`PeerInfo::is_sparse`] of any peer.
     pub is_large: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Limits the probes that a node sends to all its peers together.
+//! Limits the probes that a node sends to all its peers together, and its log lines about path changes.
 //!
 //! A [`ProbeRate`] says how often one path is probed, and which [`ProbeBudget`] pays for that.
 //!
@@ -16,7 +16,7 @@ use super::schedule::{
 };
 use super::traffic::Traffic;
 
-/// The number of probed paths per [`ProbeBudget`].
+/// The number of probed paths per [`ProbeBudget`], indexed by its discriminant.
 pub(crate) type PathCounts = [u32; ProbeBudget::ALL.len()];
 
 #[derive(Debug)]
@@ -83,10 +83,12 @@ impl Budget {
     /// Pays for a probe of `len` bytes that tests the path MTU. If the budget is used up, the error says when
     /// to try again.
     pub(crate) fn take_size_probe(&mut self, len: u32, now: Instant) -> Result<(), Instant> {
-        self.size_probe_bytes.take(len.min(SIZE_PROBE_LIMIT.burst), now).map_err(|wait| retry_at(wait, now))
+        // The bucket never holds more than its burst, so a higher cost could never be paid.
+        let cost = len.min(SIZE_PROBE_LIMIT.burst);
+        self.size_probe_bytes.take(cost, now).map_err(|wait| retry_at(wait, now))
     }
 
-    /// Returns whether another line may be logged.
+    /// Pays for a log line about a path change. Returns false if there have been too many.
     pub(crate) fn take_log_line(&mut self, now: Instant) -> bool {
         self.log_lines.take(1, now).is_ok()
     }

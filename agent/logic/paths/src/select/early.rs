@@ -10,8 +10,9 @@ use weave_proto::PeerName;
 use super::peer::{PeerState, TransportState};
 use crate::Transport;
 
-/// Above this number of unknown peers, those without a usable transport are forgotten.
-const MAX_EARLY_PEERS: usize = 256;
+/// Above this number of unknown peers, those without a usable transport are forgotten. The others stay,
+/// because the data plane does not report their transports again.
+const PRUNE_THRESHOLD: usize = 256;
 
 /// The fields of a [`PeerState`] that can be reported before the mesh knows the peer.
 #[derive(Debug, Default)]
@@ -38,9 +39,10 @@ impl EarlyState {
 pub(super) struct EarlyPeers(BTreeMap<PeerName, EarlyState>);
 
 impl EarlyPeers {
-    /// Returns the state of a peer, which is added if it is missing.
+    /// Returns the state of a peer, which is added if it is missing. Prunes all peers first, if there are
+    /// more than [`PRUNE_THRESHOLD`].
     pub(super) fn get_or_insert(&mut self, name: PeerName) -> &mut EarlyState {
-        if self.0.len() > MAX_EARLY_PEERS {
+        if self.0.len() > PRUNE_THRESHOLD {
             self.0.retain(|_, early| early.has_usable_transport());
         }
         self.0.entry(name).or_default()

@@ -46,8 +46,9 @@ impl Overlay {
 }
 
 fn is_required_by_peer(state: &PeerState) -> bool {
-    // An encrypting peer announces SPARSE only if it trusts no subnet. That overrides its terms, which arrive
-    // only over a link, and so may be from an earlier configuration.
+    // SPARSE says that the peer needs no link with every other one. A peer that encrypts announces it only if
+    // it has no trusted networks, so it exempts no node. Its terms arrive only over a link, and may be from
+    // an earlier configuration.
     if state.info.features.has(Features::ENCRYPT.with(Features::SPARSE)) {
         return true;
     }

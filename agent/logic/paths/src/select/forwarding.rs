@@ -51,6 +51,7 @@ impl Overlay {
             ..ForwardingTable::default()
         };
         for (&peer, state) in &self.peers {
+            // An unreachable peer gets no route. `Self::report` shows the reason to the operator.
             if let Ok(route) = self.route_to(peer, state) {
                 table.routes.push(route);
             }
@@ -138,6 +139,7 @@ impl Overlay {
         state.info.relays.iter().find_map(|&hop| Some(Path::relay(self.relays.method(hop)?, hop)))
     }
 
+    /// Returns what the selection for one peer needs to know about this node and the relays.
     pub(super) fn context(&self, state: &PeerState) -> SelectionContext<'_> {
         SelectionContext {
             names: self.names,

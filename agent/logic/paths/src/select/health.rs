@@ -71,7 +71,7 @@ pub(crate) struct Health {
     state: Liveness,
     /// The smoothed round-trip time.
     pub(super) round_trip: Option<Duration>,
-    /// Twice the usual reply time, and at least [`REPLY_TIMEOUT`].
+    /// Twice the smoothed or the last round-trip time, whichever is longer, and at least [`REPLY_TIMEOUT`].
     pub(super) reply_timeout: Duration,
 }
 
@@ -105,7 +105,8 @@ impl Health {
         self.last_contact = Some(now);
     }
 
-    /// Lets such a contact take the place of a reply, if the path works. That is enough for an idle path.
+    /// Lets a packet of the peer take the place of a reply, if the path works. That is enough for an idle
+    /// path.
     pub(crate) fn count_contact_as_reply(&mut self, now: Instant) {
         if self.is_alive() && !self.has_unanswered() {
             self.last_reply = Some(now);
@@ -134,7 +135,8 @@ impl Health {
         }
     }
 
-    /// Marks the path as down if it has been silent for long enough, and has lost enough probes.
+    /// Marks the path as down if it has been silent for long enough, and has lost enough probes. Forgets the
+    /// round-trip time of a path that is down.
     pub(crate) fn update_state(&mut self, now: Instant) {
         let is_silent = now >= self.last_reply_or_start() + DOWN_AFTER;
         if is_silent && self.overdue_since(self.usable_since, now) >= MIN_LOST_PROBES {
@@ -179,7 +181,8 @@ impl Health {
         self.unanswered.values().filter(|at| self.suspect_at(**at, max_reply_wait) <= now).count()
     }
 
-    /// Returns when an unanswered probe makes the path suspect.
+    /// Returns when an unanswered probe makes the path suspect. A late reply to an older probe starts the
+    /// wait again.
     fn suspect_at(&self, sent: Instant, max_reply_wait: Duration) -> Instant {
         self.last_reply.map_or(sent, |reply| reply.max(sent)) + self.reply_timeout.min(max_reply_wait)
     }
@@ -231,7 +234,7 @@ impl Health {
     fn next_regular_probe(&self, last: SentProbe, rate: ProbeRate, interval: Duration) -> Instant {
         let later_contact = self.last_contact.filter(|&contact| contact > last.at);
 
-        // The peer's packets keep the routers open as well, so only one end needs to send keep-alives.
+        // The peer's packets keep the NAT mappings open as well, so only one end needs to send keep-alives.
         if rate == ProbeRate::KeepAlive
             && let Some(contact) = later_contact
         {

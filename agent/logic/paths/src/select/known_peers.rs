@@ -9,6 +9,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 
 use super::Overlay;
+use super::relays::RelayUse;
 use crate::PeerInfo;
 
 impl Overlay {
@@ -19,7 +20,7 @@ impl Overlay {
         self.handle_changed_peers(changes, now);
     }
 
-    /// Handles the peers that may have changed. Those without information are forgotten.
+    /// Handles the peers that may have changed. `None` removes a peer that has left the mesh.
     pub fn handle_changed_peers(&mut self, peers: BTreeMap<PeerName, Option<PeerInfo>>, now: Instant) {
         let mut updated = Vec::new();
         let mut possible_relays: BTreeSet<PeerName> = BTreeSet::new();
@@ -55,7 +56,9 @@ impl Overlay {
     /// Stores what the mesh knows of a peer, without selecting its path.
     fn set_peer_info(&mut self, name: PeerName, info: PeerInfo) {
         let state = self.peers.entry(name).or_default();
-        self.relays.replace_candidates(&state.info, &info);
+        self.relays.add_candidates(&info);
+        self.relays.remove_candidates(&state.info);
+
         // The table has routes through relays to distant peers only if some peer is remote: see
         // `path_along_links`.
         let is_rerouted = state.info.is_distant != info.is_distant || state.info.relays != info.relays;
@@ -75,10 +78,12 @@ impl Overlay {
     fn remove_peer(&mut self, name: PeerName) {
         let Some(state) = self.peers.remove(&name) else { return };
         self.budget.remove_paths(state.probed_paths);
-        self.relays.replace_candidates(&state.info, &PeerInfo::default());
-        self.relays.move_user(name, state.selected_relay(), None);
+        self.relays.remove_candidates(&state.info);
+        if let Some(relay) = state.selected_relay() {
+            self.relays.remove_user(RelayUse { relay, user: name });
+        }
         self.relays.set_method(name, None);
-        self.timers.set(name, None);
+        self.timers.remove(name);
         self.survey.remove(name, state.survey);
         self.remote_peers.remove(&name);
         self.needed_links.remove(&name);

@@ -1,7 +1,8 @@
 //! Decides whether a peer needs a session, a link and a QUIC connection, given the state of its paths.
 //!
 //! Each of them costs a handshake and keep-alives. So a large mesh has them only where packets depend on
-//! them. A *distant* peer is one in such a mesh that has no link with this node.
+//! them. A *distant* peer is one in such a mesh that has no link with this node. A
+//! [remote](super::remote) one is across a NAT or the internet.
 
 use std::time::Instant;
 
@@ -15,10 +16,11 @@ impl PeerState {
     pub(super) fn has_session_on_demand(&self, context: &SelectionContext<'_>) -> bool {
         self.info.is_distant
             && (context.encryption_required || self.is_remote())
-            && self.permitted(PathId::SLEEVE, context).is_ok()
+            && self.is_permitted(PathId::SLEEVE, context)
     }
 
-    /// Updates whether the peer needs a session, and forgets the paths of an idle one.
+    /// Updates whether the peer needs a session, and forgets the paths of an idle one. Selects `sleeve` for a
+    /// remote peer without a path that replies, so that its next packets wait for a session.
     pub(super) fn update_session_need(&mut self, context: &SelectionContext<'_>, now: Instant) {
         if !self.has_session_on_demand(context) {
             self.session_until = None;
@@ -31,38 +33,45 @@ impl PeerState {
         let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
         self.session_until = idle_at.filter(|&idle_at| now < idle_at);
 
-        // The session of an idle peer ends, so its paths cannot be probed any more. The next packets assume
-        // again that the path works.
-        if self.session_until.is_none() && (self.is_remote() || !self.is_failing(context.best_path(), now)) {
-            self.paths.clear();
-            if let Some(selected) = &mut self.selected {
-                selected.basis = SelectionBasis::Assumed;
-            }
+        // In the same network, the evidence of a failing path must stay, because it gets the peer a link.
+        let is_idle = self.session_until.is_none();
+        if is_idle && (self.is_remote() || !self.is_failing(context.best_path(), now)) {
+            self.forget_paths();
         }
         if self.is_remote() && self.alive_paths().next().is_none() {
             self.selected = Some(SelectedPath::ASSUMED_SLEEVE);
         }
     }
 
+    /// Forgets the paths of a peer whose session ends, because they cannot be probed any more. The next
+    /// packets assume again that the selected one works.
+    fn forget_paths(&mut self) {
+        self.paths.clear();
+        if let Some(selected) = &mut self.selected {
+            selected.basis = SelectionBasis::Assumed;
+        }
+    }
+
     /// Returns whether the peer needs a link, even in a large mesh.
     pub(super) fn needs_link(&self, context: &SelectionContext<'_>, now: Instant) -> bool {
-        if self.is_remote() && self.permitted(PathId::SLEEVE, context).is_ok() {
+        if self.is_remote() && self.is_permitted(PathId::SLEEVE, context) {
             self.link_needed_until(now).is_some()
         } else {
             self.is_failing(context.best_path(), now)
         }
     }
 
-    /// Updates whether a QUIC connection is needed: if it is in use, or no better path works well. Otherwise
+    /// Returns whether a QUIC connection is needed: if it is in use, or no better path works well. Otherwise
     /// it would only cost a handshake and keep-alives.
     ///
     /// `name` is that of this peer.
-    pub(super) fn update_quic_need(&mut self, name: PeerName, context: &SelectionContext<'_>, now: Instant) {
-        self.quic_need = self.current_quic_need(name, context, now);
-    }
-
-    fn current_quic_need(&self, name: PeerName, context: &SelectionContext<'_>, now: Instant) -> QuicNeed {
-        if self.permitted(PathId::QUIC, context).is_err() {
+    pub(super) fn current_quic_need(
+        &self,
+        name: PeerName,
+        context: &SelectionContext<'_>,
+        now: Instant,
+    ) -> QuicNeed {
+        if !self.is_permitted(PathId::QUIC, context) {
             return QuicNeed::None;
         }
         if self.selected.is_some_and(|selected| selected.id == PathId::QUIC) {
@@ -91,10 +100,10 @@ impl PeerState {
     fn paths_better_than_quic(&self, context: &SelectionContext<'_>) -> Vec<PathId> {
         let mut better = Vec::new();
         // Relayed packets cannot use fastdp, because they are encrypted.
-        if !self.traffic.is_relaying && self.permitted(PathId::FASTDP, context).is_ok() {
+        if !self.traffic.is_relaying && self.is_permitted(PathId::FASTDP, context) {
             better.push(PathId::FASTDP);
         }
-        if self.permitted(PathId::SLEEVE, context).is_ok() {
+        if self.is_permitted(PathId::SLEEVE, context) {
             better.push(PathId::SLEEVE);
         }
         better

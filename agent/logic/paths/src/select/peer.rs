@@ -19,7 +19,7 @@ use super::traffic::Traffic;
 use crate::reason::Unusable;
 use crate::{Method, Path, PeerInfo, SavedPath, Transport, Via};
 
-/// A peer's place in the survey.
+/// A peer's place in the [survey](super::survey), the queue in which idle peers wait for their first probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum SurveyState {
     #[default]
@@ -191,6 +191,8 @@ impl PeerState {
     /// Restores the path that was selected before the agent restarted.
     pub(crate) fn restored(saved: SavedPath) -> Self {
         Self {
+            // A stored `false` may also mean that the peer has not reported. Its features decide until it
+            // does.
             allows_plaintext: if saved.allows_plaintext { Some(true) } else { None },
             vxlan_source: saved.vxlan_source,
             selected: saved.path.map(|path| SelectedPath {
@@ -233,9 +235,11 @@ impl PeerState {
     /// Returns a path and its largest packet, or why it cannot be probed.
     pub(crate) fn usable(&self, id: PathId, context: &SelectionContext<'_>) -> Result<UsablePath, Unusable> {
         let path = self.permitted(id, context)?;
-        // The session of a new link may be ready before the peer's address is published. Its reply would
-        // replace `fastdp`.
-        let needs_address = id.is_direct() && !(id == PathId::QUIC && self.info.has_tcp_link());
+        // The session of a new link may be ready before the peer's address is published. `fastdp` cannot be
+        // probed without that address, so a worse path would reply first and replace it. All direct paths by
+        // UDP therefore wait for the address.
+        let uses_tcp = id == PathId::QUIC && self.info.has_tcp_link();
+        let needs_address = id.is_direct() && !uses_tcp;
         if needs_address && self.info.underlay.is_none() {
             return Err(Unusable::NoAddress);
         }
@@ -267,6 +271,10 @@ impl PeerState {
         }
     }
 
+    pub(super) fn is_permitted(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
+        self.permitted(id, context).is_ok()
+    }
+
     fn require_feature(&self, feature: Features, context: &SelectionContext<'_>) -> Result<(), Unusable> {
         if !context.own_features.has(feature) {
             return Err(Unusable::UnsupportedHere);
@@ -281,6 +289,7 @@ impl PeerState {
     pub(crate) fn refresh_paths(&mut self, context: &SelectionContext<'_>, now: Instant) {
         let mut usable = BTreeMap::new();
         for id in self.path_ids() {
+            // Unusable paths are normal. `Overlay::report` shows their reasons to the operator.
             if let Ok(path) = self.usable(id, context) {
                 usable.insert(id, path);
             }

@@ -15,7 +15,8 @@ use super::schedule::{
     VERIFY_INTERVAL_IDLE,
 };
 
-/// Fits through each method over a path of 1280 bytes, the minimum of IPv6 and QUIC.
+/// The size to which a path falls back. It fits through each method over a path of 1280 bytes, the minimum
+/// MTU of IPv6.
 const BASE: u32 = 1100;
 
 /// The smallest size of the search: every IPv4 host accepts it. *PLPMTU* is the name in RFC 8899 for the size
@@ -82,9 +83,11 @@ impl SizeTest {
 enum Phase {
     /// No size is known to be lost, and `max_packet` is in use. Probes verify it at intervals.
     Trusting,
-    /// No size is known to be lost, but a smaller one is in use. Probes confirm it, and then try `max_packet`.
+    /// No size is known to be lost, but a smaller one is in use. Probes confirm it, and then try
+    /// `max_packet`.
     Raising,
-    /// Probes narrow the gap between the two sizes. With traffic, they verify the size in use after each loss.
+    /// Probes narrow the gap between the two sizes. With traffic, they verify the size in use after each
+    /// loss.
     Narrowing {
         /// The largest size that has arrived, or 0.
         low: u32,
@@ -178,6 +181,7 @@ impl Pmtu {
             self.current = self.current.min(max_packet);
         }
 
+        // The path may have changed with the devices, so a lost size is tried again at once.
         self.raise_at = if self.too_large.is_some() { Some(now) } else { None };
         self.test = None;
         self.next_probe_at = now;
@@ -203,7 +207,8 @@ impl Pmtu {
         self.next_probe_at
     }
 
-    /// Returns the size to probe now, if one is due.
+    /// Advances the search if that is due. Returns the size of a probe, which the caller must send with
+    /// `nonce`. Returns `None` if it is too early, or if a test has just ended.
     pub(crate) fn poll(&mut self, nonce: u64, usage: Usage, health: &Health, now: Instant) -> Option<u32> {
         if now < self.next_probe_at {
             return None;
@@ -214,8 +219,8 @@ impl Pmtu {
                 None
             }
             Some(Verdict::PathSilent) => {
-                // The test is repeated. An idle path sends small probes rarely. It repeats without a pause, so
-                // that the next small probe falls within a test.
+                // The test is repeated. An idle path sends small probes rarely. It repeats without a pause,
+                // so that the next small probe falls within a test.
                 self.test = None;
                 self.next_probe_at = if usage == Usage::InUse { now + health.reply_timeout } else { now };
                 None
@@ -246,8 +251,8 @@ impl Pmtu {
         size
     }
 
-    /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it was one for the
-    /// size.
+    /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it belongs to the
+    /// running test. A reply that confirms too few bytes shows only that the path works.
     pub(crate) fn on_reply(&mut self, nonce: u64, len: u32, usage: Usage, now: Instant) -> Option<Instant> {
         let test = self.test.as_ref()?;
         let size = test.size;
@@ -255,9 +260,10 @@ impl Pmtu {
         if len >= size {
             self.test = None;
             self.needs_confirmation = false;
-            self.confirmed = self.confirmed.max(Some(size));
+            let confirmed = self.confirmed.map_or(size, |earlier| earlier.max(size));
+            self.confirmed = Some(confirmed);
             self.too_large = self.too_large.filter(|too_large| *too_large > size);
-            self.current = self.confirmed.unwrap_or(size).min(self.max_packet);
+            self.current = confirmed.min(self.max_packet);
             self.schedule_next_test(usage, nonce, now);
         }
         Some(sent)
@@ -276,6 +282,8 @@ impl Pmtu {
         self.schedule_next_test(usage, nonce, now);
     }
 
+    /// Schedules the next step of the search. If the search is over, stores its result and sets the raise
+    /// timer. `nonce` is the seed of the jitter.
     fn schedule_next_test(&mut self, usage: Usage, nonce: u64, now: Instant) {
         if self.is_searching() {
             self.next_probe_at = now + SIZE_PROBE_INTERVAL;

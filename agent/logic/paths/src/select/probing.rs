@@ -48,11 +48,15 @@ impl Overlay {
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
             timers.push(self.probe_liveness(peer, path, LivenessProbes { rate, suspect, urgent }, now));
+            // An idle path that is only kept alive may be metered, so it gets no large probes.
             if path.health.is_alive() && rate != ProbeRate::KeepAlive {
                 timers.push(self.probe_size(peer, path, usage, now));
             }
         }
-        self.timers.set(peer, timers.into_iter().reduce(ProbeTimer::earliest));
+        match timers.into_iter().reduce(ProbeTimer::earliest) {
+            Some(timer) => self.timers.set(peer, timer),
+            None => self.timers.remove(peer),
+        }
     }
 
     /// Sends a small probe if one is due. Returns the timer of the next one.
@@ -106,6 +110,7 @@ impl Overlay {
         ProbeTimer::on_time(state.pmtu.due())
     }
 
+    /// Queues a probe that has `next_nonce`, and uses that nonce up.
     fn send(&mut self, probe: Probe) {
         self.next_nonce = probe.nonce.wrapping_add(1);
         self.outputs.push_back(Output::Probe(probe));

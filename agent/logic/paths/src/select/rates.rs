@@ -51,6 +51,7 @@ impl PeerState {
     fn shows_loss(&self, id: PathId, rate: ProbeRate, now: Instant) -> bool {
         let Some(path) = self.paths.get(&id) else { return false };
         match rate {
+            // A path has this rate only while the selected one is in doubt.
             ProbeRate::Failover => true,
             ProbeRate::Revalidate => path.health.has_unanswered(),
             ProbeRate::Active => path.health.is_alive() && self.is_suspect(path, now),
@@ -75,6 +76,7 @@ impl PeerState {
             return ProbeRate::Active;
         }
         if path.health.is_new(now) {
+            // If packets wait for the first reply, each lost probe delays them.
             return if self.awaits_path() { ProbeRate::Revalidate } else { ProbeRate::Active };
         }
 
@@ -140,6 +142,7 @@ impl PeerState {
     /// probed often too, because one fault may have stopped several.
     fn has_better_replacement(&self, id: PathId, selected: SelectedPath) -> bool {
         let last_reply = self.paths.get(&selected.id).map(|path| path.health.last_reply_or_start());
+        // The paths are ordered from best to worst.
         self.paths.range(..id).any(|(&other, path)| {
             other != selected.id && path.health.is_alive() && path.health.last_answered_probe > last_reply
         })

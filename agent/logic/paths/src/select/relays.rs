@@ -9,6 +9,13 @@ use weave_proto::PeerName;
 
 use crate::{Method, PeerInfo};
 
+/// The selected path to `user` leads through `relay`.
+#[derive(Clone, Copy)]
+pub(super) struct RelayUse {
+    pub(super) relay: PeerName,
+    pub(super) user: PeerName,
+}
+
 /// Each map has the name of the relay as its key.
 #[derive(Debug, Default)]
 pub(super) struct Relays {
@@ -25,7 +32,8 @@ impl Relays {
         self.methods.get(&relay).copied()
     }
 
-    /// Returns true if the method has changed.
+    /// Sets the method that leads to a neighbour, or `None` if it cannot relay. Returns whether that is a
+    /// change.
     pub(super) fn set_method(&mut self, relay: PeerName, method: Option<Method>) -> bool {
         let old = match method {
             Some(method) => self.methods.insert(relay, method),
@@ -39,12 +47,16 @@ impl Relays {
         self.candidacies.contains_key(&relay)
     }
 
-    /// Counts the candidates of a peer whose information changes.
-    pub(super) fn replace_candidates(&mut self, old: &PeerInfo, new: &PeerInfo) {
-        for &relay in new.relays_to_pods() {
+    /// Counts the candidates of a peer.
+    pub(super) fn add_candidates(&mut self, peer: &PeerInfo) {
+        for &relay in peer.relays_to_pods() {
             *self.candidacies.entry(relay).or_default() += 1;
         }
-        for relay in old.relays_to_pods() {
+    }
+
+    /// Undoes [`Self::add_candidates`] for the same information.
+    pub(super) fn remove_candidates(&mut self, peer: &PeerInfo) {
+        for relay in peer.relays_to_pods() {
             let Some(count) = self.candidacies.get_mut(relay) else { continue };
             *count -= 1;
             if *count == 0 {
@@ -57,14 +69,15 @@ impl Relays {
         self.users.get(&relay).into_iter().flatten()
     }
 
-    /// Notes that a peer's selected path leads through the relay `new` instead of `old`.
-    pub(super) fn move_user(&mut self, peer: PeerName, old: Option<PeerName>, new: Option<PeerName>) {
-        if let Some(relay) = old {
-            self.users.entry(relay).or_default().remove(&peer);
-            self.users.retain(|_, users| !users.is_empty());
-        }
-        if let Some(relay) = new {
-            self.users.entry(relay).or_default().insert(peer);
+    pub(super) fn add_user(&mut self, RelayUse { relay, user }: RelayUse) {
+        self.users.entry(relay).or_default().insert(user);
+    }
+
+    pub(super) fn remove_user(&mut self, RelayUse { relay, user }: RelayUse) {
+        let Some(users) = self.users.get_mut(&relay) else { return };
+        users.remove(&user);
+        if users.is_empty() {
+            self.users.remove(&relay);
         }
     }
 }

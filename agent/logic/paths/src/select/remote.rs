@@ -42,12 +42,12 @@ impl PeerState {
     /// Returns until when a remote peer needs a link, without which the NATs allow no direct path. `None` if
     /// it needs none.
     pub(super) fn link_needed_until(&self, now: Instant) -> Option<Instant> {
-        let until = self.traffic.last_sent()? + SESSION_IDLE_TIMEOUT;
-        if self.is_remote() && self.info.obstacle != Some(Obstacle::NoUdp) && now < until {
-            Some(until)
-        } else {
-            None
+        // A link serves to open the NATs for UDP, which is of no use where UDP is blocked.
+        if !self.is_remote() || self.info.obstacle == Some(Obstacle::NoUdp) {
+            return None;
         }
+        let until = self.traffic.last_sent()? + SESSION_IDLE_TIMEOUT;
+        if now < until { Some(until) } else { None }
     }
 
     /// Returns how often a path to an idle remote peer is probed. `None` if it gets no probes.
@@ -87,9 +87,11 @@ impl PeerState {
 
 /// Returns the rate of the selected path, which replies.
 fn working_path_rate(id: PathId, path: &PathState) -> Option<ProbeRate> {
+    // The search for the MTU needs small probes, too, to tell a lost size from an outage.
     if !path.pmtu.is_settled() {
         return Some(ProbeRate::Preferred);
     }
+    // A relayed path needs no keep-alive. It is probed only until its last probe has a reply.
     if id.is_direct() || path.health.has_unanswered() { Some(ProbeRate::KeepAlive) } else { None }
 }
 

@@ -12,7 +12,8 @@ use crate::{Method, NoPath, Path, PathChange};
 /// How a peer is reached, as `weave status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathReport {
-    /// The selected path. `None` if the peer's pods cannot be reached.
+    /// The selected path, or the expected one while packets wait for the first reply. `None` if the peer's
+    /// pods cannot be reached.
     pub path: Option<Path>,
     /// Why this path is selected, or why there is none.
     pub reason: String,
@@ -33,7 +34,7 @@ pub struct PathReport {
 }
 
 impl Overlay {
-    /// Sets the ports that the reasons name. They are the usual ones at first.
+    /// Sets the [`Names`] of this installation, whose port numbers appear in the advice to the operator.
     pub const fn set_names(&mut self, names: &'static Names) {
         self.names = names;
     }
@@ -43,14 +44,13 @@ impl Overlay {
         let state = self.peers.get(&peer)?;
         let context = self.context(state);
         let routed = self.route_to(peer, state).and_then(|_| state.selected_path(&context));
-        let reason = match routed {
-            Ok(selected) => selection_reason(state, selected, &context, now),
-            Err(no_path) => no_path.explain(self.names),
+        let (selected, reason) = match routed {
+            Ok(selected) => (Some(selected), selection_reason(state, selected, &context, now)),
+            Err(no_path) => (None, no_path.explain(self.names)),
         };
-        let selected = routed.ok();
         let selected_id = selected.map(|selected| selected.id);
 
-        // While packets wait for the first reply, the report shows the path that is certain to work. With a
+        // While packets wait for the first reply, the report shows the path that is expected to work. With a
         // single NAT, that is the direct one. Otherwise it is a relay.
         let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
         let expected_relay = if expects_relay { self.path_along_links(state) } else { None };
@@ -82,7 +82,7 @@ impl PeerState {
         if !self.paths.is_empty() {
             return NoPath::NoReply;
         }
-        if self.path_ids().any(|id| self.permitted(id, context).is_ok()) {
+        if self.path_ids().any(|id| self.is_permitted(id, context)) {
             return NoPath::NotReady;
         }
         if context.encryption_required { NoPath::NoEncryptedMethod } else { NoPath::NoCommonMethod }
@@ -100,7 +100,7 @@ fn blocked_methods(
         let id = PathId::Direct(method);
         let is_preferred = selected.is_some_and(|selected| id.is_better_than(selected));
         let is_down = state.paths.get(&id).is_some_and(|path| path.health.is_down());
-        if is_preferred && is_down && state.permitted(id, context).is_ok() {
+        if is_preferred && is_down && state.is_permitted(id, context) {
             blocked.push(method);
         }
     }
@@ -218,12 +218,11 @@ fn rejection_reason(state: &PeerState, id: PathId, context: &SelectionContext<'_
         return "carries less than the 1280 bytes that IPv6 needs".to_owned();
     }
     let is_better = state.selected.is_none_or(|selected| id.is_better_than(selected.id));
-    match state.hold_remaining(id) {
-        Some(remaining) if is_better => {
-            let seconds = remaining.as_millis().div_ceil(1000);
-            let failures = state.failures_of(id);
-            format!("alive; selected in {seconds} s if it stays alive ({failures} recent failures)")
-        }
-        _ => "alive, not needed".to_owned(),
+    let remaining = state.hold_remaining(id);
+    if !is_better || remaining.is_zero() {
+        return "alive, not needed".to_owned();
     }
+    let seconds = remaining.as_millis().div_ceil(1000);
+    let failures = state.failures_of(id);
+    format!("alive; selected in {seconds} s if it stays alive ({failures} recent failures)")
 }

@@ -12,7 +12,7 @@
 //! it has been alive for its *hold time*, at least `MIN_HOLD`.
 //!
 //! In a large mesh, a peer without a link is *distant*. The *survey* sends idle peers of such a mesh their
-//! first probe of `fastdp`, one peer per *turn*.
+//! first probe of `fastdp`, one peer per *turn*. A *remote* peer is across a NAT or the internet.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ pub(crate) enum ProbeRate {
     Failover,
     /// In use with traffic, or new, or wanted because the path in use is suspect.
     Active,
-    /// Better than the path in use, or an idle path to a remote peer whose MTU is being searched.
+    /// Better than the path in use, or no path is in use. Also the rate of an idle path to a remote peer
+    /// whose MTU is being searched.
     Preferred,
     /// This path or the one in use is suspect, without traffic.
     SuspectIdle,
@@ -48,6 +49,8 @@ pub(crate) enum ProbeRate {
 }
 
 /// The budget that pays for a probe. Each has its own allowance, so none can starve another.
+///
+/// The discriminant is the position in [`Self::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProbeBudget {
     /// Paths with traffic, and their possible replacements.
@@ -137,8 +140,8 @@ pub(crate) const MAX_SURVEY_DELAY: Duration = Duration::from_secs(120);
 /// A reply that takes longer is overdue. This is longer than a round trip around the earth.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// A path is down after so long without a reply, if [`MIN_LOST_PROBES`] are overdue. It leaves 0.5 s of the 3
-/// s for the change to another path.
+/// A path is down after so long without a reply, if [`MIN_LOST_PROBES`] are overdue. It leaves 0.5 s of the
+/// goal of 3 s for the change to another path.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(2_500);
 
 /// Number of lost probes after which a path is down or a packet size is too large. With one packet in ten

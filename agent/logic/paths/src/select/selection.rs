@@ -110,7 +110,7 @@ impl PeerState {
 
     /// Selects `fastdp` without a reply, if it is permitted and this node has the device.
     fn select_fastdp(&mut self, basis: SelectionBasis, context: &SelectionContext<'_>) {
-        if self.permitted(PathId::FASTDP, context).is_ok() && !self.is_transport_down(PathId::FASTDP) {
+        if self.is_permitted(PathId::FASTDP, context) && !self.is_transport_down(PathId::FASTDP) {
             let path = Path::direct(Method::FastDp);
             self.selected = Some(SelectedPath { id: PathId::FASTDP, path, basis, mtu: None });
         }
@@ -132,11 +132,11 @@ impl PeerState {
         let rank = |id: PathId| (self.is_too_narrow(id, context), id);
         // Relays are equally good: none replaces another that works.
         self.alive_paths()
-            .find(|&id| id.is_direct() && rank(id) < rank(selected) && self.hold_remaining(id).is_none())
+            .find(|&id| id.is_direct() && rank(id) < rank(selected) && self.hold_remaining(id).is_zero())
     }
 
     /// Returns whether both peers have IPv6 for pods, and the path loses packets that each IPv6 link must
-    /// carry.
+    /// carry. Only `fastdp` can be too narrow, because the other methods split such packets.
     pub(super) fn is_too_narrow(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
         id == PathId::FASTDP
             && context.own_features.has(Features::IPV6)
@@ -144,21 +144,20 @@ impl PeerState {
             && self.paths.get(&id).is_some_and(|state| state.pmtu.loses(IPV6_MIN_MTU))
     }
 
-    /// Returns how long a path must still reply until it is selected. `None` if it can be selected now.
-    pub(crate) fn hold_remaining(&self, id: PathId) -> Option<Duration> {
+    /// Returns how long a path must still reply until it is selected. Zero if it can be selected now.
+    pub(crate) fn hold_remaining(&self, id: PathId) -> Duration {
         let hold = MIN_HOLD * 2_u32.saturating_pow(self.failures_of(id));
         self.reply_time_left(id, hold.min(MAX_HOLD))
     }
 
     /// Returns how long a path must still reply until it has done so for `hold`. Silence does not count,
     /// because a stopping agent still replies for a moment.
-    fn reply_time_left(&self, id: PathId, hold: Duration) -> Option<Duration> {
-        let health = &self.paths.get(&id)?.health;
-        let left = (health.alive_since()? + hold).saturating_duration_since(health.last_answered_probe?);
-        if left.is_zero() {
-            return None;
+    fn reply_time_left(&self, id: PathId, hold: Duration) -> Duration {
+        let Some(path) = self.paths.get(&id) else { return hold };
+        match (path.health.alive_since(), path.health.last_answered_probe) {
+            (Some(since), Some(answered)) => (since + hold).saturating_duration_since(answered),
+            (None, _) | (_, None) => hold,
         }
-        Some(left)
     }
 
     /// Returns how often a path has failed recently while it was selected.
@@ -181,8 +180,8 @@ impl PeerState {
         }
     }
 
-    /// Returns the replacement for a selected path that is down: the best path that proves that the peer's
-    /// agent runs.
+    /// Returns the replacement for a selected path that is down, or that was only a guess. A probed path that
+    /// is down is replaced only by one which proves that the peer's agent runs.
     fn find_fallback(
         &self,
         selected: SelectedPath,
@@ -192,7 +191,7 @@ impl PeerState {
         let mut others = self.alive_paths().filter(|id| *id != selected.id);
         // `fastdp` was selected only because no path replied, so any path that replies steadily is better.
         if selected.basis == SelectionBasis::LastResort {
-            return others.find(|id| self.reply_time_left(*id, MIN_HOLD).is_none());
+            return others.find(|id| self.reply_time_left(*id, MIN_HOLD).is_zero());
         }
         // Across NAT or without UDP, the first path that replies is better than an assumed one.
         if self.is_remote() && selected.basis == SelectionBasis::Assumed {
@@ -215,7 +214,7 @@ impl PeerState {
     /// Returns whether a path that cannot be probed counts as down. The kernel may still forward by `fastdp`,
     /// unless that is known to fail.
     fn is_unprobed_path_down(&self, id: PathId, context: &SelectionContext<'_>) -> bool {
-        id.is_encrypted() || self.is_transport_down(id) || self.permitted(id, context).is_err()
+        id.is_encrypted() || self.is_transport_down(id) || !self.is_permitted(id, context)
     }
 
     /// Returns whether the path `other` has replied for so long that the silence of `fastdp` is no restart of
@@ -226,6 +225,7 @@ impl PeerState {
             return false;
         };
         let Some(&proven_since) = self.agent_proven_since.get(&other) else { return false };
+        // Without traffic, probes are rarer.
         let confirm_time =
             if self.traffic.has_own(now) { FAILOVER_CONFIRM_TIME } else { 2 * FAILOVER_CONFIRM_TIME };
         now >= alive_since + DOWN_AFTER
@@ -239,7 +239,7 @@ impl PeerState {
         self.selected = Some(SelectedPath { id, path: state.path, basis: SelectionBasis::Alive, mtu });
     }
 
-    /// Copies the state of the selected path.
+    /// Updates `self.selected` with the present first hop and MTU of its path, and notes if it has replied.
     fn refresh_selected(&mut self) {
         let Some(selected) = &mut self.selected else { return };
         let Some(state) = self.paths.get(&selected.id) else { return };

@@ -19,8 +19,8 @@ impl PeerState {
         matches!(self.survey, SurveyState::WaitsSince(_))
     }
 
-    /// Returns whether a path gets no probes, because that of the survey is enough. The tunnels to a
-    /// neighbour always get probes, because it may have to relay.
+    /// Returns whether a path gets no probes, because that of the survey is enough. The encrypted paths to a
+    /// peer with a link always get probes, because it may have to relay. A *distant* peer has no link.
     pub(super) fn is_left_to_survey(&self, id: PathId, now: Instant) -> bool {
         if self.awaits_survey() {
             return id == PathId::FASTDP || self.info.is_distant;
@@ -50,11 +50,12 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Queues a peer whose first probe can wait, and removes any other.
+    /// Queues the peer if its first probe can wait. Otherwise takes it out of the survey.
     pub(super) fn update(&mut self, peer: PeerName, state: &mut PeerState, now: Instant) {
         let is_unprobed = state.paths.get(&PathId::FASTDP).is_some_and(|path| !path.health.was_probed());
         if !is_unprobed || !state.is_idle_on_fastdp(now) {
-            self.remove(peer, std::mem::take(&mut state.survey));
+            self.remove(peer, state.survey);
+            state.survey = SurveyState::NotQueued;
         } else if state.survey == SurveyState::NotQueued {
             state.survey = SurveyState::WaitsSince(now);
             self.waiting.insert((now, peer));
@@ -82,7 +83,7 @@ impl Survey {
         Some(self.last_turn.map_or(start, |turn| start.max(turn + pause)))
     }
 
-    /// Returns the peer whose turn begins now.
+    /// Begins the next turn if it is due. Returns its peer, which leaves the queue.
     pub(super) fn take_turn(&mut self, now: Instant) -> Option<PeerName> {
         if now < self.due()? {
             return None;

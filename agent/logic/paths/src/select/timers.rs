@@ -1,4 +1,7 @@
 //! Stores when each peer must be probed next.
+//!
+//! A [budget](super::budget) limits the probes to all peers together, so a probe that is due may have to
+//! wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -20,6 +23,8 @@ impl ProbeTimer {
         Self { at, wake: at }
     }
 
+    /// Combines the timers of two paths. The peer wakes for the first, and keeps the place of the probe that
+    /// has been due longest.
     pub(super) fn earliest(self, other: Self) -> Self {
         Self { at: self.at.min(other.at), wake: self.wake.min(other.wake) }
     }
@@ -33,17 +38,19 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    pub(super) fn set(&mut self, peer: PeerName, timer: Option<ProbeTimer>) {
+    pub(super) fn set(&mut self, peer: PeerName, timer: ProbeTimer) {
+        self.remove(peer);
+        self.by_peer.insert(peer, timer);
+        self.by_wake.insert((timer.wake, peer));
+    }
+
+    pub(super) fn remove(&mut self, peer: PeerName) {
         if let Some(old) = self.by_peer.remove(&peer) {
             self.by_wake.remove(&(old.wake, peer));
         }
-        if let Some(timer) = timer {
-            self.by_peer.insert(peer, timer);
-            self.by_wake.insert((timer.wake, peer));
-        }
     }
 
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next_wake(&self) -> Option<Instant> {
         self.by_wake.first().map(|&(wake, _)| wake)
     }
 

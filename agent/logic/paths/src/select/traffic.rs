@@ -14,7 +14,8 @@ pub(super) struct Traffic {
     last_sent: Option<Instant>,
     /// When this node last forwarded packets of other peers to the peer.
     last_relayed: Option<Instant>,
-    /// Whether the peer relays packets of this node, or receives packets that this node relays.
+    /// Whether the peer relays packets of this node, or receives packets that this node relays. The first
+    /// depends on the traffic of other peers, so the overlay sets this at each update of the peer.
     pub(super) is_relaying: bool,
 }
 
@@ -33,7 +34,7 @@ pub(super) enum TrafficSign {
 }
 
 impl Traffic {
-    /// Notes own traffic. Returns true if there was none before.
+    /// Notes own traffic. Returns true if it is the first within [`TRAFFIC_TIMEOUT`].
     pub(super) fn on_own(&mut self, sign: TrafficSign, now: Instant) -> bool {
         if sign == TrafficSign::PodPackets {
             self.last_sent = Some(now);
@@ -43,7 +44,8 @@ impl Traffic {
         since.is_none()
     }
 
-    /// Notes that this node forwarded packets to the peer. Returns true if it did not before.
+    /// Notes that this node forwarded packets to the peer. Returns true if they are the first within
+    /// [`TRAFFIC_TIMEOUT`].
     pub(super) fn on_relayed(&mut self, now: Instant) -> bool {
         let is_new = !self.is_relayed_to(now);
         self.last_relayed = Some(now);

@@ -6,6 +6,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 
 use super::peer::PeerState;
+use super::relays::RelayUse;
 use super::{Output, Overlay, forwarding, report};
 use crate::{PathChange, SavedPath};
 
@@ -39,9 +40,14 @@ impl Overlay {
         let mut affected = BTreeSet::new();
         // A relay is probed more often while it carries traffic.
         if old_relay != new_relay {
-            self.relays.move_user(name, old_relay, new_relay);
-            affected.extend(old_relay);
-            affected.extend(new_relay);
+            if let Some(relay) = old_relay {
+                self.relays.remove_user(RelayUse { relay, user: name });
+                affected.insert(relay);
+            }
+            if let Some(relay) = new_relay {
+                self.relays.add_user(RelayUse { relay, user: name });
+                affected.insert(relay);
+            }
         }
 
         // Paths that use this peer as a relay take `relay_method` for their first hop. Without one, they
@@ -70,7 +76,7 @@ impl Overlay {
         state.refresh_paths(&context, now);
         state.select_path(&context, now);
         state.update_session_need(&context, now);
-        state.update_quic_need(name, &context, now);
+        state.quic_need = state.current_quic_need(name, &context, now);
 
         // A path that only stands in until the first reply carries no packets, so its changes are not logged.
         let is_stand_in = before.awaits_path || state.awaits_path();
@@ -79,16 +85,7 @@ impl Overlay {
             Some(_) | None => None,
         };
 
-        if state.needs_link(&context, now) {
-            self.needed_links.insert(name);
-        } else {
-            self.needed_links.remove(&name);
-        }
-        if state.is_remote() {
-            self.is_table_stale |= self.remote_peers.insert(name);
-        } else {
-            self.is_table_stale |= self.remote_peers.remove(&name);
-        }
+        self.update_peer_sets(name, state, now);
         if needed_session != state.session_until.is_some() {
             self.changed_sessions.insert(name);
         }
@@ -98,6 +95,20 @@ impl Overlay {
         }
     }
 
+    /// Updates whether a peer is among those that need a link, and among the [remote](super::remote) ones.
+    fn update_peer_sets(&mut self, name: PeerName, state: &PeerState, now: Instant) {
+        if state.needs_link(&self.context(state), now) {
+            self.needed_links.insert(name);
+        } else {
+            self.needed_links.remove(&name);
+        }
+
+        let has_changed =
+            if state.is_remote() { self.remote_peers.insert(name) } else { self.remote_peers.remove(&name) };
+        self.is_table_stale |= has_changed;
+    }
+
+    /// Queues a change for the log. Beyond the log's rate limit, it only counts the change.
     fn notify(&mut self, change: PathChange, now: Instant) {
         if self.budget.take_log_line(now) {
             let suppressed = std::mem::take(&mut self.suppressed_changes);
@@ -116,6 +127,7 @@ impl Overlay {
             allows_plaintext: state.allows_plaintext == Some(true),
             vxlan_source: state.vxlan_source.filter(|&source| Some(source) != state.info.underlay),
         };
+        // A new peer is stored only once there is something to restore.
         let empty =
             SavedPath { peer: name, path: None, mtu: None, allows_plaintext: false, vxlan_source: None };
         let before = self.saved.insert(name, saved).unwrap_or(empty);
