@@ -20,7 +20,7 @@ use crate::inner_headers::{
 const TIMESTAMPS: [u8; 4] = [1, 1, 8, 10];
 /// The option ends with two timestamps of 32 bits.
 const TCP_LEN_WITH_TIMESTAMPS: usize = TcpHeader::MIN_LEN + TIMESTAMPS.len() + 2 * size_of::<u32>();
-/// The bits before the byte of flags that are reserved for further ones.
+/// The bits after the header's length that are reserved for further flags.
 const TCP_RESERVED_BITS: u8 = 0x0f;
 
 // Positions in the TCP header.
@@ -30,16 +30,17 @@ const TCP_LEN_AND_FLAGS: Range<usize> = 12..14;
 /// Position of the sender's timestamp in a TCP header whose only option is timestamps.
 const TCP_TIMESTAMP: usize = 24;
 
-/// Returns true if the packet `newer` contains all information of the packet `older`.
+/// Returns true if the packet `newer` contains all information of the packet `older`. `inner` describes the
+/// headers of `newer`.
 #[inline]
 pub(crate) fn supersedes(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
     let ip_len = if inner.v4 { Ipv4Header::MIN_LEN } else { Ipv6Header::LEN };
-    let has_no_payload = inner.transport == Transport::Tcp
+    let are_bare_headers = inner.transport == Transport::Tcp
         && inner.header_len == newer.len()
         && inner.claimed_len == newer.len()
         && newer.len() == older.len()
         && inner.ip_len == ip_len;
-    if !has_no_payload {
+    if !are_bare_headers {
         return false;
     }
 
@@ -51,12 +52,12 @@ pub(crate) fn supersedes(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bo
         && newer_tcp.get(TCP_PORTS_AND_SEQUENCE) == older_tcp.get(TCP_PORTS_AND_SEQUENCE)
         && newer_tcp.get(TCP_LEN_AND_FLAGS) == older_tcp.get(TCP_LEN_AND_FLAGS)
         && same_ip_flow(inner, newer_ip, older_ip)
-        && (newer_tcp.len() == TcpHeader::MIN_LEN || has_newer_timestamp(newer_tcp, older_tcp))
+        && (newer_tcp.len() == TcpHeader::MIN_LEN || has_same_or_later_timestamp(newer_tcp, older_tcp))
 }
 
 /// Returns true if ACK is the only flag.
 fn is_pure_ack(tcp: &[u8]) -> bool {
-    tcp.get(TCP_FLAGS) == Some(&TCP_ACK) && tcp[TCP_FLAGS - 1] & TCP_RESERVED_BITS == 0
+    tcp.get(TCP_FLAGS) == Some(&TCP_ACK) && tcp[TCP_LEN_AND_FLAGS.start] & TCP_RESERVED_BITS == 0
 }
 
 /// Returns true if the IP headers differ only in the identification and the checksum of IPv4.
@@ -71,10 +72,10 @@ fn same_ip_flow(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
 
 /// Returns true if timestamps are the only option of both, and the newer one has the same timestamp or a
 /// later one.
-fn has_newer_timestamp(newer: &[u8], older: &[u8]) -> bool {
+fn has_same_or_later_timestamp(newer: &[u8], older: &[u8]) -> bool {
     has_only_timestamps(newer)
         && has_only_timestamps(older)
-        && (number(newer, TCP_TIMESTAMP) == number(older, TCP_TIMESTAMP)
+        && (u32_at(newer, TCP_TIMESTAMP) == u32_at(older, TCP_TIMESTAMP)
             || is_ahead(newer, older, TCP_TIMESTAMP))
 }
 
@@ -83,13 +84,16 @@ fn has_only_timestamps(tcp: &[u8]) -> bool {
     tcp.len() == TCP_LEN_WITH_TIMESTAMPS && tcp[TcpHeader::MIN_LEN..].starts_with(&TIMESTAMPS)
 }
 
-/// Compares the 32-bit numbers at `offset`. Like all numbers of TCP, they wrap around.
+/// Returns whether the 32-bit number at `offset` is greater in `newer`. Like all numbers of TCP, it wraps
+/// around.
 fn is_ahead(newer: &[u8], older: &[u8], offset: usize) -> bool {
-    let difference = number(newer, offset).wrapping_sub(number(older, offset));
+    let difference = u32_at(newer, offset).wrapping_sub(u32_at(older, offset));
     difference.cast_signed() > 0
 }
 
-fn number(tcp: &[u8], offset: usize) -> u32 {
+/// Reads a 32-bit field. The callers have checked the header's length, so the 0 for a missing field is
+/// unused.
+fn u32_at(tcp: &[u8], offset: usize) -> u32 {
     tcp.get(offset..).and_then(|rest| rest.first_chunk()).map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 

@@ -18,6 +18,11 @@ const CHUNK_PARTIAL: u16 = 1 << 15;
 const CHUNK_CONTINUES: u16 = 1 << 14;
 const CHUNK_LEN_MASK: u16 = CHUNK_CONTINUES - 1;
 
+/// The room that a packet needs in addition: for its chunk header, and for the one that ends the bundle.
+const FRAMING_LEN: usize = 2 * CHUNK_HEADER_LEN;
+/// Limits a bundle and a padded probe. It is more than a jumbo frame carries.
+const BUFFER_LEN: usize = (1 << 14) - 1;
+
 /// Describes one packet of a bundle.
 #[derive(Clone, Copy)]
 pub(crate) struct ChunkHeader {
@@ -80,7 +85,7 @@ pub(crate) struct BundleRecord<'b> {
 impl Bundle {
     pub(crate) fn new() -> Self {
         Self {
-            bytes: vec![0; usize::from(CHUNK_LEN_MASK)].into_boxed_slice(),
+            bytes: vec![0; BUFFER_LEN].into_boxed_slice(),
             len: 0,
             packets: 0,
             first_flags: Flags::empty(),
@@ -93,7 +98,7 @@ impl Bundle {
     /// record.
     #[inline]
     pub(crate) const fn is_small(len: usize, capacity: usize) -> bool {
-        len <= MAX_BUNDLED_LEN && len + 2 * CHUNK_HEADER_LEN <= capacity
+        len <= MAX_BUNDLED_LEN && len + FRAMING_LEN <= capacity
     }
 
     #[inline]
@@ -101,10 +106,10 @@ impl Bundle {
         self.packets == 0
     }
 
-    /// Returns whether a packet of `len` bytes fits, with its chunk header and the one that ends the bundle.
+    /// Returns whether a packet of `len` bytes fits after the present ones.
     #[inline]
     pub(crate) fn has_room(&self, len: usize, capacity: usize) -> bool {
-        self.len + len + 2 * CHUNK_HEADER_LEN <= self.max_len(capacity)
+        self.len + len + FRAMING_LEN <= self.max_len(capacity)
     }
 
     #[inline]
@@ -125,6 +130,7 @@ impl Bundle {
         }
     }
 
+    /// Appends a packet, for which [`Self::is_small`] and [`Self::has_room`] must hold.
     #[inline]
     pub(crate) fn push(&mut self, plaintext: &[u8], flags: Flags) {
         if self.is_empty() {
@@ -142,6 +148,7 @@ impl Bundle {
     }
 
     /// Returns the content of the bundle's record. A single packet needs no chunk header, and is not padded.
+    /// The packets stay in the bundle until [`Self::clear`].
     #[inline]
     pub(crate) fn finish(&mut self, padding: Padding, capacity: usize) -> BundleRecord<'_> {
         if self.packets == 1 {
@@ -167,6 +174,7 @@ impl Bundle {
     /// Returns a probe with zeros up to `len` bytes, as far as they fit. It uses the buffer, so the bundle
     /// must be empty.
     pub(crate) fn pad_probe(&mut self, probe: &[u8], len: usize) -> &[u8] {
+        debug_assert!(self.is_empty());
         let len = len.clamp(probe.len(), self.bytes.len());
         self.bytes[..probe.len()].copy_from_slice(probe);
         self.bytes[probe.len()..len].fill(0);

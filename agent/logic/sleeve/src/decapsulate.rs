@@ -131,7 +131,8 @@ impl Decapsulator {
     /// Decrypts a record. The caller has compared its counter with the replay window.
     ///
     /// # Errors
-    /// Returns an error if the record is not authentic.
+    /// Returns an error if the record is not authentic. That includes a record of a length that no sender
+    /// produces: shorter than [`OVERHEAD`], or too long for the buffers.
     #[inline]
     pub fn open(
         &mut self,
@@ -144,26 +145,27 @@ impl Decapsulator {
         let len = bytes.len().checked_sub(OVERHEAD).ok_or(AuthenticationFailed)?;
         let Header { receiver, queue, epoch, counter, flags, .. } = header;
         let origin = RecordOrigin { receiver, queue, epoch, outer };
-        let open =
+        let decrypt =
             |plaintext: &mut [u8]| queue_key.open(counter, header_bytes, &bytes[HEADER_LEN..], plaintext);
 
         if header.kind == RecordKind::Packet {
             if let Some(held) = &mut self.held
                 && held.is_continued_by(origin, counter, flags, len)
             {
-                held.append(&mut self.buffer, len, open)?;
+                held.append(&mut self.buffer, len, decrypt)?;
                 held.expects_more = flags.contains(Flags::MORE);
                 held.next_counter = counter + 1;
             } else {
                 self.flush(device);
-                open(self.buffer.get_mut(START..START + len).ok_or(AuthenticationFailed)?)?;
+                let plaintext = self.buffer.get_mut(START..START + len).ok_or(AuthenticationFailed)?;
+                decrypt(plaintext)?;
                 self.hold(FirstSegment { origin, next_counter: counter + 1, flags, len }, device);
             }
             return Ok(Opened::Packets);
         }
 
         let plaintext = self.scratch.get_mut(..len).ok_or(AuthenticationFailed)?;
-        open(plaintext)?;
+        decrypt(plaintext)?;
         if header.kind == RecordKind::Probe {
             return Ok(Opened::Probe(&self.scratch[..len]));
         }
@@ -224,6 +226,7 @@ impl Decapsulator {
                     Ok::<(), Infallible>(())
                 });
                 held.next_counter = counter + 1;
+                // A chunk header has no flag MORE.
                 held.expects_more = false;
             } else {
                 self.flush(device);
@@ -234,7 +237,8 @@ impl Decapsulator {
         }
     }
 
-    /// Holds the packet at [`START`], or delivers it at once if it cannot be continued.
+    /// Holds the packet at [`START`], or delivers it at once if it cannot be continued. Drops and counts it
+    /// for the reasons in [`DropCounts`].
     fn hold(&mut self, segment: FirstSegment, device: &mut impl PacketSink) {
         let packet = &mut self.buffer[START..START + segment.len];
         let Some(inner) = segment.parse_headers(packet) else {

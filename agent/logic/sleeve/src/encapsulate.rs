@@ -29,7 +29,7 @@ use crate::header::{Flags, OVERHEAD, RecordKind};
 use crate::inner_headers::{InnerHeaders, Transport, finish_checksum};
 use crate::sealing_key::{KeyExhausted, RecordFields, SealingKey};
 use crate::segment::{SegmentError, Segmenter, TunPacket};
-use crate::udp_run::UdpRun;
+use crate::udp_run::{Position, UdpRun};
 use crate::vnet::VnetHeader;
 
 /// Why a packet was not accepted.
@@ -99,8 +99,8 @@ pub struct Encapsulator {
     bundle: Bundle,
     /// The last packet, if it is a UDP packet that the next one may continue.
     udp_run: Option<UdpRun>,
-    /// The number of packets that were split into fragments.
-    fragmented: u32,
+    /// Gives the fragments of each packet another identification. It wraps around.
+    fragment_serial: u32,
 }
 
 /// The plaintext of a record that contains one packet.
@@ -120,7 +120,7 @@ impl Default for Encapsulator {
 impl Encapsulator {
     /// Creates an encapsulator without packets.
     pub fn new() -> Self {
-        Self { batches: BatchBuffer::new(), bundle: Bundle::new(), udp_run: None, fragmented: 0 }
+        Self { batches: BatchBuffer::new(), bundle: Bundle::new(), udp_run: None, fragment_serial: 0 }
     }
 
     /// Returns true if no packet waits to be sent.
@@ -132,7 +132,8 @@ impl Encapsulator {
     ///
     /// # Errors
     /// Returns an error if the packet is malformed or too long for the path, or if the key is exhausted. No
-    /// part of the packet is sent then.
+    /// part of the packet is sent then, unless the key runs out between two IPv6 fragments. An exhausted key
+    /// also drops the open bundle.
     #[inline]
     pub fn push(
         &mut self,
@@ -169,7 +170,7 @@ impl Encapsulator {
 
         self.seal_bundle(Padding::None, params, out)?;
         let counter = params.key.reserve(1)?;
-        let flags = flags | self.continue_udp_run(&packet, Some(counter));
+        let flags = flags | self.continue_udp_run(&packet, Position::StartOfRecord(counter));
         params.seal_into(
             &mut self.batches,
             params.fields(counter, RecordKind::Packet, flags),
@@ -199,8 +200,8 @@ impl Encapsulator {
                 inner.fill_in_headers(segment);
                 finish_checksum(segment, inner.ip_len, checksum).map_err(SegmentError::from)?;
             }
-            self.fragmented = self.fragmented.wrapping_add(1);
-            let serial = self.fragmented;
+            self.fragment_serial = self.fragment_serial.wrapping_add(1);
+            let serial = self.fragment_serial;
             if segment.len() <= params.capacity() {
                 self.push_complete(segment, params, out)?;
             } else {
@@ -292,30 +293,37 @@ impl Encapsulator {
 
         // The bundle gets its counter later. It is the key's next one, because an open bundle is always
         // sealed first.
-        let counter = if self.bundle.is_empty() { Some(params.key.used()) } else { None };
-        let flags = packet.flags | self.continue_udp_run(packet, counter);
+        let position = if self.bundle.is_empty() {
+            Position::StartOfRecord(params.key.used())
+        } else {
+            Position::InOpenBundle
+        };
+        let flags = packet.flags | self.continue_udp_run(packet, position);
         self.bundle.push(packet.plaintext, flags);
         if let Some(run) = &mut self.udp_run {
-            run.next_counter = None;
+            run.next_position = Position::InOpenBundle;
         }
         Ok(())
     }
 
-    /// Returns CONTINUES if `packet` continues the UDP run. Then stores `packet` as the run's last packet.
-    ///
-    /// `counter` belongs to the packet's record. It is `None` if the previous packet is in the same bundle.
-    fn continue_udp_run(&mut self, packet: &SinglePacket<'_>, counter: Option<u64>) -> Flags {
+    /// Continues, begins or ends the UDP run with `packet`. Returns CONTINUES if the receiver can join it
+    /// with the previous packet.
+    fn continue_udp_run(&mut self, packet: &SinglePacket<'_>, position: Position) -> Flags {
         let previous = self.udp_run.take();
         let SinglePacket { inner, flags, plaintext } = packet;
-        let is_udp = inner.v4 && inner.ip_len == Ipv4Header::MIN_LEN && inner.transport == Transport::Udp;
-        if !is_udp || !flags.contains(Flags::PARTIAL) {
+        let is_plain_udp_v4 =
+            inner.v4 && inner.ip_len == Ipv4Header::MIN_LEN && inner.transport == Transport::Udp;
+        if !is_plain_udp_v4 || !flags.contains(Flags::PARTIAL) {
             return Flags::empty();
         }
         let Some((headers, payload)) = plaintext.split_first_chunk() else { return Flags::empty() };
 
-        let next_counter = counter.map(|counter| counter + 1);
-        let run = UdpRun { headers: *headers, payload_len: payload.len(), packets: 1, next_counter };
-        let Some(previous) = previous.filter(|previous| previous.is_continued_by(&run, counter)) else {
+        let next_position = match position {
+            Position::InOpenBundle => Position::InOpenBundle,
+            Position::StartOfRecord(counter) => Position::StartOfRecord(counter + 1),
+        };
+        let run = UdpRun { headers: *headers, payload_len: payload.len(), packets: 1, next_position };
+        let Some(previous) = previous.filter(|previous| previous.is_continued_by(&run, position)) else {
             self.udp_run = Some(run);
             return Flags::empty();
         };
@@ -337,16 +345,20 @@ impl Encapsulator {
             return Ok(());
         }
 
-        let Ok(counter) = params.key.reserve(1) else {
-            self.bundle.clear();
-            return Err(KeyExhausted.into());
+        let counter = match params.key.reserve(1) {
+            Ok(counter) => counter,
+            Err(exhausted) => {
+                // The next packets may be for another peer, so these must not stay.
+                self.bundle.clear();
+                return Err(exhausted.into());
+            }
         };
         let BundleRecord { kind, flags, plaintext } = self.bundle.finish(padding, params.capacity());
         params.seal_into(&mut self.batches, params.fields(counter, kind, flags), plaintext, out);
         self.bundle.clear();
 
         if let Some(run) = &mut self.udp_run {
-            run.next_counter = Some(counter + 1);
+            run.next_position = Position::StartOfRecord(counter + 1);
         }
         Ok(())
     }

@@ -15,8 +15,10 @@ const OFFSET_UNIT: usize = 8;
 const HEADERS_LEN: usize = Ipv6Header::LEN + Ipv6FragmentHeader::LEN;
 
 /// Calls `send` with each fragment of an IPv6 packet of at most [`MAX_LEN`] bytes. No fragment is longer than
-/// `capacity`. `serial` counts the packets that the caller's queue has split. The first error of `send` ends
-/// the work.
+/// `capacity`. `serial` must differ for each packet that the caller's queue splits.
+///
+/// # Errors
+/// Returns the first error of `send`, or a [`SegmentError`] if the packet is malformed or cannot be split.
 pub(crate) fn split<E: From<SegmentError>>(
     packet: &[u8],
     serial: u32,
@@ -75,7 +77,13 @@ fn as_fragment(
             // away from the serial's changing bits.
             let ports = ip_payload.first_chunk().ok_or(SegmentError::Malformed)?;
             let identification = serial ^ u32::from_le_bytes(*ports).rotate_left(16);
-            Ok((Ipv6FragmentHeader::new(protocol, IpFragOffset::ZERO, false, identification), ip_payload))
+            let header = Ipv6FragmentHeader {
+                next_header: protocol,
+                fragment_offset: IpFragOffset::ZERO,
+                more_fragments: false,
+                identification,
+            };
+            Ok((header, ip_payload))
         }
     }
 }
@@ -83,6 +91,12 @@ fn as_fragment(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SERIAL: u32 = 0x10;
+    /// Follows from [`SERIAL`] and a payload that begins with 1, 2, 3, 4.
+    const IDENTIFICATION: [u8; 4] = [2, 1, 4, 0x13];
+    /// The flag "more fragments", in the low bit of the offset.
+    const MORE: u8 = 1;
 
     fn packet(next_header: IpNumber, payload: &[u8]) -> Vec<u8> {
         let ip = Ipv6Header { next_header, payload_length: payload.len() as u16, ..Ipv6Header::default() };
@@ -92,7 +106,7 @@ mod tests {
     /// Splits a packet into parts of at most `part_len` bytes.
     fn fragments(packet: &[u8], part_len: usize) -> Result<Vec<Vec<u8>>, SegmentError> {
         let mut all = Vec::new();
-        split(packet, 0x10, HEADERS_LEN + part_len, |fragment| {
+        split(packet, SERIAL, HEADERS_LEN + part_len, |fragment| {
             all.push(fragment.to_vec());
             Ok(())
         })
@@ -100,22 +114,22 @@ mod tests {
     }
 
     fn fragment(offset_and_flag: u8, part: &[u8]) -> Vec<u8> {
-        let header = [IpNumber::UDP.0, 0, 0, offset_and_flag, 2, 1, 4, 0x13];
-        packet(IpNumber::IPV6_FRAGMENTATION_HEADER, &[&header, part].concat())
+        let header = [IpNumber::UDP.0, 0, 0, offset_and_flag];
+        packet(IpNumber::IPV6_FRAGMENTATION_HEADER, &[&header[..], &IDENTIFICATION[..], part].concat())
     }
 
     #[test]
     fn packet_and_its_fragments_are_split_at_multiples_of_eight() {
         let payload: Vec<u8> = (1..=30).collect();
         let halves = fragments(&packet(IpNumber::UDP, &payload), 20).unwrap();
-        assert_eq!(halves, [fragment(1, &payload[..16]), fragment(16, &payload[16..])]);
+        assert_eq!(halves, [fragment(MORE, &payload[..16]), fragment(16, &payload[16..])]);
         assert_eq!(
             fragments(&halves[0], 8).unwrap(),
-            [fragment(1, &payload[..8]), fragment(9, &payload[8..16])]
+            [fragment(MORE, &payload[..8]), fragment(8 + MORE, &payload[8..16])]
         );
         assert_eq!(
             fragments(&halves[1], 8).unwrap(),
-            [fragment(17, &payload[16..24]), fragment(24, &payload[24..])]
+            [fragment(16 + MORE, &payload[16..24]), fragment(24, &payload[24..])]
         );
     }
 

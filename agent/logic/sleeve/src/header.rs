@@ -1,4 +1,11 @@
 //! The record's header: 16 bytes that are authenticated, but not encrypted.
+//!
+//! ```text
+//! byte  0               1       2       3       4 to 7     8           9 to 15
+//!     | version, kind | flags | queue | epoch | receiver | confirmed | counter |
+//! ```
+//!
+//! Numbers are big-endian. An *epoch* is the lifetime of one key.
 
 /// Length of the header.
 pub const HEADER_LEN: usize = 16;
@@ -12,8 +19,8 @@ pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 /// Position of the queue number. The receiver's kernel selects a socket by this byte.
 pub const QUEUE_OFFSET: usize = 2;
 
-/// The protocol version, in the upper half of the first byte. It must not be 0: then QUIC and VXLAN packets,
-/// which may arrive by mistake, are dropped because of their first byte.
+/// The protocol version, in the upper half of the first byte. It is not 0, which VXLAN has there. So
+/// stray VXLAN packets, like those of QUIC, are rejected by their first byte.
 pub(crate) const VERSION: u8 = 1;
 
 /// The first byte has the version in its upper half, and the kind in its lower half.
@@ -52,7 +59,7 @@ bitflags::bitflags! {
 pub struct Header {
     /// The content of the record.
     pub kind: RecordKind,
-    /// Empty unless the record contains one packet.
+    /// They have a meaning only for [`RecordKind::Packet`].
     pub flags: Flags,
     /// The sender's queue, of which each packet thread has one. Each queue has its own key and counter.
     pub queue: u8,

@@ -68,6 +68,9 @@ impl Transport {
 }
 
 /// The positions of an inner packet's headers.
+///
+/// The `packet` of each method must begin with the headers that [`Self::parse`] has found. The methods panic
+/// if it is shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InnerHeaders {
     /// Whether the packet is IPv4. Otherwise it is IPv6.
@@ -115,8 +118,10 @@ impl<'a> IpLayer<'a> {
             });
         }
 
+        // Both parsers check the version, so a malformed IPv4 packet fails here, too.
         let ip = Ipv6HeaderSlice::from_slice(packet).map_err(|_| MalformedPacket)?;
-        // Errors are ignored: the data after a fragment header can look like a malformed extension header.
+        // The data after a fragment header can look like a malformed extension header. After any error,
+        // `protocol` is that of the extension, so the packet passes as `Transport::Other`.
         let (extensions, protocol, payload, _) =
             Ipv6ExtensionsSlice::from_slice_lax(ip.next_header(), &packet[Ipv6Header::LEN..]);
         Ok(Self {
@@ -129,17 +134,19 @@ impl<'a> IpLayer<'a> {
 }
 
 impl InnerHeaders {
-    /// Finds the headers. Does not check [`Self::claimed_len`], because the segments of a GSO packet have the
-    /// length of the whole packet there.
+    /// Finds the headers. Does not compare [`Self::claimed_len`] with the bytes, because the segments of a
+    /// GSO packet have the length of the whole packet there.
     ///
     /// # Errors
-    /// Returns an error if the bytes do not start with a complete IPv4 or IPv6 header.
+    /// Returns an error if the bytes do not start with a complete IPv4 or IPv6 header, or if an IPv4 packet
+    /// claims to be shorter than its header.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<Self, MalformedPacket> {
         let IpLayer { v4, claimed_len, protocol, payload } = IpLayer::parse(packet)?;
         let (transport, transport_len) = match protocol {
             Some(IpNumber::TCP) => match TcpHeaderSlice::from_slice(payload) {
                 Ok(tcp) => (Transport::Tcp, tcp.slice().len()),
+                // The tunnel carries such a packet unchanged, and the receiving kernel judges it.
                 Err(_) => (Transport::Other, 0),
             },
             Some(IpNumber::UDP) if payload.len() >= UdpHeader::LEN => (Transport::Udp, UdpHeader::LEN),
@@ -238,7 +245,7 @@ impl InnerHeaders {
 /// to the receiver, unless the packet is split into fragments.
 ///
 /// The checksum's field already contains the sum of the pseudo-header. So it is the sum of all bytes from
-/// `start`.
+/// `start`, where the transport header begins. The field is at `offset` in that header.
 pub(crate) fn finish_checksum(packet: &mut [u8], start: usize, offset: usize) -> Result<(), MalformedPacket> {
     let at = start.checked_add(offset).ok_or(MalformedPacket)?;
     if start > packet.len() || at + 2 > packet.len() {

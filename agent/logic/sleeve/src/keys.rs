@@ -13,8 +13,8 @@
 //! A *suite* is a cipher. A *queue* belongs to one packet thread of the sender. A *chain key* is the secret
 //! of one direction and epoch, and encrypts nothing itself.
 //!
-//! Each chain key is erased after the next one has been derived. So an attacker who gets a node's memory
-//! cannot decrypt records of earlier epochs. No two queues use the same key and nonce, because both the key
+//! A chain key is erased when it is dropped, and cannot be computed from its successor. So the keys of one
+//! epoch reveal no records of earlier ones. No two queues use the same key and nonce, because both the key
 //! and the nonce depend on the queue.
 
 use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};

@@ -68,10 +68,13 @@ fn find<A: Ord + Copy, T: Copy>(intervals: &[Interval<A, T>], address: A) -> Opt
 fn to_intervals<T: Copy + Eq>(mut prefixes: Vec<(Cidr, T)>) -> Vec<Interval<u128, T>> {
     prefixes.sort_by_key(|&(prefix, _)| (position(prefix.first()), prefix.prefix()));
     let mut intervals = Vec::with_capacity(prefixes.len());
+    // The `first` of each entry advances past the addresses that `intervals` has already.
     let mut stack: Vec<Interval<u128, T>> = Vec::new();
     for (prefix, owner) in prefixes {
         let next = Interval { first: position(prefix.first()), last: position(prefix.last()), owner };
-        pop_before(&mut stack, Some(next.first), &mut intervals);
+        while stack.last().is_some_and(|top| top.last < next.first) {
+            close_top(&mut stack, &mut intervals);
+        }
         if let Some(outer) = stack.last_mut() {
             if outer.first < next.first {
                 push(&mut intervals, Interval { last: next.first - 1, ..*outer });
@@ -80,27 +83,27 @@ fn to_intervals<T: Copy + Eq>(mut prefixes: Vec<(Cidr, T)>) -> Vec<Interval<u128
         }
         stack.push(next);
     }
-    pop_before(&mut stack, None, &mut intervals);
+    while !stack.is_empty() {
+        close_top(&mut stack, &mut intervals);
+    }
     intervals
 }
 
-/// Moves the prefixes that end before `address` from the stack to `intervals`, or all if `address` is `None`.
-fn pop_before<T: Copy + Eq>(
-    stack: &mut Vec<Interval<u128, T>>,
-    address: Option<u128>,
-    intervals: &mut Vec<Interval<u128, T>>,
-) {
-    while let Some(&top) = stack.last() {
-        if address.is_some_and(|address| top.last >= address) {
-            return;
-        }
-        stack.pop();
-        if top.first <= top.last {
-            push(intervals, top);
-        }
-        if let (Some(outer), Some(after)) = (stack.last_mut(), top.last.checked_add(1)) {
-            outer.first = outer.first.max(after);
-        }
+/// Moves the rest of the longest prefix from the stack to `intervals`. The prefix around it continues after
+/// it.
+fn close_top<T: Copy + Eq>(stack: &mut Vec<Interval<u128, T>>, intervals: &mut Vec<Interval<u128, T>>) {
+    let Some(top) = stack.pop() else { return };
+    if top.first <= top.last {
+        push(intervals, top);
+    }
+
+    let Some(after) = top.last.checked_add(1) else {
+        // The address space ends here, so nothing is left for the shorter prefixes.
+        stack.clear();
+        return;
+    };
+    if let Some(outer) = stack.last_mut() {
+        outer.first = outer.first.max(after);
     }
 }
 

@@ -8,9 +8,9 @@
 //!   from the kernel's buffer with one system call.
 //! * **The header is not authenticated.** If an attacker changes it, the receiver or the record's own
 //!   protection drops the frame.
-//! * **An attacker cannot use a relay for its own frames.** The *receiver index* is a random number that the
-//!   relay has sent only to its neighbour, over their link. The frame must also come from that neighbour's
-//!   address.
+//! * **An off-path attacker cannot use a relay for its own frames.** The *receiver index* is a random number
+//!   that the relay has sent only to its neighbour, over their link. The data plane also checks that the frame
+//!   comes from that neighbour's address.
 //! * **Frames do not circulate.** There is a hop limit. A frame never returns to the node that it came from,
 //!   nor to the node that encrypted the record. A frame never contains another frame.
 
@@ -31,7 +31,7 @@ pub const MAX_HOPS: u8 = 8;
 /// The kind in the lower half of the first byte. Records have the kinds of [`crate::header::RecordKind`]
 /// there.
 const KIND: u8 = 3;
-const FIRST: u8 = VERSION << VERSION_SHIFT | KIND;
+const FIRST_BYTE: u8 = VERSION << VERSION_SHIFT | KIND;
 const HOPS_OFFSET: usize = 1;
 const RECEIVER_OFFSET: usize = 4;
 
@@ -55,18 +55,20 @@ impl RelayHeader {
     /// Returns true if the datagram is a relay frame, and not a record.
     #[inline]
     pub const fn is_relay_frame(datagram: &[u8]) -> bool {
-        matches!(datagram.first(), Some(&FIRST))
+        matches!(datagram.first(), Some(&FIRST_BYTE))
     }
 
     /// Parses the header of a frame, and checks that a record follows.
     ///
     /// # Errors
-    /// Returns an error if the frame is too short, has an unknown version, or contains no record.
+    /// Returns an error if the frame is too short, has an unknown version, or contains no record. An invalid
+    /// peer name, a set reserved byte and a queue that differs from the record's are
+    /// [`HeaderError::Unknown`].
     #[inline]
     pub fn parse(frame: &[u8]) -> Result<Self, HeaderError> {
         let (header, record) = frame.split_first_chunk::<RELAY_LEN>().ok_or(HeaderError::Short)?;
         let [first, hops_left, queue, reserved, r0, r1, r2, r3, to @ .., f0, f1, f2, f3, f4, f5] = *header;
-        if first != FIRST {
+        if first != FIRST_BYTE {
             return Err(HeaderError::Version);
         }
         let to = PeerName::from_mac(to).ok_or(HeaderError::Unknown)?;
@@ -84,7 +86,7 @@ impl RelayHeader {
         let [t0, t1, t2, t3, t4, t5] = self.to.mac();
         let [f0, f1, f2, f3, f4, f5] = self.from.mac();
         let Self { hops_left, queue, .. } = self;
-        [FIRST, hops_left, queue, 0, r0, r1, r2, r3, t0, t1, t2, t3, t4, t5, f0, f1, f2, f3, f4, f5]
+        [FIRST_BYTE, hops_left, queue, 0, r0, r1, r2, r3, t0, t1, t2, t3, t4, t5, f0, f1, f2, f3, f4, f5]
     }
 
     /// Returns true if a relay can forward both frames in one batch: they differ in the queue at most.
@@ -97,7 +99,8 @@ impl RelayHeader {
     /// its session with the relay.
     ///
     /// # Errors
-    /// Returns an error if no hops are left. The frame is not changed then.
+    /// Returns an error if no hops are left. The frame is not changed then. Bytes that are shorter than a
+    /// header have no hops either, but [`Self::parse`] has rejected those.
     #[inline]
     pub fn forward_in_place(frame: &mut [u8], receiver: u32) -> Result<(), HopLimitExceeded> {
         let Some(header) = frame.first_chunk_mut::<RELAY_LEN>() else { return Err(HopLimitExceeded) };

@@ -11,7 +11,7 @@
 const WORDS: usize = 256;
 const WORD_BITS: u64 = 64;
 
-/// How far a record's counter may be behind the highest one. This is one word less than the buffer has,
+/// A counter is too old if it is so far behind the highest one. This is one word less than the buffer has,
 /// because the newest word is only partly in use. At 10 Gb/s with records of 1,400 bytes, it allows
 /// reordering by 18 ms.
 pub const REPLAY_WINDOW: u64 = (WORDS as u64 - 1) * WORD_BITS;
@@ -36,10 +36,10 @@ impl ReplayWindow {
         if counter >= self.next {
             return true;
         }
-        self.next - 1 - counter < REPLAY_WINDOW && self.words[word(counter)] & bit(counter) == 0
+        self.next - 1 - counter < REPLAY_WINDOW && self.words[word_index(counter)] & bit_mask(counter) == 0
     }
 
-    /// Marks the counter of an authentic record.
+    /// Marks the counter of an authentic record. It is at most [`MAX_COUNTER`](crate::header::MAX_COUNTER).
     ///
     /// # Errors
     /// Returns an error if the counter is already marked or too old.
@@ -51,7 +51,7 @@ impl ReplayWindow {
         if counter >= self.next {
             self.advance_to(counter);
         }
-        self.words[word(counter)] |= bit(counter);
+        self.words[word_index(counter)] |= bit_mask(counter);
         Ok(())
     }
 
@@ -60,12 +60,13 @@ impl ReplayWindow {
         self.next
     }
 
+    /// Makes `counter` the highest one, and clears the words that the window moves onto.
     #[inline]
     fn advance_to(&mut self, counter: u64) {
         let newest_word = self.next.saturating_sub(1) / WORD_BITS;
         let new_words = counter / WORD_BITS - newest_word;
         for index in 1..=new_words.min(WORDS as u64) {
-            self.words[word((newest_word + index) * WORD_BITS)] = 0;
+            self.words[word_index((newest_word + index) * WORD_BITS)] = 0;
         }
         self.next = counter + 1;
     }
@@ -76,11 +77,11 @@ impl ReplayWindow {
 #[error("replayed or too old")]
 pub struct Replayed;
 
-const fn word(counter: u64) -> usize {
+const fn word_index(counter: u64) -> usize {
     ((counter / WORD_BITS) % WORDS as u64) as usize
 }
 
-const fn bit(counter: u64) -> u64 {
+const fn bit_mask(counter: u64) -> u64 {
     1 << (counter % WORD_BITS)
 }
 

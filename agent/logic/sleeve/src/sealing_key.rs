@@ -26,8 +26,18 @@ pub struct SealingKey {
 #[error("the key is exhausted, and the peer has not confirmed its epoch")]
 pub struct KeyExhausted;
 
+/// The fields of [`Header`] by which the receiver finds the key.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyId {
+    pub(crate) receiver: u32,
+    pub(crate) queue: u8,
+    pub(crate) epoch: u8,
+}
+
 impl SealingKey {
-    pub(crate) const fn new(key: QueueKey, receiver: u32, queue: u8, epoch: u8, end: u64) -> Self {
+    /// Creates a key that may use the counters `0..end`.
+    pub(crate) const fn new(key: QueueKey, id: KeyId, end: u64) -> Self {
+        let KeyId { receiver, queue, epoch } = id;
         Self { key, receiver, queue, epoch, next: AtomicU64::new(0), end }
     }
 
@@ -35,7 +45,7 @@ impl SealingKey {
     /// several threads call this.
     ///
     /// # Errors
-    /// Returns an error if fewer counters are left. They may be lost then.
+    /// Returns an error if fewer counters are left. The key is then exhausted, also for smaller counts.
     #[inline]
     pub fn reserve(&self, count: usize) -> Result<u64, KeyExhausted> {
         let count = count as u64;
@@ -47,12 +57,15 @@ impl SealingKey {
         if first + count <= self.end { Ok(first) } else { Err(KeyExhausted) }
     }
 
-    /// Returns the number of reserved counters.
+    /// Returns the number of reserved counters, including those of the call that has exhausted the key.
     pub fn used(&self) -> u64 {
         self.next.load(Ordering::Relaxed)
     }
 
     /// Encrypts `plaintext` into `record`, which must be longer by [`OVERHEAD`].
+    ///
+    /// # Panics
+    /// Panics if `record` is too short.
     #[inline]
     pub fn seal(&self, fields: RecordFields, plaintext: &[u8], record: &mut [u8]) {
         let RecordFields { counter, kind, flags, confirmed } = fields;

@@ -1,4 +1,4 @@
-//! Splits a GSO packet into its segments, without computing checksums.
+//! Splits a GSO packet into its segments, and leaves their checksums to the receiver.
 //!
 //! A *GSO packet* is up to 64 KiB of one TCP or UDP flow behind one set of headers, as the TUN device passes
 //! it.
@@ -21,7 +21,7 @@
 use crate::header::Flags;
 use crate::inner_headers::{IPV4_ID, TCP_CWR, TCP_FIN, TCP_FLAGS, TCP_PSH, TCP_SEQUENCE};
 use crate::inner_headers::{InnerHeaders, MAX_HEADERS_LEN, MalformedPacket, Transport, finish_checksum};
-use crate::vnet::{Gso, VNET_LEN, VnetHeader};
+use crate::vnet::{Gso, UnknownGso, VNET_LEN, VnetHeader};
 
 /// Why a packet cannot be sent.
 #[expect(missing_docs, reason = "each variant has a message")]
@@ -58,7 +58,7 @@ impl<'p> TunPacket<'p> {
     #[inline]
     pub fn parse(frame: &'p mut [u8]) -> Result<Self, MalformedPacket> {
         let (vnet, bytes) = frame.split_first_chunk_mut::<VNET_LEN>().ok_or(MalformedPacket)?;
-        let vnet = VnetHeader::parse(vnet).map_err(|_| MalformedPacket)?;
+        let vnet = VnetHeader::parse(vnet).map_err(|UnknownGso| MalformedPacket)?;
         let inner = InnerHeaders::parse(bytes)?;
         Ok(Self { vnet, inner, bytes })
     }
@@ -73,6 +73,7 @@ fn tcp_as_gso(vnet: VnetHeader, inner: &InnerHeaders) -> VnetHeader {
         return vnet;
     }
     let gso = if inner.v4 { Gso::TcpV4 } else { Gso::TcpV6 };
+    // The kernel has requested no size, so only the path limits the segments.
     VnetHeader { gso, gso_size: u16::MAX, ..vnet }
 }
 

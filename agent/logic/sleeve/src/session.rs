@@ -27,10 +27,10 @@ use std::num::NonZeroU8;
 use std::time::{Duration, Instant};
 
 use crate::keys::{ChainKey, QueueKey, Role, Suite};
-use crate::sealing_key::SealingKey;
+use crate::sealing_key::{KeyId, SealingKey};
 
-/// The age at which a key is replaced. WireGuard uses the same. One processor core cannot reach a key's limit
-/// of records in this time.
+/// The age at which a key is replaced. WireGuard uses the same. A key that reaches its limit of records is
+/// replaced earlier.
 pub const REKEY_AFTER: Duration = Duration::from_secs(120);
 
 /// How long the previous epoch's keys are kept after the first record of a new epoch. Records are not delayed
@@ -130,8 +130,8 @@ impl Session {
 
         // The other peer has started the expected epoch. That is never 0, so there is one before it.
         self.forget_previous();
-        let epoch = self.expected.epoch() - 1;
-        self.previous = Some(PreviousEpoch { epoch, forget_at: now + OLD_EPOCH_LIFETIME });
+        let ended = self.expected.epoch() - 1;
+        self.previous = Some(PreviousEpoch { epoch: ended, forget_at: now + OLD_EPOCH_LIFETIME });
         self.expected = self.expected.next_epoch();
         self.outputs.push_back(self.opening_keys(&self.expected));
     }
@@ -145,7 +145,7 @@ impl Session {
     /// most.
     pub fn handle_sealed(&mut self, records: u64, now: Instant) {
         if records >= self.config.suite.record_limit(self.config.record_len) {
-            self.start_next_epoch(now);
+            self.rekey_if_confirmed(now);
         }
     }
 
@@ -155,7 +155,7 @@ impl Session {
             self.forget_previous();
         }
         if now >= self.sending_since + REKEY_AFTER {
-            self.start_next_epoch(now);
+            self.rekey_if_confirmed(now);
         }
     }
 
@@ -176,7 +176,7 @@ impl Session {
     }
 
     /// Starts the next sending epoch, if the other peer has confirmed the current one.
-    fn start_next_epoch(&mut self, now: Instant) {
+    fn rekey_if_confirmed(&mut self, now: Instant) {
         if !self.confirmed {
             return;
         }
@@ -195,10 +195,12 @@ impl Session {
     fn output_sealing_keys(&mut self) {
         let epoch = self.sending.epoch();
         let SessionConfig { suite, send_queues, remote_index, record_len, .. } = self.config;
-        // The hard limit is twice the number of records after which the key should be replaced.
+        // The key should be replaced at half of the cipher's hard limit. The rest is for a late confirmation.
         let end = suite.record_limit(record_len) * 2;
-        let sealing_key =
-            |queue| SealingKey::new(self.sending.queue_key(queue), remote_index, queue, low_byte(epoch), end);
+        let sealing_key = |queue| {
+            let id = KeyId { receiver: remote_index, queue, epoch: low_byte(epoch) };
+            SealingKey::new(self.sending.queue_key(queue), id, end)
+        };
         let keys = (0..send_queues.get()).map(sealing_key).collect();
         self.outputs.push_back(Output::Seal(SealEpoch { epoch, keys }));
     }

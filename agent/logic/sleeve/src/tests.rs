@@ -15,7 +15,7 @@ use crate::header::{Flags, HEADER_LEN, Header, OVERHEAD, RecordKind};
 use crate::keys::{ChainKey, QueueKey, Role, Suite};
 use crate::relay::{RELAY_LEN, RelayHeader};
 use crate::replay::ReplayWindow;
-use crate::sealing_key::{RecordFields, SealingKey};
+use crate::sealing_key::{KeyId, RecordFields, SealingKey};
 use crate::segment::TunPacket;
 use crate::vnet::{Gso, VNET_LEN, VnetHeader};
 
@@ -79,7 +79,11 @@ impl Tunnel {
     fn new() -> Self {
         let chain = ChainKey::first(&[5; 32], Role::Initiator, Suite::Aes128Gcm);
         Self {
-            sealing_key: SealingKey::new(chain.queue_key(0), SESSION, 0, 0, 1 << 20),
+            sealing_key: SealingKey::new(
+                chain.queue_key(0),
+                KeyId { receiver: SESSION, queue: 0, epoch: 0 },
+                1 << 20,
+            ),
             queue_key: chain.queue_key(0),
             window: ReplayWindow::default(),
             encapsulator: Encapsulator::new(),

@@ -24,24 +24,33 @@ const ADDRESSES_AND_PORTS: Range<usize> = 12..24;
 /// The flag DF in the byte at [`IPV4_FLAGS`].
 const DONT_FRAGMENT: u8 = 0x40;
 
+/// Where a packet is in the sequence of records. The receiver joins only packets that directly follow each
+/// other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Position {
+    /// After another packet in the [bundle](crate::bundle) that is being filled.
+    InOpenBundle,
+    /// At the start of the record with this counter.
+    StartOfRecord(u64),
+}
+
 /// The last UDP packet. The next packet may continue its run.
 #[derive(Clone, Copy)]
 pub(crate) struct UdpRun {
     pub(crate) headers: [u8; HEADERS_LEN],
     pub(crate) payload_len: usize,
+    /// The length of the run, including this packet.
     pub(crate) packets: usize,
-    /// The counter that the next packet's record must have. `None` while the last packet is in the open
-    /// bundle.
-    pub(crate) next_counter: Option<u64>,
+    /// Where the next packet must be to continue the run.
+    pub(crate) next_position: Position,
 }
 
 impl UdpRun {
-    /// Returns true if the receiver can join `next` with this packet. `counter` belongs to the record of
-    /// `next`.
+    /// Returns true if the receiver can join `next`, which is at `position`, with this packet.
     #[inline]
-    pub(crate) fn is_continued_by(&self, next: &Self, counter: Option<u64>) -> bool {
+    pub(crate) fn is_continued_by(&self, next: &Self, position: Position) -> bool {
         self.has_same_flow(next)
-            && self.next_counter == counter
+            && self.next_position == position
             && next.payload_len <= self.payload_len
             && next.payload_len > 0
             && self.packets < MAX_UDP_SEGMENTS

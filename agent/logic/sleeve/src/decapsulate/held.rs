@@ -25,9 +25,11 @@ pub(super) const MAX_PACKET_LEN: usize = u16::MAX as usize;
 /// What the records of all segments of a packet have in common.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordOrigin {
+    /// With `queue` and `epoch`, it identifies the key: see [`Header`](crate::header::Header).
     pub(super) receiver: u32,
     pub(super) queue: u8,
     pub(super) epoch: u8,
+    /// The codepoint of the outer IP header. Joining segments that differ in it would lose a congestion mark.
     pub(super) outer: Ecn,
 }
 
@@ -128,6 +130,8 @@ impl HeldPacket {
 
     /// Appends the payload of a segment. `write` writes the segment with its headers, `len` bytes in all. If
     /// it fails, the held packet is not changed.
+    ///
+    /// [`Self::is_continued_by`] must have accepted the segment, which keeps it within the buffer.
     #[inline]
     pub(super) fn append<E>(
         &mut self,
@@ -184,7 +188,8 @@ impl HeldPacket {
     }
 }
 
-/// Converts a length or an offset for the virtio header.
+/// Converts a length or an offset for the virtio header. It always fits, because the held packet has at most
+/// [`MAX_PACKET_LEN`] bytes.
 #[inline]
 fn vnet_field(bytes: usize) -> u16 {
     u16::try_from(bytes).unwrap_or(u16::MAX)

@@ -87,7 +87,7 @@ impl BatchBuffer {
     }
 
     /// Adds a datagram of `len` bytes to the open batch, or to the next one if it does not fit. `write` fills
-    /// in its bytes.
+    /// in its bytes. `len` must be at most [`MAX_BATCH_LEN`].
     #[inline]
     pub(super) fn push(&mut self, len: usize, write: impl FnOnce(&mut [u8]), out: &mut impl Transmit) {
         if self.open_records > 0 && (len > self.open.segment || !self.has_room(len)) {
@@ -117,6 +117,7 @@ impl BatchBuffer {
     /// Sends one datagram of `len` bytes at once, without a traffic class. It uses the buffer, which must be
     /// empty.
     pub(super) fn send_single(&mut self, len: usize, write: impl FnOnce(&mut [u8]), out: &mut impl Transmit) {
+        debug_assert!(self.is_empty());
         let datagram = &mut self.datagrams[..len];
         write(datagram);
         out.transmit(&[Batch { datagrams: datagram, segment: len, traffic_class: 0 }]);
@@ -152,7 +153,8 @@ impl BatchBuffer {
             return;
         }
 
-        // An array of all elements needs no allocation. Those that are not in use get no bytes.
+        // Mapping the whole array needs no allocation. The elements after `complete_count` have stale
+        // lengths, but `rest` is empty by then, and they are not sent.
         let mut rest = &self.datagrams[..self.open_start];
         let batches = self.complete.map(|BatchShape { len, segment, traffic_class }| {
             let (datagrams, following) = rest.split_at(len.min(rest.len()));

@@ -30,6 +30,13 @@ fn longest_prefix_determines_the_owner() {
     assert_eq!(owner("fd01::1"), None);
 }
 
+#[test]
+fn longest_prefix_wins_at_the_end_of_the_address_space() {
+    let table = PrefixTable::new([(cidr("f000::/4"), 'a'), (cidr("ff00::/8"), 'b')]);
+    assert_eq!(table.lookup("fd00::1".parse().unwrap()), Some('a'));
+    assert_eq!(table.lookup("ff00::1".parse().unwrap()), Some('b'));
+}
+
 proptest! {
     #[test]
     fn lookup_finds_the_same_owner_as_a_linear_search(

@@ -101,7 +101,7 @@ proptest! {
     fn parsed_header_is_encoded_to_the_same_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..80), is_valid_start: bool) {
         let mut bytes = bytes;
         if is_valid_start && bytes.len() > RELAY_LEN {
-            bytes[0] = FIRST;
+            bytes[0] = FIRST_BYTE;
             bytes[3] = 0;
             bytes[RELAY_LEN] = VERSION << 4;
         }
