@@ -7,7 +7,8 @@ pub(crate) const NO_PORT: u16 = 0;
 
 /// A peer's underlay address and UDP port, as far as they are known.
 ///
-/// It is stored as a socket address, because the packet threads compare it with the source of each batch.
+/// It is stored as a socket address, because the packet threads compare it with the source of each batch. The
+/// unspecified address and port 0 stand for the missing parts, which the accessors return as `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteAddress(SocketAddr);
 

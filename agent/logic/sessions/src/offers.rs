@@ -77,6 +77,16 @@ struct LinkOffer {
     vxlan_source: Option<IpAddr>,
 }
 
+impl LinkOffer {
+    /// Stores why the offers do not match. Logs it only if it is new, because the peer repeats its offer.
+    fn note_error(&mut self, error: NegotiationError) {
+        if self.last_error != Some(error) {
+            tracing::warn!(peer = %self.link.peer, reason = error.to_string(), "cannot agree on a session");
+            self.last_error = Some(error);
+        }
+    }
+}
+
 /// The index that this peer offers for the records it receives.
 #[derive(Debug, Clone, Copy)]
 struct OwnIndex {
@@ -95,7 +105,7 @@ pub struct LinkOffers {
 #[expect(missing_docs, reason = "the names explain the other methods")]
 impl LinkOffers {
     /// Adds a link. Its offer is sent after [`Self::assign_index`].
-    pub fn up(&mut self, id: LinkId, link: KeyLink) {
+    pub fn link_up(&mut self, id: LinkId, link: KeyLink) {
         let new = LinkOffer {
             link,
             own: None,
@@ -107,7 +117,7 @@ impl LinkOffers {
         self.all.insert(id, new);
     }
 
-    pub fn down(&mut self, link: LinkId) {
+    pub fn link_down(&mut self, link: LinkId) {
         self.all.remove(&link);
     }
 
@@ -135,7 +145,8 @@ impl LinkOffers {
     }
 
     /// Returns the links whose peers must receive the new source address of this node's VXLAN packets.
-    /// `source` returns the source address that the kernel selects for a destination.
+    /// `source` returns the source address that the kernel selects for a destination. The returned addresses
+    /// count as sent.
     pub fn take_new_sources(
         &mut self,
         mut source: impl FnMut(IpAddr) -> Option<IpAddr>,
@@ -192,7 +203,8 @@ impl LinkOffers {
         offers
     }
 
-    /// Stores a peer's offer. Returns the own index of its session if that is already open.
+    /// Stores a peer's offer. Returns the own index of its session if that is already open. Otherwise the
+    /// caller should try [`Self::negotiate`]. The offer is ignored unless the link is up and leads to `peer`.
     pub fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> Option<u32> {
         let entry = self.all.get_mut(&link).filter(|entry| entry.link.peer == peer)?;
         let remote = offer.index;
@@ -201,8 +213,10 @@ impl LinkOffers {
         if entry.open_indices == Some(Indices { own, remote }) { Some(own) } else { None }
     }
 
-    /// Derives the session from both offers of a link. Returns `None` if it is already open or an offer is
-    /// missing.
+    /// Derives the session from both offers of a link. The caller must open it.
+    ///
+    /// Returns `None` if there is nothing to open: the session is already open, an offer is missing, the link
+    /// is down, or the offers do not match. A mismatch is logged once, and kept for [`Self::last_error`].
     pub fn negotiate(
         &mut self,
         link: LinkId,
@@ -225,10 +239,7 @@ impl LinkOffers {
             // TLS exports no secret if the link has just gone down.
             Ok(None) => return None,
             Err(error) => {
-                if entry.last_error != Some(error) {
-                    tracing::warn!(%peer, reason = error.to_string(), "cannot agree on a session");
-                    entry.last_error = Some(error);
-                }
+                entry.note_error(error);
                 return None;
             }
         };

@@ -1,16 +1,16 @@
 //! Selects the UDP port on which the method `sleeve` sends to a peer (docs/adr/0007).
 //!
 //! The router probes `sleeve` as one path. After a request without a reply, the next one is sent on both
-//! ports. A reply returns on the port of its request, so it proves both directions. Only the smallest probes
-//! count, because large ones may exceed the MTU.
+//! ports. A reply returns on the port of its request, so it proves both directions. The caller reports only
+//! the smallest probes, because large ones may exceed the MTU.
 
 use std::ops::{Index, IndexMut};
 
 /// While the link's port is selected, one in so many requests also tries sleeve's own port.
 const RETRY_EVERY: u8 = 16;
 
-/// After so many requests in a row on the other port, the peer has selected that one. Two also occur while it
-/// gives a port up.
+/// After so many requests in a row on the other port, the peer has selected that one. Two would not prove
+/// that: a peer can send two in a row on the port that it is about to give up.
 const REQUESTS_TO_FOLLOW: u8 = 3;
 
 /// A local UDP port for records.
@@ -52,6 +52,7 @@ pub struct PortChoice {
     selected: Port,
     /// Whether the selected port has had a reply since the last request.
     has_reply: bool,
+    /// Wraps around, because only its remainder by [`RETRY_EVERY`] matters.
     sent_requests: u8,
     /// How many requests of the peer have arrived in a row on the port that is not selected.
     requests_on_other_port: u8,
@@ -106,7 +107,9 @@ mod tests {
     /// datagrams.
     fn probe(choice: &mut PortChoice, open: &[Port]) -> usize {
         let ports = choice.start_request();
-        open.iter().filter(|port| ports.contains(port)).for_each(|&port| choice.handle_reply(port));
+        for &port in open.iter().filter(|port| ports.contains(port)) {
+            choice.handle_reply(port);
+        }
         ports.len()
     }
 
@@ -115,7 +118,11 @@ mod tests {
         for open in [Port::ALL, [Port::Link, Port::Sleeve]] {
             let mut choice = PortChoice::default();
             assert_eq!(probe(&mut choice, &open), 2);
-            assert!((0..300).all(|_| probe(&mut choice, &open) == 1 && choice.selected() == Port::Sleeve));
+            // Enough requests for their counter to wrap around.
+            for _ in 0..300 {
+                assert_eq!(probe(&mut choice, &open), 1);
+                assert_eq!(choice.selected(), Port::Sleeve);
+            }
         }
     }
 

@@ -146,12 +146,12 @@ impl<C> QuicConnector<C> {
     }
 
     /// Adds a connection in which this peer has `role`. It retires the earlier ones of the same direction.
-    pub fn opened(&mut self, peer: PeerName, role: Role, connection: C, now: Instant) {
+    pub fn on_opened(&mut self, peer: PeerName, role: Role, connection: C, now: Instant) {
         self.peers.entry(peer).or_default().on_opened(role, connection, now);
     }
 
     /// Handles a failed attempt to dial. `reason` is a text for the operator.
-    pub fn failed(&mut self, peer: PeerName, reason: String, now: Instant) {
+    pub fn on_dial_failed(&mut self, peer: PeerName, reason: String, now: Instant) {
         if let Some(state) = self.peers.get_mut(&peer) {
             state.on_dial_failed(reason, now);
         }
@@ -159,13 +159,13 @@ impl<C> QuicConnector<C> {
 
     /// Handles the loss of the connection for which `is_lost` returns true. `reason` is a text for the
     /// operator.
-    pub fn lost(&mut self, is_lost: impl Fn(&C) -> bool, reason: &str, now: Instant) {
+    pub fn on_lost(&mut self, is_lost: impl Fn(&C) -> bool, reason: &str, now: Instant) {
         for state in self.peers.values_mut() {
             state.on_lost(&is_lost, reason, now);
         }
     }
 
-    /// Drops all connections. The links and the demand stay.
+    /// Drops all connections. It causes no [`QuicAction::Close`], and the wanted ones are dialled again.
     pub fn clear(&mut self) {
         for state in self.peers.values_mut() {
             state.drop_connections();

@@ -71,7 +71,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Adds a session with the keys of `link`. Without a link, they were negotiated through the mesh.
+    /// Adds a session with the keys of `link`. Without a link, they were negotiated through the mesh. It
+    /// replaces a session with the same own index.
     pub fn open(&mut self, settings: SessionSettings, link: Option<LinkId>, now: Instant) {
         self.last_number += 1;
         self.remove(settings.index);
@@ -159,7 +160,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the own indices of a peer's sessions without a link.
+    /// Returns the own indices of a peer's sessions that are unlinked, or were negotiated through the mesh.
     pub fn without_link(&self, peer: PeerName) -> Vec<u32> {
         self.with_peer(peer).filter(|(_, session)| session.link().is_none()).map(|(index, _)| index).collect()
     }
@@ -200,7 +201,7 @@ impl Sessions {
             }
         }
 
-        for (index, session) in &mut self.all {
+        for (index, session) in self.all.iter_mut().filter(|(_, session)| session.is_unlinked()) {
             if selected.contains(index) {
                 session.on_selected();
             } else {
@@ -210,7 +211,7 @@ impl Sessions {
     }
 
     /// Returns the own indices of the sessions in which a key confirmation must be sent now. That is a record
-    /// which shows the other peer that this one has the keys.
+    /// which shows the other peer that this one has the keys. They count as sent.
     pub fn take_due_confirmations(&mut self, now: Instant) -> Vec<u32> {
         let mut due = Vec::new();
         for (&index, session) in &mut self.all {

@@ -19,14 +19,14 @@ use super::{Driver, DriverEvent, Tunnel, random_index};
 impl Driver {
     pub(super) fn on_link_up(&mut self, id: LinkId, link: KeyLink, now: Instant) {
         self.underlay.invalidate_one(link.address);
-        self.links.up(id, link);
+        self.links.link_up(id, link);
         self.links.assign_index(id, &self.sessions, random_index, now);
         self.send_offers(now);
         self.mark_dirty();
     }
 
     pub(super) fn on_link_down(&mut self, link: LinkId, end: LinkEnd, now: Instant) {
-        self.links.down(link);
+        self.links.link_down(link);
         self.sessions.link_down(link, end, now);
         self.quic_connector.link_down(link, end, now);
         self.run_quic_actions(now);

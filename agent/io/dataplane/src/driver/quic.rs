@@ -40,17 +40,17 @@ impl Driver {
                     Some(attached) => {
                         let dialled = direction == Direction::Outbound;
                         tracing::info!(%peer, dialled, "QUIC connection for packets is up");
-                        self.quic_connector.opened(peer, role(direction), attached, now);
+                        self.quic_connector.on_opened(peer, role(direction), attached, now);
                     }
                     None => {
                         let reason = "encrypted tunnels are disabled on this node".to_owned();
-                        self.quic_connector.failed(peer, reason, now);
+                        self.quic_connector.on_dial_failed(peer, reason, now);
                     }
                 }
             }
             Some(DataConnectionEvent::Failed { peer, reason }) => {
                 tracing::info!(%peer, reason = reason.text, "cannot open a QUIC connection for packets");
-                self.quic_connector.failed(peer, reason.text, now);
+                self.quic_connector.on_dial_failed(peer, reason.text, now);
             }
             None => self.quic = None,
         }
@@ -73,7 +73,7 @@ impl Driver {
     pub(super) fn on_quic_lost(&mut self, lost: &QuicConnection, reason: &str) {
         tracing::info!(peer = %lost.peer(), reason, "QUIC connection for packets is lost");
         let now = Instant::now();
-        self.quic_connector.lost(|connection| connection.quic == *lost, reason, now);
+        self.quic_connector.on_lost(|connection| connection.quic == *lost, reason, now);
         self.run_quic_actions(now);
         self.mark_dirty();
     }

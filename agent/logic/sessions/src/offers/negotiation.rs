@@ -67,12 +67,13 @@ pub struct SessionEnds {
     pub remote: RemoteAddress,
     /// This peer's role in the TLS handshake that the keys come from.
     pub role: Role,
-    /// The own index.
+    /// The index that this peer has offered.
     pub own: u32,
 }
 
 impl SessionEnds {
-    /// Derives the session from the peer's offer. Returns `None` if `export` returns no secret.
+    /// Derives the session from the peer's offer. Returns `None` if the TLS connection has closed meanwhile,
+    /// so that [`SessionInputs::export`] returns no secret.
     ///
     /// # Errors
     /// Returns an error if the peers have no common cipher, or one of them offers no queue.
@@ -82,6 +83,7 @@ impl SessionEnds {
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
     ) -> Result<Option<NegotiatedSession>, NegotiationError> {
         let SessionInputs { params, record_len, export } = inputs;
+        // A later version may offer ciphers that this one does not know.
         let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
         let suite = Suite::agreed(params.suites, &peer_suites).ok_or(NegotiationError::NoCommonCipher)?;
         let send_queues = NonZeroU8::new(params.queues).ok_or(NegotiationError::NoOwnQueue)?;

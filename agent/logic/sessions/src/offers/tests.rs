@@ -81,7 +81,7 @@ impl World {
     fn link_up(&mut self, end: usize, link: LinkId) {
         let End { links, sessions, .. } = &mut self.ends[end];
         let role = if end == 0 { Role::Initiator } else { Role::Responder };
-        links.up(link, key_link(PEERS[1 - end], role));
+        links.link_up(link, key_link(PEERS[1 - end], role));
         links.assign_index(link, sessions, || random_index(&mut self.rng_state), self.now);
         self.up[end].insert(link);
     }
@@ -90,7 +90,7 @@ impl World {
         self.up[end].remove(&link);
         let withdrawn = self.draw(3) == 0;
         let End { links, sessions, .. } = &mut self.ends[end];
-        links.down(link);
+        links.link_down(link);
         let reason = if withdrawn { LinkEnd::SecretWithdrawn } else { LinkEnd::Closed };
         sessions.link_down(link, reason, self.now);
     }
@@ -278,7 +278,7 @@ fn key_link(peer: PeerName, role: Role) -> KeyLink {
 #[test]
 fn unanswered_offer_is_repeated_at_growing_intervals() {
     let (mut links, sessions, now) = (LinkOffers::default(), Sessions::default(), Instant::now());
-    links.up(LinkId(1), key_link(PEERS[0], Role::Initiator));
+    links.link_up(LinkId(1), key_link(PEERS[0], Role::Initiator));
     links.assign_index(LinkId(1), &sessions, || 1, now);
     let mut sent = |from: u64, to: u64| {
         let seconds = (from..to).map(|second| now + Duration::from_secs(second));

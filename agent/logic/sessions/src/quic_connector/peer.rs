@@ -138,6 +138,7 @@ impl<C> PeerConnections<C> {
         }
         for open in &mut self.open {
             let had_link = open.links.remove(&id);
+            // The withdrawn secret may also have admitted the connection, so its other links do not keep it.
             if had_link && (end == LinkEnd::SecretWithdrawn || open.links.is_empty()) {
                 open.retire(now);
             }
@@ -159,7 +160,7 @@ impl<C> PeerConnections<C> {
 
     pub(super) fn on_dial_failed(&mut self, reason: String, now: Instant) {
         self.dialling = false;
-        self.fail(NoConnection::DialFailed(reason), now);
+        self.back_off(NoConnection::DialFailed(reason), now);
     }
 
     /// Adds a connection in which this peer has `role`, and retires the earlier ones of the same direction.
@@ -196,7 +197,7 @@ impl<C> PeerConnections<C> {
         if now >= lost.since + STABLE_AFTER {
             self.backoff.reset();
         }
-        self.fail(NoConnection::Lost(reason.to_owned()), now);
+        self.back_off(NoConnection::Lost(reason.to_owned()), now);
     }
 
     pub(super) fn drop_connections(&mut self) {
@@ -210,6 +211,7 @@ impl<C> PeerConnections<C> {
         Some(&best.connection)
     }
 
+    /// Returns why there is no connection. It has a meaning only if [`Self::best_connection`] is `None`.
     pub(super) fn unavailable_reason(&self) -> NoConnection {
         if self.links.is_empty() {
             return NoConnection::NoLink;
@@ -264,12 +266,14 @@ impl<C> PeerConnections<C> {
         if is_up || self.dialling || self.retry_at.is_some_and(|at| now < at) {
             return None;
         }
-        let link = self.links.values().rev().find(|link| link.role == Role::Initiator)?;
+        // Only the peer that dialled a link dials the connection, because that direction is known to work.
+        let link = self.links.values().rfind(|link| link.role == Role::Initiator)?;
         let is_due = urgency == Urgency::Immediate || now >= link.since.max(since) + DIAL_DELAY;
         if is_due { Some(*link) } else { None }
     }
 
-    fn fail(&mut self, reason: NoConnection, now: Instant) {
+    /// Notes a failure, and postpones the next attempt to dial.
+    fn back_off(&mut self, reason: NoConnection, now: Instant) {
         self.retry_at = Some(now + self.backoff.next_delay());
         self.last_error = Some(reason);
     }

@@ -67,8 +67,8 @@ fn dial_delay_starts_when_wanted_and_parallel_dials_are_limited() {
     connector.set_wanted(&wanted, missed + secs(1));
     assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), MAX_DIALS);
     assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), 0);
-    connector.opened(peers[0], Role::Initiator, 1, missed + DIAL_DELAY);
-    connector.failed(peers[1], "no answer".to_owned(), missed + DIAL_DELAY);
+    connector.on_opened(peers[0], Role::Initiator, 1, missed + DIAL_DELAY);
+    connector.on_dial_failed(peers[1], "no answer".to_owned(), missed + DIAL_DELAY);
     assert_eq!(dials(&connector.poll_actions(missed + DIAL_DELAY)), 2);
 }
 
@@ -78,7 +78,7 @@ fn only_the_peer_that_dialled_the_link_dials_the_connection() {
     connector.link_up(LINK, PEER, link(Role::Responder, now));
     connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Immediate)]), now);
     assert_eq!(connector.poll_actions(now + secs(100)), []);
-    connector.opened(PEER, Role::Responder, 1, now);
+    connector.on_opened(PEER, Role::Responder, 1, now);
     assert_eq!(connector.connection_to(PEER), Some(&1));
     // The peer that dialled the connection closes it.
     connector.set_wanted(&BTreeMap::new(), now);
@@ -90,7 +90,7 @@ fn only_the_peer_that_dialled_the_link_dials_the_connection() {
 fn unwanted_connection_is_closed_after_its_lifetime() {
     let (mut connector, now) = wanting();
     connector.poll_actions(now);
-    connector.opened(PEER, Role::Initiator, 1, now);
+    connector.on_opened(PEER, Role::Initiator, 1, now);
     connector.set_wanted(&BTreeMap::new(), now);
     assert_eq!(connector.poll_actions(now + UNUSED_LIFETIME - secs(1)), []);
     connector.set_wanted(&BTreeMap::from([(PEER, Urgency::Delayed)]), now + UNUSED_LIFETIME - secs(1));
@@ -110,14 +110,14 @@ fn backoff_doubles_per_failure_and_a_stable_connection_resets_it() {
             now += secs(1);
         }
         pauses.push((now - failed).as_secs());
-        connector.failed(PEER, "no answer".to_owned(), now);
+        connector.on_dial_failed(PEER, "no answer".to_owned(), now);
     }
     assert_eq!(pauses, [0, 1, 2, 4, 8, 16, 32, 60, 60]);
     assert!(connector.unavailable_reason(PEER).to_string().contains("no answer"));
     now += secs(60);
     assert_eq!(dials(&connector.poll_actions(now)), 1);
-    connector.opened(PEER, Role::Initiator, 1, now);
-    connector.lost(|&connection| connection == 1, "silence", now + STABLE_AFTER);
+    connector.on_opened(PEER, Role::Initiator, 1, now);
+    connector.on_lost(|&connection| connection == 1, "silence", now + STABLE_AFTER);
     assert_eq!(connector.connection_to(PEER), None);
     assert_eq!(dials(&connector.poll_actions(now + STABLE_AFTER + secs(1))), 1);
 }
@@ -126,13 +126,13 @@ fn backoff_doubles_per_failure_and_a_stable_connection_resets_it() {
 fn connection_is_replaced_with_a_new_link_and_closed_without_links() {
     let (mut connector, now) = wanting();
     connector.poll_actions(now);
-    connector.opened(PEER, Role::Initiator, 1, now);
+    connector.on_opened(PEER, Role::Initiator, 1, now);
     connector.link_down(LINK, LinkEnd::Closed, now);
     assert_eq!(connector.poll_actions(now + secs(1)), []);
     connector.link_up(OTHER, PEER, link(Role::Initiator, now + secs(2)));
     assert_eq!(dials(&connector.poll_actions(now + secs(2))), 1);
     assert_eq!(connector.connection_to(PEER), Some(&1));
-    connector.opened(PEER, Role::Initiator, 2, now + secs(3));
+    connector.on_opened(PEER, Role::Initiator, 2, now + secs(3));
     assert_eq!(closed(&connector.poll_actions(now + RETIRED_LIFETIME)), [1]);
     assert_eq!(connector.poll_actions(now + secs(100)), []);
     connector.link_down(OTHER, LinkEnd::Closed, now + secs(100));
@@ -142,7 +142,7 @@ fn connection_is_replaced_with_a_new_link_and_closed_without_links() {
 #[test]
 fn connection_that_precedes_its_link_belongs_to_it() {
     let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-    connector.opened(PEER, Role::Responder, 1, now);
+    connector.on_opened(PEER, Role::Responder, 1, now);
     connector.link_up(LINK, PEER, link(Role::Responder, now));
     connector.link_up(OTHER, PEER, link(Role::Responder, now));
     assert_eq!(connector.poll_actions(now + secs(100)), []);
@@ -153,7 +153,7 @@ fn connection_that_precedes_its_link_belongs_to_it() {
 #[test]
 fn connection_without_link_is_closed_soon() {
     let (mut connector, now) = (QuicConnector::<u32>::default(), Instant::now());
-    connector.opened(PEER, Role::Responder, 1, now);
+    connector.on_opened(PEER, Role::Responder, 1, now);
     assert_eq!(closed(&connector.poll_actions(now + UNLINKED_LIFETIME)), [1]);
 }
 
@@ -161,12 +161,12 @@ fn connection_without_link_is_closed_soon() {
 fn withdrawn_secret_replaces_the_connection() {
     let (mut connector, now) = wanting();
     connector.poll_actions(now);
-    connector.opened(PEER, Role::Initiator, 1, now);
+    connector.on_opened(PEER, Role::Initiator, 1, now);
     connector.link_up(OTHER, PEER, link(Role::Initiator, now));
     connector.link_down(LINK, LinkEnd::SecretWithdrawn, now);
     assert_eq!(dials(&connector.poll_actions(now)), 1);
     assert_eq!(connector.connection_to(PEER), Some(&1));
-    connector.opened(PEER, Role::Initiator, 2, now + secs(1));
+    connector.on_opened(PEER, Role::Initiator, 2, now + secs(1));
     assert_eq!(connector.connection_to(PEER), Some(&2));
     assert_eq!(closed(&connector.poll_actions(now + RETIRED_LIFETIME)), [1]);
     assert_eq!(connector.connection_to(PEER), Some(&2));
@@ -176,7 +176,7 @@ fn withdrawn_secret_replaces_the_connection() {
 fn number_of_connections_per_peer_is_limited() {
     let (mut connector, now) = (QuicConnector::default(), Instant::now());
     connector.link_up(LINK, PEER, link(Role::Responder, now));
-    (0..20).for_each(|connection| connector.opened(PEER, Role::Responder, connection, now));
+    (0..20).for_each(|connection| connector.on_opened(PEER, Role::Responder, connection, now));
     assert_eq!(closed(&connector.poll_actions(now)).len(), 20 - MAX_PER_PEER);
     assert_eq!(connector.connection_to(PEER), Some(&19));
 }

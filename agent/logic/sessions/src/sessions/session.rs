@@ -62,6 +62,7 @@ enum LinkState {
 /// The state of a session that ends when it is replaced or idle.
 #[derive(Debug, Clone, Copy)]
 struct Unlinked {
+    /// When the session became unlinked, or when [`Session::withdraw_if_unlinked`] withdrew it.
     since: Instant,
     /// Since when another session is selected. The peer may select that one a little later.
     replaced_since: Option<Instant>,
@@ -134,7 +135,8 @@ impl Session {
         }
     }
 
-    /// Marks the session as unlinked, and the secret that admitted its peer as no longer valid.
+    /// Marks the session as unlinked, and the secret that admitted its peer as no longer valid. It ends
+    /// [`RETIRED_LIFETIME`] after it became unlinked, which may have been before `now`.
     pub(super) const fn withdraw(&mut self, now: Instant) {
         self.unlink(now);
         if let LinkState::Unlinked(unlinked) = &mut self.state {
