@@ -19,7 +19,7 @@ use crate::rejection::RestoreError;
 use crate::space::Space;
 
 /// The generation of a container that was found on the node without an allocation.
-const FOUND: u64 = 0;
+const FOUND_GENERATION: u64 = 0;
 
 /// The allocations of this peer.
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ pub(crate) struct Allocations {
     /// Containers that still use an address of another peer.
     pub(crate) lost: BTreeMap<AttachmentKey, Allocation>,
     /// The last number that an allocation got as its generation, or a freed address as its order.
-    generation: u64,
+    last_number: u64,
     changes: Vec<StoreOp>,
 }
 
@@ -39,14 +39,14 @@ impl Allocations {
             space: Space::new(range),
             by_key: BTreeMap::new(),
             lost: BTreeMap::new(),
-            generation: 0,
+            last_number: 0,
             changes: Vec::new(),
         }
     }
 
     /// Restores what the store held, for a peer that owns `own`. The quarantine of freed addresses starts
     /// again, because it is unknown when they were freed. Fails if an address or a key occurs twice, or if
-    /// this peer does not own an address.
+    /// an address is reserved or owned by another peer. After an error, `self` must be discarded.
     pub(crate) fn restore(
         &mut self,
         own: Vec<AddressRange>,
@@ -56,14 +56,14 @@ impl Allocations {
         let Restored { allocations, lost, mut freed, generation, .. } = stored;
         let generations = allocations.iter().map(|allocation| allocation.generation);
         let orders = freed.iter().map(|freed| freed.order);
-        self.generation = generations.chain(orders).fold(generation, u64::max);
+        self.last_number = generations.chain(orders).fold(generation, u64::max);
         self.lost = lost.into_iter().map(|allocation| (allocation.key.clone(), allocation)).collect();
         self.space.set_own(own);
 
         for allocation in allocations {
             let key = allocation.key.clone();
             let address = allocation.address;
-            if self.space.available(address).is_err() || self.by_key.contains_key(&key) {
+            if !self.space.is_available(address) || self.by_key.contains_key(&key) {
                 return Err(RestoreError::Allocation { address, key });
             }
             self.by_key.insert(key, allocation);
@@ -72,7 +72,7 @@ impl Allocations {
 
         freed.sort_by_key(|freed| freed.order);
         for FreedAddress { address, order } in freed {
-            if self.space.available(address).is_ok() {
+            if self.space.is_available(address) {
                 self.space.release(address, order, now);
             }
         }
@@ -91,7 +91,7 @@ impl Allocations {
         port: Option<PortPlan>,
     ) -> Allocation {
         let port = port.map(|plan| plan.at(address));
-        let allocation = Allocation { key, address, port, generation: self.next_generation() };
+        let allocation = Allocation { key, address, port, generation: self.next_number() };
         self.forget_lost(|lost| lost.key == allocation.key);
         self.space.take(address);
         self.by_key.insert(allocation.key.clone(), allocation.clone());
@@ -99,14 +99,16 @@ impl Allocations {
         allocation
     }
 
-    /// Returns the allocation of `key` with a new generation, and with the new port if there is one.
+    /// Gives the allocation of `key` a new generation, and the new port if there is one. Returns the result,
+    /// or `None` if `key` has no allocation.
     pub(crate) fn renew(&mut self, key: &AttachmentKey, port: Option<PortPlan>) -> Option<Allocation> {
         let Allocation { key, address, port: old_port, .. } = self.by_key.remove(key)?;
         let port = port.or_else(|| old_port.map(PortPlan::from));
         Some(self.allocate(key, address, port))
     }
 
-    /// Frees the allocations for which `selects` returns true. Their quarantine begins.
+    /// Frees the allocations for which `selects` returns true. Their quarantine begins. Selected lost
+    /// allocations are forgotten, and not returned.
     pub(crate) fn free(&mut self, selects: impl Fn(&Allocation) -> bool, now: Instant) -> Vec<Allocation> {
         self.forget_lost(&selects);
 
@@ -116,7 +118,7 @@ impl Allocations {
         }
         for allocation in &freed {
             self.changes.push(StoreOp::DeleteAllocation(allocation.key.clone()));
-            let order = self.next_generation();
+            let order = self.next_number();
             self.space.release(allocation.address, order, now);
         }
         freed
@@ -142,9 +144,9 @@ impl Allocations {
     /// This is safe: no other peer can have given it to a container, because this peer owns it.
     fn allocate_found(&mut self) {
         let found: Vec<Allocation> =
-            self.lost.values().filter(|lost| lost.generation == FOUND).cloned().collect();
+            self.lost.values().filter(|lost| lost.generation == FOUND_GENERATION).cloned().collect();
         for Allocation { key, address, port, .. } in found {
-            if self.space.available(address).is_ok() && !self.by_key.contains_key(&key) {
+            if self.space.is_available(address) && !self.by_key.contains_key(&key) {
                 self.allocate(key, address, port.map(PortPlan::from));
             }
         }
@@ -162,18 +164,18 @@ impl Allocations {
 
     /// Panics unless all fields agree. For tests.
     pub(crate) fn check_invariants(&self) {
-        assert_eq!(self.space.taken(), self.by_key.len() as u128, "every taken address has one holder");
+        assert_eq!(self.space.taken_count(), self.by_key.len() as u128, "every taken address has one holder");
         for allocation in self.by_key.values() {
-            assert!(self.space.available(allocation.address).is_err(), "{} is taken", allocation.address);
+            assert!(!self.space.is_available(allocation.address), "{} is taken", allocation.address);
             assert!(self.space.owns(allocation.address), "this peer owns {}", allocation.address);
-            assert!(allocation.generation <= self.generation, "each new generation is higher");
+            assert!(allocation.generation <= self.last_number, "each new generation is higher");
         }
     }
 
-    fn next_generation(&mut self) -> u64 {
-        self.generation += 1;
-        self.changes.push(StoreOp::PutGeneration(self.generation));
-        self.generation
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.changes.push(StoreOp::PutGeneration(self.last_number));
+        self.last_number
     }
 }
 

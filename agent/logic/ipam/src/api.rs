@@ -1,5 +1,8 @@
 //! Requests to the allocator, its outputs, and the types that both use.
 //!
+//! The *first split* divides the range among the first peers, the *founders*, and begins a *universe*. From
+//! then on, the [ring](crate::ring) says which peer owns which addresses.
+//!
 //! The *heir* of a peer takes over its addresses when that peer is removed or leaves.
 
 use std::collections::BTreeSet;
@@ -67,7 +70,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Returns the heir of this node's peer, which has this `name`, if it was removed.
+    /// Returns the heir of this node's peer, which has this `name`, if it was removed. A store from before
+    /// 0.1.0 records that in its state, and a later one in [`Self::removed`].
     pub fn heir_of(&self, name: PeerName) -> Option<PeerName> {
         match self.state.as_ref()?.universe_state()?.removals.get(&name) {
             Some(Removal::Decided(decision)) if decision.in_force => Some(decision.heir),
@@ -158,6 +162,7 @@ pub enum Request {
     Leave,
 }
 
+/// The result of a successful [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum Answer {
@@ -185,9 +190,10 @@ pub enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains its fields")]
 pub enum RequestError {
+    /// This peer has no first split yet.
     #[error("no address for {object}: {waiting_for}")]
     NotReady { object: String, waiting_for: WaitingFor },
-    /// No reachable peer has a free address.
+    /// This peer has no address that it may allocate, and awaits none from another peer.
     #[error("no address for {object}: {waiting_for}")]
     NoSpace { object: String, waiting_for: WaitingFor },
     #[error("{object} took too long: {waiting_for}")]
@@ -230,6 +236,8 @@ pub enum LeaveError {
     OnlyExternalNodes,
     #[error("the ring takes no more donations")]
     RingFull,
+    #[error("the ring names another owner for {0}")]
+    NotOwned(Cidr),
 }
 
 /// Why a container cannot have the requested address.
@@ -294,6 +302,7 @@ pub enum Output {
     Notify(Notice),
 }
 
+/// One change to the store. The next start reads the result as [`Restored`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the fields")]
 pub enum StoreOp {

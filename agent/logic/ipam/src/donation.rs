@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
+use weave_proto::addr::family_bits;
 use weave_proto::peer::ipam::SpaceNeed;
 use weave_proto::peer::is_large_mesh;
 use weave_proto::{Cidr, PeerName};
@@ -57,7 +58,8 @@ const BALANCED_RATIO: u128 = 2;
 
 /// The number of addresses that is enough for one node: twice the pods of a full Kubernetes node, and some
 /// more.
-const ENOUGH_FOR_PODS: u128 = 256;
+const ENOUGH_FOR_PODS: u128 = 1 << HOST_BITS_FOR_PODS;
+const HOST_BITS_FOR_PODS: u8 = 8;
 
 /// The reserves of all donors together are at most the range divided by this, so that a small range remains
 /// usable.
@@ -111,34 +113,37 @@ pub(crate) fn block_to_donate(
     mesh: MeshCounts,
     now: Instant,
 ) -> Option<Cidr> {
-    let limit = mesh.max_donation(space.free());
+    let limit = mesh.max_donation(space.free_count());
     match want {
         SpaceNeed::Share => space.spare_block(limit, now),
         SpaceNeed::Leftover if limit == 0 => None,
-        SpaceNeed::Leftover => space.spare_block(limit, now).or_else(|| space.oldest().map(Cidr::host)),
-        SpaceNeed::Address(address) => match space.available(address) {
-            Ok(()) => Some(Cidr::host(address)),
-            Err(_) => None,
-        },
+        SpaceNeed::Leftover => space.spare_block(limit, now).or_else(|| space.oldest_freed().map(Cidr::host)),
+        SpaceNeed::Address(address) if space.is_available(address) => Some(Cidr::host(address)),
+        SpaceNeed::Address(_) => None,
         SpaceNeed::Balance { owned: theirs } => {
             // Many peers ask one donor at once. Serving those that no longer need it would cut ever smaller
             // blocks.
-            let is_balanced = space.owned() <= u128::from(theirs) * BALANCED_RATIO;
-            let uses_over_half = space.taken() * 2 > space.owned();
-            if is_balanced || uses_over_half || mesh.absent >= mesh.present {
+            let is_balanced = space.owned_count() <= u128::from(theirs) * BALANCED_RATIO;
+            let uses_over_half = space.taken_count() * 2 > space.owned_count();
+            // As in `max_donation`: new nodes would vanish with their addresses, like the absent ones.
+            let has_churn = mesh.absent >= mesh.present;
+            if is_balanced || uses_over_half || has_churn {
                 return None;
             }
-            let half_the_difference = (space.owned() - u128::from(theirs)) / 2;
+            let half_the_difference = (space.owned_count() - u128::from(theirs)) / 2;
             space.spare_block(half_the_difference.min(limit), now)
         }
     }
 }
 
-/// Returns the part of `block` that a machine outside the cluster gets. Nobody can use its addresses while it
-/// is offline.
-pub(crate) fn part_for_outside_machine(block: Cidr) -> Option<Cidr> {
-    let excess_bits = u8::try_from(block.len().ilog2().saturating_sub(ENOUGH_FOR_PODS.ilog2())).ok()?;
-    Cidr::containing(block.last(), block.prefix() + excess_bits)
+/// Returns the part of `block` that a machine outside the cluster gets: at most the last [`ENOUGH_FOR_PODS`]
+/// addresses. Nobody can use them while the machine is offline.
+pub(crate) fn part_for_outside_machine(block: Cidr) -> Cidr {
+    let prefix = family_bits(block.last()) - HOST_BITS_FOR_PODS;
+    match Cidr::containing(block.last(), prefix) {
+        Some(part) if part.len() < block.len() => part,
+        Some(_) | None => block,
+    }
 }
 
 /// A peer that can be asked for addresses.
@@ -189,16 +194,16 @@ pub(crate) struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// Returns the request to send to `donor` now, and stores it in `last`. `None` if `last` is the same
-    /// request and has not timed out. A repetition keeps the token, so that a slow denial counts.
-    pub(crate) fn repeat_if_due(
-        last: &mut Option<Self>,
+    /// Returns the request to send to `donor` now. `None` if `last` is the same request and has not timed
+    /// out. A repetition keeps the token, so that a slow denial counts.
+    pub(crate) fn next_attempt(
+        last: Option<Self>,
         donor: PeerName,
         want: SpaceNeed,
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Self> {
-        let token = match *last {
+        let token = match last {
             Some(last) if last.donor == donor && last.want == want => {
                 if now < last.until {
                     return None;
@@ -207,8 +212,7 @@ impl OpenRequest {
             }
             Some(_) | None => rng.random(),
         };
-        *last = Some(Self { donor, token, want, until: now + DONOR_TIMEOUT });
-        *last
+        Some(Self { donor, token, want, until: now + DONOR_TIMEOUT })
     }
 
     pub(crate) fn is_answered_by(&self, from: PeerName, token: u64) -> bool {
@@ -417,9 +421,10 @@ fn donor_by_surplus(
     rng: &mut impl Rng,
 ) -> Option<PeerName> {
     let total: u128 = view.donors.values().map(|donor| donor.owned).sum();
-    let limit = BALANCED_RATIO * total / view.peers as u128;
+    let limit = BALANCED_RATIO * total / view.peers.max(1) as u128;
     let untried = view.donors.iter().filter(|(peer, _)| !tried.contains(peer));
     let larger: Vec<_> = untried.filter(|(_, donor)| donor.owned > limit).collect();
+    // The weights are positive, and their sum is at most the size of the range. So only an empty list fails.
     let (peer, _) = larger.choose_weighted(rng, |(_, donor)| donor.owned - limit).ok()?;
     Some(**peer)
 }

@@ -20,6 +20,7 @@ pub(crate) struct Effects {
     pub(crate) unsaved_changed: bool,
     /// The sender lacks a part of this peer's state.
     pub(crate) peer_is_behind: bool,
+    /// The peers whose removal has taken effect in this event.
     pub(crate) removed: BTreeMap<PeerName, Inheritance>,
     /// The outputs that must wait until all changes are stored.
     pub(crate) outputs: Vec<Output>,

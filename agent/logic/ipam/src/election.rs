@@ -131,16 +131,14 @@ impl Election {
         let other_count = self.find_other_founder_count(&theirs);
         let has_later_own =
             theirs.get(&self.me).is_some_and(|own| is_later(own, self.candidacies.get(&self.me)));
-        let have_all_fitted = self.keep_later_candidacies(theirs);
+        let kept = self.keep_later_candidacies(theirs);
 
         if has_later_own {
             // This peer has forgotten votes that it has cast, so it must not vote again.
             self.role = VoterRole::Observer;
             return Err(Rejection::OldStore);
         }
-        if !have_all_fitted {
-            return Err(Rejection::TooManyCandidates);
-        }
+        kept?;
         match other_count {
             // A peer that was given no number expects none once the candidates disagree.
             Some(rejection) if self.expected().is_some() => Err(rejection),
@@ -155,24 +153,23 @@ impl Election {
         Some(Rejection::Founders { peer, theirs: other.founders, ours })
     }
 
-    /// Keeps the candidacies that are later than the known ones. Returns false if a new candidate exceeds
-    /// `MAX_VOTERS`, and is left out.
-    fn keep_later_candidacies(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> bool {
-        let mut have_all_fitted = true;
+    /// Keeps the candidacies that are later than the known ones. Returns an error if it has left out a new
+    /// candidate because of `MAX_VOTERS`.
+    fn keep_later_candidacies(&mut self, theirs: BTreeMap<PeerName, Candidacy>) -> Result<(), Rejection> {
+        let mut result = Ok(());
         for (peer, candidacy) in theirs {
             let known = self.candidacies.get(&peer);
             if !is_later(&candidacy, known) {
                 continue;
             }
-            let is_update = known.is_some_and(|known| known.version > 0);
-            if is_update || self.candidacies.len() < MAX_VOTERS {
+            if known.is_some() || self.candidacies.len() < MAX_VOTERS {
                 self.effects.learned = true;
                 self.candidacies.insert(peer, candidacy);
             } else {
-                have_all_fitted = false;
+                result = Err(Rejection::TooManyCandidates);
             }
         }
-        have_all_fitted
+        result
     }
 
     /// Advances the election as far as the reachable peers permit. Returns its result if there is one.
@@ -187,7 +184,7 @@ impl Election {
         }
         let expected = self.expected()?;
         let before = self.candidacies.get(&self.me).cloned();
-        self.mine().founders = expected;
+        self.mine_or_insert().founders = expected;
         self.update_lock(expected, reachable, now);
 
         let decided = match self.complete_lock() {
@@ -195,7 +192,7 @@ impl Election {
             None => None,
         };
 
-        let mine = self.mine();
+        let mine = self.mine_or_insert();
         if before.as_ref() != Some(mine) {
             mine.version = mine.version.saturating_add(1);
             self.effects.changed = true;
@@ -203,7 +200,8 @@ impl Election {
         decided
     }
 
-    fn mine(&mut self) -> &mut Candidacy {
+    /// Returns this peer's candidacy, and creates an empty one at first.
+    fn mine_or_insert(&mut self) -> &mut Candidacy {
         self.candidacies.entry(self.me).or_default()
     }
 
@@ -211,7 +209,7 @@ impl Election {
     fn update_lock(&mut self, expected: u16, reachable: &BTreeSet<PeerName>, now: Instant) {
         let candidates = self.candidates(expected, reachable);
         let misses_member =
-            self.mine().lock.as_ref().is_some_and(|lock| !lock.members.is_subset(&candidates));
+            self.mine_or_insert().lock.as_ref().is_some_and(|lock| !lock.members.is_subset(&candidates));
         self.missed_since = if misses_member { Some(self.missed_since.unwrap_or(now)) } else { None };
 
         let view = ElectionView {
@@ -232,14 +230,14 @@ impl Election {
             LockAction::Leave { attempt } => self.move_to(attempt, None, now),
         }
 
-        let mut leaving = std::mem::take(&mut self.mine().leaving);
+        let mut leaving = std::mem::take(&mut self.mine_or_insert().leaving);
         leaving.retain(|left| !electorate::is_dead(left, &self.candidacies));
-        self.mine().leaving = leaving;
+        self.mine_or_insert().leaving = leaving;
     }
 
     /// Leaves the present electorate, and begins another attempt with an empty vote.
     fn move_to(&mut self, attempt: u32, lock: Option<Electorate>, now: Instant) {
-        let mine = self.mine();
+        let mine = self.mine_or_insert();
         if let Some(left) = std::mem::replace(&mut mine.lock, lock) {
             mine.leaving.insert(left);
         }
@@ -268,8 +266,8 @@ impl Election {
         let mut votes = other_votes(&self.candidacies, lock, me);
 
         let mut mine = self.candidacies.get(&me)?.vote.clone();
-        let has_followed = paxos::follow(&mut mine, &votes, |_| true);
-        if has_followed {
+        let promise = paxos::follow(&mut mine, &votes, |_any_founding| true);
+        if promise == paxos::Promise::Raised {
             self.proposer.yield_to_others(rng, now);
         }
 
@@ -290,6 +288,7 @@ impl Election {
                 return None;
             }
             let own = Founding { founders, nonce: rng.random() };
+            // The latest accepted proposal may have been chosen already, so it must be repeated.
             match paxos::proposals(promises).next() {
                 Some(earlier) => Some(earlier.value.clone()),
                 None => Some(own),
@@ -300,7 +299,7 @@ impl Election {
             votes.insert(me, &mine);
         }
         let decided = paxos::chosen(&votes, quorum).cloned();
-        self.mine().vote = mine;
+        self.mine_or_insert().vote = mine;
         decided
     }
 

@@ -96,7 +96,7 @@ impl Encoder {
         self.put_number(candidacy.version);
         self.put_number(u64::from(candidacy.founders));
         self.put_number(u64::from(candidacy.attempt));
-        // Unlike the other flags, this one takes a whole number.
+        // Unlike the other flags, this one takes a whole number. Released peers hash it in this form.
         self.put_number(u64::from(candidacy.lock.is_some()));
         if let Some(lock) = &candidacy.lock {
             self.put_electorate(lock);
@@ -145,7 +145,8 @@ impl Encoder {
         }
     }
 
-    /// Encodes each list by columns: first the peers, with their count, and later the other halves of the pairs.
+    /// Encodes each list by columns: first the peers, with their count, and later the other halves of the
+    /// pairs. Stored signatures depend on this order, in which the addresses of the entries come last.
     pub(crate) fn put_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let Checkpoint { number, owners, entries, removed } = checkpoint;
         self.put_number(*number);

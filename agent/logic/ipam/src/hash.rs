@@ -1,9 +1,9 @@
 //! Computes the ID of a universe, and the digest by which peers compare their states.
 //!
-//! The ID of a universe is the first 8 bytes of the SHA-256 of its range and first split, so nobody can create
-//! another universe with the same ID. States are compared by a faster hash, FNV-1a with 64 bits, although an
-//! attacker can find collisions. If two different states have the same hash, the peers notice the difference
-//! after the next change.
+//! The ID of a [universe](crate) is the first 8 bytes of the SHA-256 of its range and first split. Finding
+//! another universe with a given ID takes about 2^64 attempts. States are compared by a faster hash, FNV-1a
+//! with 64 bits, although an attacker can find collisions. If two different states have the same hash, the
+//! peers notice the difference after the next change.
 
 use aws_lc_rs::digest::{SHA256, digest as hash_of};
 use weave_proto::Cidr;
@@ -23,7 +23,9 @@ pub fn universe_id(range: Cidr, founding: &Founding) -> UniverseId {
     encoder.put_cidr(range);
     encoder.put_founding(founding);
     let hash = hash_of(&SHA256, &encoder.into_bytes());
-    UniverseId(u64::from_be_bytes(std::array::from_fn(|at| hash.as_ref()[at])))
+    let mut id = [0; size_of::<u64>()];
+    id.copy_from_slice(&hash.as_ref()[..size_of::<u64>()]);
+    UniverseId(u64::from_be_bytes(id))
 }
 
 /// Returns a hash of the state, to compare it with that of another peer.

@@ -34,7 +34,7 @@ use crate::election::{Election, VoterRole};
 use crate::hash;
 use crate::rejection::{RejectionCounts, RestoreError};
 use crate::ring::MalformedRing;
-use crate::universe::{self, Universe};
+use crate::universe::{self, BaseChange, Universe};
 use catch_up::CatchUp;
 pub use membership::Membership;
 pub use requests::REQUEST_TIMEOUT;
@@ -54,7 +54,7 @@ pub struct ReachablePeer {
 /// One peer's part in managing the addresses of a range.
 ///
 /// The `handle_*` methods pass events in. After each of them, call `poll_output` until it returns `None`. All
-/// other methods only read. See the crate's documentation.
+/// other methods cause no outputs. See the crate's documentation.
 #[derive(Debug, Clone)]
 pub struct Ipam {
     config: Config,
@@ -77,7 +77,7 @@ pub struct Ipam {
     expected_peers: usize,
     /// The reachable owners.
     donors: BTreeMap<PeerName, Donor>,
-    /// Whether the peers or the ring have changed since `update_presence` last ran. Without such a change, an
+    /// Whether the peers or the ring have changed since `step_universe` last ran. Without such a change, an
     /// event skips the loops over all owners.
     is_presence_stale: bool,
     /// The peer that has taken over this peer's addresses. Set only if this peer was removed.
@@ -150,7 +150,7 @@ impl Ipam {
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         if has_others {
             ipam.catch_up.await_state(now);
-            ipam.catch_up.may_have_old_ring = true;
+            ipam.catch_up.doubt_ring();
         }
         ipam.allocations.restore(ipam.usable_ranges(), restored, now)?;
 
@@ -189,9 +189,9 @@ impl Ipam {
         self.expected_peers = peers;
     }
 
-    /// Notes that this peer may have been cut off `until` that time, although it never missed the others.
-    /// They may have removed it meanwhile, so it must not object like a peer that has stayed. Returns true if
-    /// that is new.
+    /// Notes that this peer may have been cut off `until` that time, although its connections stayed open.
+    /// The others may have removed it meanwhile, so for a while it accepts a checkpoint that says so. Returns
+    /// true if the call has extended that period.
     pub fn handle_possible_absence(&mut self, until: Instant, now: Instant) -> bool {
         let Phase::Founded(founded) = &mut self.phase else { return false };
         let is_new = founded.presence.note_return(until);
@@ -203,7 +203,7 @@ impl Ipam {
 
     /// Handles the hash of a neighbour's state.
     pub fn handle_digest(&mut self, digest: u64, now: Instant) {
-        if digest == self.digest && self.catch_up.may_have_old_ring {
+        if digest == self.digest && self.catch_up.may_have_old_ring() {
             self.catch_up.on_neighbour_state();
             self.note_current_ring();
             self.process(None, now);
@@ -230,7 +230,7 @@ impl Ipam {
     pub fn state(&self) -> IpamState {
         let phase = match &self.phase {
             Phase::Electing(election) => IpamPhase::Electing(election.candidacies.clone()),
-            Phase::Founded(founded) => founded.phase(),
+            Phase::Founded(founded) => founded.to_state(),
         };
         IpamState { range: self.config.range, phase }
     }
@@ -321,15 +321,17 @@ impl Ipam {
     /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and
     /// the own ranges.
     fn step_universe(&mut self, now: Instant) {
-        let had_changes = self.update_presence(now);
+        let had_changes = self.have_peers_or_ring_changed();
+        self.update_presence(now);
         if had_changes {
             self.request_removal_of_revoked();
         }
 
         let Phase::Founded(founded) = &mut self.phase else { return };
-        let has_new_checkpoint = founded.step(&mut self.rng);
-        self.is_presence_stale = has_new_checkpoint;
-        if had_changes || has_new_checkpoint {
+        let result = founded.step(&mut self.rng);
+        // A step that fails may have adopted another checkpoint before.
+        self.is_presence_stale = result != Ok(BaseChange::Kept);
+        if had_changes || self.is_presence_stale {
             self.donors = donors_of(founded, &self.peers);
         }
 
@@ -339,20 +341,25 @@ impl Ipam {
         if founded.effects.ring_changed {
             self.update_own_ranges(now);
         }
+        if let Err(malformed) = result {
+            self.reject(self.config.me, malformed.into());
+        }
     }
 
-    /// Tells the universe the time, and which peers are in reach. Returns true if the peers or the ring have
-    /// changed.
-    fn update_presence(&mut self, now: Instant) -> bool {
-        let Phase::Founded(founded) = &mut self.phase else { return false };
-        let has_changes = self.is_presence_stale || founded.effects.ring_changed;
+    fn have_peers_or_ring_changed(&self) -> bool {
+        self.founded().is_some_and(|founded| self.is_presence_stale || founded.effects.ring_changed)
+    }
+
+    /// Passes the time and the peers in reach to the universe.
+    fn update_presence(&mut self, now: Instant) {
+        let has_changes = self.have_peers_or_ring_changed();
+        let Phase::Founded(founded) = &mut self.phase else { return };
         founded.presence.set_time(now);
         if has_changes {
             founded.presence.outside.clone_from(&self.outside);
             founded.presence.revoked.clone_from(&self.membership.revoked);
-            founded.presence.update(&founded.ring.members(), self.peers.keys().copied().collect());
+            founded.presence.update(&founded.ring.owners_and_removed(), self.peers.keys().copied().collect());
         }
-        has_changes
     }
 
     fn effects_mut(&mut self) -> &mut Effects {
@@ -449,6 +456,7 @@ impl Phase {
 /// Returns the first split if the configuration names it.
 fn configured_split(mode: &Mode) -> Result<Option<Founding>, RestoreError> {
     let founding = match mode {
+        // Each peer must compute the same universe by itself, so the nonce is fixed.
         Mode::Seed(founders) => Founding { founders: founders.clone(), nonce: 0 },
         Mode::Decided(founding) => founding.clone(),
         Mode::Consensus { .. } | Mode::Observer | Mode::Join(_) => return Ok(None),

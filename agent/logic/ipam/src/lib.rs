@@ -8,7 +8,7 @@
 //! 2. **Only the owner gives an address to a container.** It takes the address from its own space and asks no
 //!    other peer. So allocation works while the mesh is partitioned, and costs one write to the local disk.
 //! 3. **Only the owner gives addresses to another peer**, in a donation. If the owner is gone for good, the
-//!    oldest other owners sign a checkpoint of the ring without it: `universe`.
+//!    oldest other owners sign a checkpoint of the ring without it. The module `universe` has that vote.
 //!
 //! The *range* is all addresses that the peers share. Its *first split* gives each founder an equal share,
 //! and begins a *universe*. Two meshes that were split separately are two universes, and must never be
@@ -16,11 +16,12 @@
 //!
 //! # Usage
 //!
-//! [`Ipam`] is a state machine without clock, sockets, disk or random numbers. Pass each event to a
-//! `handle_*` method. Then perform the outputs of [`poll_output`](Ipam::poll_output) *in order* until there
-//! are none. An output after an [`Output::Persist`] may be performed only when the changes are on the disk.
-//! Call [`handle_timeout`](Ipam::handle_timeout) at the time that [`poll_timeout`](Ipam::poll_timeout)
-//! returns. All other methods only read, such as [`ranges`](Ipam::ranges) and [`status`](Ipam::status).
+//! [`Ipam`] is a state machine without clock, sockets or disk. Its random numbers come from a seed. Pass
+//! each event to a `handle_*` method. Then perform the outputs of [`poll_output`](Ipam::poll_output) *in
+//! order* until there are none. An output after an [`Output::Persist`] may be performed only when the changes
+//! are on the disk. Call [`handle_timeout`](Ipam::handle_timeout) at the time that
+//! [`poll_timeout`](Ipam::poll_timeout) returns. Other methods, such as [`ranges`](Ipam::ranges) and
+//! [`status`](Ipam::status), cause no outputs.
 //!
 //! Peers send their [`state`](Ipam::state), or only new donations. Both may be lost, repeated, reordered, and
 //! forwarded. Neighbours regularly compare [`digest`](Ipam::digest)s, and send their states if these differ.
@@ -56,6 +57,6 @@ pub use api::{
 };
 pub use hash::{digest, universe_id};
 pub use ipam::{Ipam, Membership, REQUEST_TIMEOUT, ReachablePeer};
-pub use rejection::{RejectedUpdate, Rejection, RestoreError, Statement};
+pub use rejection::{MergedCopy, RejectedUpdate, Rejection, RestoreError, Statement};
 pub use signature::Notary;
 pub use waiting::WaitingFor;

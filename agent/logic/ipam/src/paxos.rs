@@ -61,30 +61,39 @@ pub(crate) const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
+/// What [`follow`] has done with a voter's promise.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Promise {
+    Unchanged,
+    /// The voter has promised a higher ballot.
+    Raised,
+}
+
 /// Updates this voter's vote `mine` by those of the `others`. It accepts a proposal only if `may_accept`
-/// returns true. Returns true if it has promised another ballot.
+/// returns true.
 pub(crate) fn follow<V: Clone>(
     mine: &mut Vote<V>,
     others: &Votes<'_, V>,
     may_accept: impl Fn(&V) -> bool,
-) -> bool {
+) -> Promise {
     let before = mine.promised;
     mine.promised = others.values().map(|vote| vote.promised).fold(before, Option::max);
 
     for proposal in proposals(others) {
-        let keeps_promise = Some(proposal.ballot) >= mine.promised;
+        let keeps_promise = mine.promised.is_none_or(|promised| proposal.ballot >= promised);
         let is_later = mine.accepted.as_ref().is_none_or(|known| known.ballot < proposal.ballot);
         if keeps_promise && is_later && may_accept(&proposal.value) {
             *mine = Vote { promised: Some(proposal.ballot), accepted: Some(proposal.clone()) };
             break;
         }
     }
-    mine.promised != before
+    if mine.promised == before { Promise::Unchanged } else { Promise::Raised }
 }
 
 /// Opens a ballot of `me` above all ballots that it knows, by promising it in its own vote `mine`.
 pub(crate) fn open_ballot<V>(mine: &mut Vote<V>, me: PeerName) {
     let round = mine.promised.map_or(0, |highest| highest.round).saturating_add(1);
+    // If the round has saturated, the new ballot can be the lower one. A promise must never decrease.
     mine.promised = mine.promised.max(Some(Ballot { round, proposer: me }));
 }
 
@@ -121,8 +130,8 @@ pub(crate) fn proposals<'a, V>(votes: &Votes<'a, V>) -> impl Iterator<Item = &'a
 /// Returns the value that `quorum` of the votes have accepted in one ballot.
 pub(crate) fn chosen<'a, V>(votes: &Votes<'a, V>, quorum: usize) -> Option<&'a V> {
     let proposals: Vec<_> = proposals(votes).collect();
-    let ballot = proposals.chunk_by(|a, b| a.ballot == b.ballot).find(|same| same.len() >= quorum)?;
-    Some(&ballot.first()?.value)
+    let agreeing = proposals.chunk_by(|a, b| a.ballot == b.ballot).find(|same| same.len() >= quorum)?;
+    Some(&agreeing.first()?.value)
 }
 
 #[cfg(test)]

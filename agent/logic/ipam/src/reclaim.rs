@@ -68,7 +68,7 @@ pub type RegisteredNodes = BTreeMap<PeerName, RegisteredNode>;
 /// What an agent does about gone peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReclaimStep {
-    /// No peer is gone.
+    /// No peer is gone, or the agent cannot tell because it lacks an up-to-date list of the Nodes.
     Idle,
     /// Peers are gone, but the agent must first reach the peers of these Nodes.
     WaitForNodes(BTreeSet<String>),
@@ -77,6 +77,11 @@ pub enum ReclaimStep {
     NotDue,
     /// The agent requests the removal of these peers.
     Remove(Vec<PeerName>),
+}
+
+struct GonePeer {
+    peer: PeerName,
+    gone_since: Instant,
 }
 
 /// Tracks the peers that are gone.
@@ -107,17 +112,27 @@ impl Reclaimer {
         nodes: Option<&RegisteredNodes>,
         now: Instant,
     ) -> ReclaimStep {
-        // The wait must be uninterrupted. So the time is taken out here, and put back only if no step below
-        // returns early.
-        let ready_since = self.ready_since.take().unwrap_or(now);
         self.gone_since.retain(|peer, _| is_gone(*peer, ring, nodes));
 
-        let Some(nodes) = nodes else { return ReclaimStep::Idle };
-        // A list without this peer may also lack the peers that have registered before it.
-        if !nodes.contains_key(&self.me) {
-            return ReclaimStep::Idle;
+        let step = match nodes {
+            Some(nodes) if nodes.contains_key(&self.me) => self.update_with_nodes(ring, nodes, now),
+            // A list without this peer may also lack the peers that have registered before it.
+            Some(_) | None => ReclaimStep::Idle,
+        };
+        if matches!(step, ReclaimStep::Idle | ReclaimStep::WaitForNodes(_)) {
+            // The wait before a removal must be uninterrupted, so it starts again.
+            self.ready_since = None;
         }
+        step
+    }
 
+    /// Notes the peers that have gone according to an up-to-date list of Nodes, and returns what to do.
+    fn update_with_nodes(
+        &mut self,
+        ring: &RingSnapshot,
+        nodes: &RegisteredNodes,
+        now: Instant,
+    ) -> ReclaimStep {
         for &peer in &ring.owners {
             if is_gone(peer, ring, Some(nodes)) {
                 self.gone_since.entry(peer).or_insert(now);
@@ -131,11 +146,12 @@ impl Reclaimer {
         if !awaited.is_empty() {
             return ReclaimStep::WaitForNodes(awaited);
         }
-        self.ready_since = Some(ready_since);
+        let ready_since = *self.ready_since.get_or_insert(now);
 
         let mut due = Vec::new();
-        for &peer in self.gone_since.keys() {
-            if !ring.requested.contains(&peer) && self.due_at(peer, ring, nodes, ready_since) <= now {
+        for (&peer, &gone_since) in &self.gone_since {
+            let due_at = self.due_at(GonePeer { peer, gone_since }, ring, nodes, ready_since);
+            if !ring.requested.contains(&peer) && due_at <= now {
                 due.push(peer);
             }
         }
@@ -150,12 +166,11 @@ impl Reclaimer {
     /// Returns when this agent requests the removal of a gone peer.
     fn due_at(
         &self,
-        peer: PeerName,
+        GonePeer { peer, gone_since }: GonePeer,
         ring: &RingSnapshot,
         nodes: &RegisteredNodes,
         ready_since: Instant,
     ) -> Instant {
-        let gone_since = self.gone_since[&peer];
         let earliest = gone_since.max(ready_since) + CATCH_UP_DELAY;
         let owners_in_reach: BTreeSet<PeerName> =
             ring.owners.intersection(&ring.reachable).copied().collect();

@@ -1,6 +1,6 @@
-//! Describes why a message of another peer was rejected, and counts the reasons.
+//! Describes why a message of another peer or the stored state was rejected, and counts rejected messages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use weave_proto::{Cidr, PeerName};
 use crate::ring::{MalformedRing, Refused};
 use crate::waiting::CommaSeparated;
 
-/// A rejected message. It has changed nothing, and the connection stays open.
+/// A rejected message. Its invalid part is ignored, and the connection stays open.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("rejected a message of {from}: {reason}")]
 pub struct RejectedUpdate {
@@ -21,6 +21,7 @@ pub struct RejectedUpdate {
     pub reason: Rejection,
 }
 
+/// Why a message of another peer was rejected. In the texts, "it" is the sender.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains its fields")]
 pub enum Rejection {
@@ -78,6 +79,15 @@ pub enum Rejection {
     TooManyCandidates,
 }
 
+/// The result of [`Ipam::handle_copy`](crate::Ipam::handle_copy).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MergedCopy {
+    /// Whether this peer has taken over the valid parts of the copy. Otherwise it has taken none.
+    pub is_applied: bool,
+    /// Why a part of the copy is invalid.
+    pub rejection: Option<Rejection>,
+}
+
 /// What a peer can sign, apart from a donation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Statement {
@@ -129,32 +139,35 @@ pub enum RestoreError {
     Allocation { address: IpAddr, key: AttachmentKey },
 }
 
-/// Counts rejected messages by reason, for the status.
+/// Counts rejected messages by sender and reason, for the status.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RejectionCounts {
-    counts: BTreeMap<String, u64>,
+    counts: Vec<(RejectedUpdate, u64)>,
+    /// The number of rejections that found no room in `counts`.
     others: u64,
 }
 
-/// The number of reasons that are counted separately. An attacker could invent more.
-const MAX_KINDS: usize = 32;
+/// How many different rejections are counted separately. An attacker could invent any number of them.
+const MAX_DISTINCT: usize = 32;
 
 impl RejectionCounts {
-    pub(crate) fn count(&mut self, rejected: &RejectedUpdate) {
-        let text = rejected.to_string();
-        if self.counts.len() < MAX_KINDS || self.counts.contains_key(&text) {
-            *self.counts.entry(text).or_default() += 1;
+    pub(crate) fn record(&mut self, rejected: &RejectedUpdate) {
+        if let Some((_, count)) = self.counts.iter_mut().find(|(known, _)| known == rejected) {
+            *count += 1;
+        } else if self.counts.len() < MAX_DISTINCT {
+            self.counts.push((rejected.clone(), 1));
         } else {
             self.others += 1;
         }
     }
 
-    /// Returns one line per reason.
+    /// Returns one line per sender and reason in alphabetical order, and a last one for any others.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (text, count) in &self.counts {
-            lines.push(format!("{text} ({count} times)"));
+        for (rejected, count) in &self.counts {
+            lines.push(format!("{rejected} ({count} times)"));
         }
+        lines.sort_unstable();
         if self.others > 0 {
             lines.push(format!("{} refusals for other reasons", self.others));
         }

@@ -66,7 +66,7 @@ pub struct Ring {
     entries: BTreeMap<IpAddr, Entry>,
     owners: BTreeSet<PeerName>,
     /// The removed peers that would own addresses if they were not removed.
-    removed_members: BTreeSet<PeerName>,
+    removed_owners: BTreeSet<PeerName>,
 }
 
 /// The donations and removals that lead to the present owners.
@@ -120,6 +120,7 @@ impl Ring {
 
     /// Returns every entry with its addresses, in ascending order.
     pub fn spans(&self) -> impl Iterator<Item = (AddressRange, &Entry)> {
+        // The tokens ascend, so each end is at or after its token, and no entry is left out.
         let ends = self.entries.keys().skip(1).map(|next| before(*next)).chain([self.range.last()]);
         self.entries
             .iter()
@@ -149,8 +150,8 @@ impl Ring {
 
     /// Returns every peer that owns addresses, and every removed peer that would own some if it were not
     /// removed.
-    pub(crate) fn members(&self) -> BTreeSet<PeerName> {
-        &self.owners | &self.removed_members
+    pub(crate) fn owners_and_removed(&self) -> BTreeSet<PeerName> {
+        &self.owners | &self.removed_owners
     }
 
     /// Returns every peer that owns addresses.
@@ -247,7 +248,7 @@ impl Ring {
         self.owners = entries.iter().map(|(_, entry)| entry.owner).collect();
         self.entries = entries.into_iter().collect();
         self.donations.retain(|key, _| used.donations.contains(key));
-        self.removed_members = used.removed;
+        self.removed_owners = used.removed;
     }
 
     /// Returns each peer's last donation of each address that it ever gave away.
@@ -276,6 +277,8 @@ impl Ring {
     ///
     /// In each step, the owner so far has either given the address away, or was removed and has left it to
     /// its heir. If neither is the case, it still owns the address.
+    ///
+    /// Returns `None` only for an address before the range, because [`Self::new`] has validated the base.
     fn trace_owner(
         &self,
         address: IpAddr,
@@ -327,11 +330,13 @@ fn ranges_by_owner<'a>(
     let mut ranges = BTreeMap::<PeerName, Vec<AddressRange>>::new();
     for (span, entry) in spans {
         let owned = ranges.entry(entry.owner).or_default();
-        match owned.last_mut() {
-            Some(last) if after(last.last()) == span.first() => {
-                *last = AddressRange::new(last.first(), span.last()).unwrap_or(span);
-            }
-            _ => owned.push(span),
+        if let Some(previous) = owned.last_mut()
+            && after(previous.last()) == span.first()
+            && let Some(joined) = AddressRange::new(previous.first(), span.last())
+        {
+            *previous = joined;
+        } else {
+            owned.push(span);
         }
     }
     ranges

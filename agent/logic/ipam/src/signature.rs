@@ -39,7 +39,7 @@ impl Notary {
     }
 
     /// Returns true if the giver has signed the donation.
-    pub fn has_donated(&self, donation: &Donation) -> bool {
+    pub fn verify_donation(&self, donation: &Donation) -> bool {
         let Donation { number, giver, block, taker, signature } = donation;
         self.signer.verify(*giver, &self.donation_text(*number, *giver, *block, *taker), signature)
     }
@@ -50,7 +50,7 @@ impl Notary {
     }
 
     /// Returns true if `peer` has signed the decision that `heir` inherits from `removed`.
-    pub fn has_acknowledged(
+    pub fn verify_acknowledgement(
         &self,
         peer: PeerName,
         removed: PeerName,
@@ -66,11 +66,13 @@ impl Notary {
     }
 
     /// Returns true if `peer` has signed the checkpoint.
-    pub fn has_approved(&self, peer: PeerName, checkpoint: &Checkpoint, signature: &Signature) -> bool {
+    pub fn verify_approval(&self, peer: PeerName, checkpoint: &Checkpoint, signature: &Signature) -> bool {
         self.signer.verify(peer, &self.checkpoint_text(checkpoint), signature)
     }
 
     /// Returns this peer's signed opinion on the checkpoint that follows the one with the number `base`.
+    /// `version` orders the opinions of this peer. `stance.approval` is replaced with this peer's signature
+    /// of the checkpoint that the stance accepts, if any.
     pub fn sign_opinion(&self, base: u64, version: u64, mut stance: Stance) -> Opinion {
         stance.approval = stance.vote.accepted.as_ref().map(|accepted| self.approve(&accepted.value));
         Opinion { version, signature: self.signer.sign(&self.stance_text(base, version, &stance)), stance }
@@ -78,43 +80,43 @@ impl Notary {
 
     /// Returns true if `peer` has signed this opinion after the checkpoint `base`, and the checkpoint that it
     /// accepts.
-    pub fn has_opinion(&self, peer: PeerName, base: u64, opinion: &Opinion) -> bool {
+    pub fn verify_opinion(&self, peer: PeerName, base: u64, opinion: &Opinion) -> bool {
         let Opinion { version, stance, signature } = opinion;
         if !self.signer.verify(peer, &self.stance_text(base, *version, stance), signature) {
             return false;
         }
         let Some(accepted) = &stance.vote.accepted else { return true };
-        stance.approval.is_some_and(|approval| self.has_approved(peer, &accepted.value, &approval))
+        stance.approval.is_some_and(|approval| self.verify_approval(peer, &accepted.value, &approval))
     }
 
     fn donation_text(&self, number: u64, giver: PeerName, block: Cidr, taker: PeerName) -> Vec<u8> {
-        let mut text = self.begin(b"weave donation");
+        let mut text = self.text_with_header(b"weave donation");
         text.put_donation(number, giver, block, taker);
         text.into_bytes()
     }
 
     fn removal_text(&self, removed: PeerName, heir: PeerName) -> Vec<u8> {
-        let mut text = self.begin(b"weave removal");
+        let mut text = self.text_with_header(b"weave removal");
         text.put_peer(removed);
         text.put_peer(heir);
         text.into_bytes()
     }
 
     fn checkpoint_text(&self, checkpoint: &Checkpoint) -> Vec<u8> {
-        let mut text = self.begin(b"weave checkpoint");
+        let mut text = self.text_with_header(b"weave checkpoint");
         text.put_checkpoint(checkpoint);
         text.into_bytes()
     }
 
     fn stance_text(&self, base: u64, version: u64, stance: &Stance) -> Vec<u8> {
-        let mut text = self.begin(b"weave stance");
+        let mut text = self.text_with_header(b"weave stance");
         text.put_number(base);
         text.put_number(version);
         text.put_stance(stance);
         text.into_bytes()
     }
 
-    fn begin(&self, kind: &[u8]) -> Encoder {
+    fn text_with_header(&self, kind: &[u8]) -> Encoder {
         let mut text = Encoder::default();
         text.put_bytes(kind);
         text.put_number(self.universe.0);

@@ -89,55 +89,67 @@ impl Space {
     }
 
     /// Returns the number of addresses that this peer owns.
-    pub(crate) fn owned(&self) -> u128 {
+    pub(crate) fn owned_count(&self) -> u128 {
         self.own.iter().map(|span| span.len()).sum()
     }
 
     /// Returns the number of allocated addresses.
-    pub(crate) fn taken(&self) -> u128 {
+    pub(crate) fn taken_count(&self) -> u128 {
         self.taken.len() as u128
     }
 
     /// Returns the number of addresses that this peer can allocate or give away, those in quarantine
     /// included.
-    pub(crate) fn free(&self) -> u128 {
+    pub(crate) fn free_count(&self) -> u128 {
         let reserved = self.reserved().filter(|address| self.owns(*address)).count() as u128;
-        self.owned().saturating_sub(reserved + self.taken())
+        self.owned_count().saturating_sub(reserved + self.taken_count())
     }
 
     /// Returns the number of addresses in quarantine.
-    pub(crate) fn quarantined(&self, now: Instant) -> usize {
+    pub(crate) fn quarantined_count(&self, now: Instant) -> usize {
         self.freed.values().filter(|entry| now < entry.until).count()
     }
 
     /// Returns when the next quarantine ends.
-    pub(crate) fn next_release(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_quarantine_end(&self, now: Instant) -> Option<Instant> {
         self.freed.values().map(|entry| entry.until).filter(|until| now < *until).min()
     }
 
     /// Returns the next address to allocate that is not in quarantine.
     pub(crate) fn next_free(&self, now: Instant) -> Option<IpAddr> {
-        if let Some(never_used) = self.free_runs(|_freed| true).next() {
-            return Some(never_used.first());
+        let withhold_all_freed = |_: &FreedEntry| true;
+        if let Some(lowest) = self.free_runs(withhold_all_freed).next() {
+            return Some(lowest.first());
         }
         self.oldest_after_quarantine(now)
     }
 
     /// Returns the address that was freed first, if its quarantine has ended.
     fn oldest_after_quarantine(&self, now: Instant) -> Option<IpAddr> {
-        self.oldest().filter(|address| self.freed[address].until <= now)
+        let address = self.oldest_freed()?;
+        if self.freed.get(&address)?.until <= now { Some(address) } else { None }
     }
 
     /// Returns the address that was freed first. It may be in quarantine.
-    pub(crate) fn oldest(&self) -> Option<IpAddr> {
+    pub(crate) fn oldest_freed(&self) -> Option<IpAddr> {
         self.by_order.values().next().copied()
     }
 
+    /// Returns true if `address` is never allocated.
+    pub(crate) fn is_reserved(&self, address: IpAddr) -> bool {
+        self.reserved().any(|reserved| reserved == address)
+    }
+
+    /// Returns true if `address` passes [`Self::check_available`].
+    pub(crate) fn is_available(&self, address: IpAddr) -> bool {
+        self.check_available(address) == Ok(())
+    }
+
     /// Checks that `address` can be allocated on request. Its quarantine does not matter.
-    pub(crate) fn available(&self, address: IpAddr) -> Result<(), Unavailable> {
+    pub(crate) fn check_available(&self, address: IpAddr) -> Result<(), Unavailable> {
         if self.taken.contains(&address) {
             Err(Unavailable::Taken)
-        } else if self.reserved().any(|reserved| reserved == address) {
+        } else if self.is_reserved(address) {
             Err(Unavailable::Reserved)
         } else if !self.owns(address) {
             Err(Unavailable::Foreign)
@@ -152,7 +164,8 @@ impl Space {
         self.forget(address);
     }
 
-    /// Marks `address` as freed. `order` must be higher than for any address before.
+    /// Frees `address`, and begins its quarantine if this peer still owns it. `order` must be higher than for
+    /// any address before.
     pub(crate) fn release(&mut self, address: IpAddr, order: u64, now: Instant) {
         self.taken.remove(&address);
         if self.owns(address) && !self.freed.contains_key(&address) {
@@ -167,9 +180,9 @@ impl Space {
         }
     }
 
-    /// Returns a block to give away: the largest aligned one with at most `limit` addresses that are neither
-    /// allocated nor in quarantine. Of several, it is the highest, because allocation begins with the lowest
-    /// address.
+    /// Returns a block to give away, with at most `limit` addresses. It is the upper end of the largest
+    /// aligned block whose addresses are neither allocated nor in quarantine. Of several such blocks, the
+    /// highest is used, because allocation begins with the lowest address.
     pub(crate) fn spare_block(&self, limit: u128, now: Instant) -> Option<Cidr> {
         if limit == 0 {
             return None;

@@ -73,6 +73,13 @@ pub(crate) struct Universe {
     pub(crate) effects: Effects,
 }
 
+/// Whether a step has replaced the base of the ring with a later checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BaseChange {
+    Kept,
+    Replaced,
+}
+
 /// Expands the short form of a state, which has neither a checkpoint nor a vote.
 pub(crate) const fn expand_short_form(universe: UniverseState) -> CheckpointState {
     CheckpointState { universe, base: Base::FirstSplit, opinions: BTreeMap::new() }
@@ -107,6 +114,7 @@ impl Universe {
         })
     }
 
+    /// Restores a stored universe. Fails if its base is malformed, or a donation has a wrong signature.
     pub(crate) fn restore(
         config: &Config,
         stored: CheckpointState,
@@ -129,7 +137,7 @@ impl Universe {
     }
 
     /// Returns the state. It has the short form while there is neither a checkpoint nor a vote.
-    pub(crate) fn phase(&self) -> IpamPhase {
+    pub(crate) fn to_state(&self) -> IpamPhase {
         let universe = self.universe_state();
         if self.base == Base::FirstSplit && self.opinions.is_empty() {
             return IpamPhase::Founded(Box::new(universe));
@@ -140,7 +148,7 @@ impl Universe {
     }
 
     fn universe_state(&self) -> UniverseState {
-        let members = self.ring.members();
+        let members = self.ring.owners_and_removed();
         let decisions = self.decisions.iter().filter(|(peer, _)| members.contains(peer));
         UniverseState {
             founding: self.founding.clone(),
@@ -149,16 +157,30 @@ impl Universe {
         }
     }
 
-    /// Advances the removals and the next checkpoint as far as possible. Returns true if it has adopted a
-    /// checkpoint.
-    pub(crate) fn step(&mut self, rng: &mut impl Rng) -> bool {
+    /// Advances the removals and the next checkpoint as far as possible. Fails if the voters have chosen a
+    /// malformed checkpoint, which is not adopted.
+    pub(crate) fn step(&mut self, rng: &mut impl Rng) -> Result<BaseChange, MalformedRing> {
+        let mut change = BaseChange::Kept;
+        // The requests that a chosen checkpoint has not fulfilled go into the next vote at once.
+        loop {
+            self.drop_obsolete_requests();
+            match self.review_offer() {
+                BaseChange::Replaced => change = BaseChange::Replaced,
+                BaseChange::Kept => {}
+            }
+            match self.vote(rng)? {
+                BaseChange::Replaced => change = BaseChange::Replaced,
+                BaseChange::Kept => return Ok(change),
+            }
+        }
+    }
+
+    /// Ends the requests to remove peers that have returned, or that own no addresses any more.
+    fn drop_obsolete_requests(&mut self) {
         for peer in self.requests.extract_if(.., |peer| self.presence.reaches(*peer)) {
             self.effects.notify(Notice::RemovalWithdrawn(peer));
         }
         self.requests.retain(|peer| self.ring.owners().contains(peer));
-        let has_adopted_offer = self.review_offer();
-        let has_adopted_vote = self.vote(rng);
-        has_adopted_offer || has_adopted_vote
     }
 
     /// Returns when to call [`step`](Self::step) again if nothing happens before.
@@ -200,6 +222,7 @@ impl Universe {
         let (present, mut unreachable): (Vec<_>, Vec<_>) =
             owners.partition(|owner| self.presence.reaches(*owner));
         unreachable.sort_unstable();
+        // Even with a majority in reach, a removal that is still requested lacks at least one signature.
         let missing = majority(present.len() + unreachable.len()).saturating_sub(present.len()).max(1);
         if unreachable.is_empty() {
             return WaitingFor::Acknowledgements(missing);
@@ -235,6 +258,7 @@ fn ring_of(range: Cidr, founding: &Founding, base: &Base) -> Result<Ring, Malfor
     let shares = match base {
         Base::FirstSplit => equal_shares(range, &founding.founders),
         Base::Imported(entries) => entries.iter().map(|entry| (entry.token, entry.owner)).collect(),
+        // The number 0 is reserved for the two bases above.
         Base::Checkpoint(signed) if signed.checkpoint.number == 0 => return Err(MalformedRing::Numbers),
         Base::Checkpoint(signed) => return Ring::new(range, signed.checkpoint.clone()),
     };

@@ -35,7 +35,7 @@ pub enum WaitingFor {
         CommaSeparated(.missing)
     )]
     Majority { present: usize, majority: usize, missing: Vec<PeerName> },
-    /// This peer does not vote, and has not reached a peer with a ring.
+    /// This peer needs another peer's ring: to learn the first split, or to confirm that it has left.
     #[error("waiting for a peer that owns addresses: connect to one")]
     Ring,
     /// This peer has just returned, and does not know yet what it still owns.
@@ -89,7 +89,10 @@ pub(crate) struct CommaSeparated<T>(pub(crate) T);
 impl<T: IntoIterator<Item: fmt::Display> + Copy> fmt::Display for CommaSeparated<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, item) in self.0.into_iter().enumerate() {
-            write!(f, "{}{item}", if index == 0 { "" } else { ", " })?;
+            if index > 0 {
+                f.write_str(", ")?;
+            }
+            write!(f, "{item}")?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The identity of a node that signs member lists.
+//! The identity of a node that signs member lists, and the check that a list allows it to.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ pub struct Admin {
     pub signer: Arc<dyn Signer>,
     /// The public key of `signer`.
     pub key: PeerKey,
-    /// A random number per start of the agent. With it, a node that is restored from a backup never repeats a
-    /// stamp.
+    /// A random number per start of the agent, and a part of each [`Stamp`] that it issues. With it, a node
+    /// that is restored from a backup never repeats a stamp.
     pub writer: u64,
     /// This node's peer key.
     pub node: PeerKey,
@@ -56,6 +56,7 @@ pub(crate) fn check_admin_node(list: &MemberList, node: PeerName) -> Result<(), 
     match list.member(admin_node) {
         Some(member) => Err(ChangeError::NotAdminNode(member.nickname.to_string())),
         None if list.locked.value => Err(ChangeError::AdminNodeGone),
+        // An unlocked mesh admits every peer, so its admin node need not be listed.
         None => Err(ChangeError::NotAdminNode(admin_node.to_string())),
     }
 }

@@ -4,7 +4,7 @@ use tracing::info;
 use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::MemberList;
 
-use crate::differences::{differing_keys, value, values};
+use crate::differences::{differing_keys, value_or_empty, values};
 use crate::merge::Values;
 
 /// The log target. Operators may filter by it, so it does not follow the name of this module.
@@ -21,7 +21,9 @@ fn log_values(before: &MemberList, after: &MemberList) {
     let old = values_with_admin(before);
     let new = values_with_admin(after);
     for key in differing_keys(&old, &new) {
-        info!(target: TARGET, %key, new = %value(&new, key), old = %value(&old, key), "changed the mesh");
+        let old = value_or_empty(&old, key);
+        let new = value_or_empty(&new, key);
+        info!(target: TARGET, %key, %new, %old, "changed the mesh");
     }
 }
 

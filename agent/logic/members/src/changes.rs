@@ -1,5 +1,7 @@
 //! Applies the changes of the admin node to a list.
 //!
+//! Each new entry or value gets a [stamp](crate::stamps), by which lists are merged.
+//!
 //! `invitations` opens and ends invitations, and `grants` carries out the requests of nodes.
 
 mod grants;
@@ -28,7 +30,7 @@ pub(crate) struct Draft<'a> {
     admin: &'a Admin,
     /// In seconds since 1970.
     now: u64,
-    /// The revoked peers that the outcome reports.
+    /// The peers that this change has revoked, or has not admitted because they were revoked before.
     revoked: BTreeSet<PeerName>,
     /// The invitations that this change has cancelled.
     cancelled: Vec<InvitationId>,
@@ -39,6 +41,7 @@ impl<'a> Draft<'a> {
         Self { list, admin, now, revoked: BTreeSet::new(), cancelled: Vec::new() }
     }
 
+    /// Ends the expired invitations, and applies the change. After an error, the draft must be dropped.
     pub(crate) fn apply(&mut self, change: Change) -> Result<(), ChangeError> {
         self.authorize(&change)?;
         let now = self.now;
@@ -50,12 +53,13 @@ impl<'a> Draft<'a> {
         match change {
             Change::Lock { peers, settings } => {
                 self.lock(peers)?;
-                self.set(settings)?;
+                self.change_settings(settings)?;
             }
             Change::NewKey => self.replace_key(),
             Change::TakeOver => self.list.admin_node = self.stamped(self.admin.name()),
             Change::ForgetRevoked { in_ring } => self.forget_revoked(&in_ring),
             Change::Request(request) => self.grant(request)?,
+            // It only asks for what every change does: ending expired invitations, and signing the merge.
             Change::Refresh => {}
             Change::Unlock => {
                 self.list.locked = self.stamped(false);
@@ -64,9 +68,12 @@ impl<'a> Draft<'a> {
             Change::Invite { key, lifetime_secs, uses } => self.invite(key, lifetime_secs, uses)?,
             Change::Cancel(id) => self.cancel(id)?,
             Change::Revoke { peers, keep_invitation } => {
-                self.revoke(peers.into_iter().collect(), keep_invitation)?;
+                let joined_with = self.revoke(peers.into_iter().collect())?;
+                if !keep_invitation {
+                    self.end_invitations(EndReason::Cancelled, |open| joined_with.contains(&open.id()));
+                }
             }
-            Change::Set(settings) => self.set(settings)?,
+            Change::Set(settings) => self.change_settings(settings)?,
             Change::Policies(hash) if hash == self.list.policies.value => {}
             Change::Policies(hash) => self.list.policies = self.stamped(hash),
         }
@@ -83,7 +90,8 @@ impl<'a> Draft<'a> {
         self.list.settings.stamp
     }
 
-    /// Gives a new stamp to the value that a change names, even if that value stays.
+    /// Gives a new stamp to the settings or the policies if the change sets them, even to their present
+    /// value.
     pub(crate) fn restamp(&mut self, change: &Change) {
         if let Change::Set(_) = change {
             self.list.settings.stamp = self.next_stamp();
@@ -92,7 +100,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Brings the list within its limits, and returns it. It is new unless it equals `signed`.
+    /// Brings the list within its limits, marks this node as a holder of the admin key, and returns the list.
+    /// It is new unless it equals `signed`, the last signed list. That is `None` unless there is exactly one.
     pub(crate) fn finish(
         mut self,
         signed: Option<&MemberList>,
@@ -174,6 +183,7 @@ impl<'a> Draft<'a> {
         Stamped { stamp: self.next_stamp(), value }
     }
 
+    /// Locks the mesh. Its members are this node and the `peers`, except the revoked ones.
     fn lock(&mut self, peers: Vec<(PeerKey, Nickname)>) -> Result<(), ChangeError> {
         if self.list.locked.value {
             return Err(ChangeError::AlreadyLocked);
@@ -195,6 +205,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
+    /// Makes this node a member, even if it was revoked: the admin node of a locked mesh must be one.
     fn add_own_node(&mut self) {
         let name = self.admin.name();
         self.list.revoked.retain(|peer| peer.name != name);
@@ -258,7 +269,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Changes settings. An empty value removes its key.
-    fn set(&mut self, changes: BTreeMap<String, String>) -> Result<(), ChangeError> {
+    fn change_settings(&mut self, changes: BTreeMap<String, String>) -> Result<(), ChangeError> {
         let mut settings = self.list.settings.value.clone();
         settings.extend(changes);
         settings.retain(|_, value| !value.is_empty());
@@ -268,9 +279,8 @@ impl<'a> Draft<'a> {
         if self.list.has_valid_settings() { Ok(()) } else { Err(ChangeError::SettingsTooLarge) }
     }
 
-    /// Revokes peers. Also cancels the invitations with which they have joined, unless `keep_invitation` is
-    /// true.
-    fn revoke(&mut self, names: BTreeSet<PeerName>, keep_invitation: bool) -> Result<(), ChangeError> {
+    /// Revokes peers. Returns the invitations with which they have joined.
+    fn revoke(&mut self, names: BTreeSet<PeerName>) -> Result<BTreeSet<InvitationId>, ChangeError> {
         let mut nicknames: BTreeMap<_, _> = names.iter().map(|name| (*name, None)).collect();
         let mut invitations = BTreeSet::new();
         // A member may have replaced its key while the operator confirmed the command.
@@ -293,10 +303,7 @@ impl<'a> Draft<'a> {
             }
         }
 
-        if !keep_invitation {
-            self.end_invitations(EndReason::Cancelled, |open| invitations.contains(&open.id()));
-        }
-        Ok(())
+        Ok(invitations)
     }
 
     /// Keeps only the newest [`MAX_HISTORY`] revoked peers, and those that the ring still has.

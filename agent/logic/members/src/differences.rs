@@ -1,7 +1,8 @@
-//! Shows the values of a member list as `KEY=VALUE` texts, and compares them.
+//! Turns the values of a member list into a map of texts by key, and compares them.
 //!
-//! The operator sets values in this form, and reads them so in the log and in the warnings about lost changes.
-//! The settings are such texts already. As in `weave set`, an empty value means that a key is not set.
+//! The operator sets values in this form, and reads them so in the log and in the warnings about lost
+//! changes. The settings are such texts already. As in `weave set`, an empty value means that a key is not
+//! set.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,8 @@ pub(crate) fn values(list: &MemberList) -> Values {
     let mut values = list.settings.value.clone();
     values.insert(LOCKED.to_owned(), list.locked.value.to_string());
     if let Some(hash) = list.policies.value {
-        let short_hash = bytes_to_hex(&hash.0)[..SHORT_HASH_LEN].to_owned();
+        let mut short_hash = bytes_to_hex(&hash.0);
+        short_hash.truncate(SHORT_HASH_LEN);
         values.insert(POLICIES.to_owned(), short_hash);
     }
     values
@@ -38,7 +40,7 @@ pub(crate) fn stamp_of(list: &MemberList, key: &str) -> Stamp {
 }
 
 /// Returns the value of a key. It is empty if the key is not set.
-pub(crate) fn value<'a>(values: &'a Values, key: &str) -> &'a str {
+pub(crate) fn value_or_empty<'a>(values: &'a Values, key: &str) -> &'a str {
     values.get(key).map_or("", String::as_str)
 }
 

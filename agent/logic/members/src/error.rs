@@ -29,6 +29,7 @@ pub enum ChangeError {
         "this node has not yet received a member list with the admin key that it trusts; connect it to a member"
     )]
     NoList,
+    /// Has the admin node's nickname, or its peer name if the list has no nickname for it.
     #[error("only the admin node can change the mesh; run this command on {0}")]
     NotAdminNode(String),
     #[error(

@@ -1,12 +1,12 @@
-//! Connects the lists of one agent with its connections.
+//! Decides which connections of an agent are admitted, and keeps its member lists up to date over them.
 //!
 //! * `exchange` fetches newer lists and the policies from neighbours.
 //! * `applicants` forwards the requests of unlisted keys, and refuses their connections after a few seconds.
 //! * `admin_node` signs changes of the list, and decides the requests.
 //! * `proposals` prepares the operator's commands, which count once they are stored.
 //!
-//! A handler only notes its event. [`Gate::update`] then does what follows from it, and stores each list
-//! before it offers it.
+//! A handler notes its event, and may queue a direct reply. [`Gate::update`] then does the rest, and stores
+//! each list before it offers it.
 
 mod admin_node;
 mod api;
@@ -38,7 +38,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 struct Connection {
     name: PeerName,
     key: PeerKey,
-    /// False for an agent of 0.2.0.
+    /// Whether the peer has [`Features::MEMBERS`]. An agent of 0.2.0 lacks it.
     reads_lists: bool,
     transfer: exchange::Transfer,
     /// `Some` until a list admits the key.
@@ -78,6 +78,7 @@ pub struct Gate {
     connections: BTreeMap<ConnectionId, Connection>,
     exchange: exchange::Exchange,
     admin: admin_node::AdminState,
+    /// This node's request for admission: see [`MembersConfig::request`].
     own_request: Option<MemberRequest>,
     leaving: Option<LeaveRequest>,
     last_refusal: Option<ReceivedRefusal>,
@@ -91,8 +92,10 @@ pub struct Gate {
 impl Gate {
     /// Restores the state. `seed` must differ between starts.
     pub fn new(config: MembersConfig, me: LocalPeer, seed: u64, now: Instant) -> Self {
+        // A disabled gate admits every peer, whatever lists and keys the store holds.
         let config = if config.is_enabled { config } else { MembersConfig::default() };
         let lists = Lists::new(Arc::clone(&me.signer), config.saved);
+        // The stored lists may be outdated. Only a sole member has no neighbour to compare them with.
         let has_others =
             lists.current().is_none_or(|list| list.members.iter().any(|member| member.key != me.key));
         let comparing_until =
@@ -175,7 +178,7 @@ impl Gate {
             // A member ignores the refusal of an unlisted key.
             return connection.applicant.is_none() || !self.is_admitted();
         }
-        // A pending admission says less than a denial, and nothing to a member.
+        // A pending admission must not hide an earlier denial. It is irrelevant once this node is a member.
         let is_denied =
             self.last_refusal.as_ref().is_some_and(|last| last.refusal.code == RefusalCode::NotMember);
         refusal.code == RefusalCode::AdmissionPending && !self.is_admitted() && !is_denied
@@ -202,6 +205,7 @@ impl Gate {
             AdmissionMessage::Denied { key, denial } if self.admin_node() == Some(from) => {
                 self.on_denied(&key, denial);
             }
+            // Only the admin node can deny a request.
             AdmissionMessage::Denied { .. } => {}
         }
     }
@@ -214,13 +218,16 @@ impl Gate {
 
     /// Does what follows from the last events and from the time. Returns whether there are outputs.
     pub fn update(&mut self, mesh: &dyn MeshState, now: Instant) -> bool {
+        // A peer that has accepted a link no longer refuses this node.
         self.last_refusal.take_if(|last| mesh.has_link(last.from));
         if self.refusal(mesh) != self.view.refusal.as_ref() {
             self.updates.request();
         }
         self.updates.handle_timeout(now);
 
-        while self.updates.begin_update() {
+        // A step can request another pass, for example by admitting an applicant.
+        while self.updates.is_requested() {
+            self.updates.clear();
             self.update_comparison(now);
             self.act_as_admin(mesh, now);
             self.store_changed_lists();
@@ -346,6 +353,7 @@ impl Gate {
         self.updates.request();
     }
 
+    /// Sends a message through the mesh, or handles it at once if it is for this node.
     fn route(&mut self, to: PeerName, message: AdmissionMessage) {
         if to == self.me.name {
             self.handle_admission(to, message);

@@ -1,7 +1,8 @@
 //! Remembers which settings the operator has named on this node, and which changes are lost. None of it
 //! leaves the node.
 //!
-//! A list has one stamp for all settings. So when the admin node signs the merge of a fork, it takes the
+//! A *fork* is a set of lists, its *sides*, that were signed without knowledge of each other. A list has one
+//! [stamp](crate::stamps) for all settings. So when the admin node signs the merge of a fork, it takes the
 //! other side's settings, and repeats its own *edits* on them. Each value that the merge drops is a *loss*,
 //! which the status names.
 
@@ -12,10 +13,10 @@ use weave_proto::PeerName;
 use weave_proto::peer::members::{Change, MemberList, Stamp, Stamped};
 
 use crate::changes::{Draft, LAST_INHERITED_NUMBER};
-use crate::differences::{LOCKED, POLICIES, differing_keys, stamp_of, value, values};
+use crate::differences::{LOCKED, POLICIES, differing_keys, stamp_of, value_or_empty, values};
 use crate::merge::{PROTECTIONS, Values, heads, safest_settings};
 
-/// The last change of one setting. An empty value is not set.
+/// The last change of one setting. As in `weave set`, an empty value means that the setting is not set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Edit {
     stamp: Stamp,
@@ -30,12 +31,17 @@ struct Loss {
     value: String,
     /// The value that the list of a new admin key had instead. `None` after a merge.
     ///
-    /// Members see only lists, and not the operator's commands. So they take any later change of this value as the
-    /// operator's decision, which ends the loss.
+    /// Members see only lists, and not the operator's commands. So they take any later change of this value
+    /// as the operator's decision, which ends the loss.
     inherited: Option<String>,
 }
 
 impl Loss {
+    /// Returns the loss of the value that `key` has on one `side` of a fork.
+    fn by_merge(key: &str, side: &Values) -> Self {
+        Self { key: key.to_owned(), value: value_or_empty(side, key).to_owned(), inherited: None }
+    }
+
     /// Returns whether the value is still lost, now that its key has the value `present`.
     fn persists(&self, present: &str) -> bool {
         self.value != present && self.inherited.as_ref().is_none_or(|inherited| inherited == present)
@@ -53,7 +59,7 @@ pub struct Journal {
     losses: BTreeSet<Loss>,
     /// The revoked peers that a new admin key has made members again.
     returned: BTreeSet<PeerName>,
-    /// True from the restore of a backup until the node has the lists of a neighbour.
+    /// True from the restore of a backup until a [`MembersCommand::Accept`](crate::MembersCommand::Accept).
     pub is_restored: bool,
 }
 
@@ -76,7 +82,7 @@ impl Journal {
         for side in sides {
             let side_values = values(side);
             if side_values.get(key) != merged.get(key) {
-                self.add_loss(key, &side_values, None);
+                self.losses.insert(Loss::by_merge(key, &side_values));
             }
         }
     }
@@ -98,7 +104,8 @@ impl Journal {
         }
 
         self.last = draft.replace_settings(merged);
-        // With one other side, the new settings are that side's plus the edits. With more, they become the base themselves.
+        // With one other side, the new settings are that side's plus the edits. With more, they become the
+        // base themselves.
         self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
     }
 
@@ -119,9 +126,9 @@ impl Journal {
     /// that very value.
     fn note_dropped_settings(&mut self, side: &Values, merged: &Values) {
         for key in differing_keys(side, merged) {
-            let is_intended = self.edits.get(key).is_some_and(|edit| edit.old == value(side, key));
+            let is_intended = self.edits.get(key).is_some_and(|edit| edit.old == value_or_empty(side, key));
             if !is_intended {
-                self.add_loss(key, side, None);
+                self.losses.insert(Loss::by_merge(key, side));
             }
         }
     }
@@ -134,6 +141,7 @@ impl Journal {
         }
 
         let Change::Set(named) = change else { return };
+        // The settings have changed since the last edit on this node, so the edits no longer lead to them.
         if before.stamp != self.last {
             self.base = before.stamp;
             self.edits.clear();
@@ -142,36 +150,37 @@ impl Journal {
         self.last = list.settings.stamp;
         self.losses.retain(|loss| !named.contains_key(&loss.key));
         for (key, new) in named {
-            let old = value(&before.value, key).to_owned();
+            let old = value_or_empty(&before.value, key).to_owned();
             self.edits.insert(key.clone(), Edit { stamp: self.last, old, new: new.clone() });
         }
     }
 
-    /// Notes what the list of a new admin key undoes. A value that the operator has set with the new key is no loss,
-    /// unless it turns one of the [`PROTECTIONS`] off.
+    /// Notes what the list of a new admin key undoes. A value that the operator has set with the new key is
+    /// no loss, unless it turns one of the [`PROTECTIONS`] off.
     pub(crate) fn note_new_key(&mut self, former: &MemberList, list: &MemberList) {
+        // `end_losses` keeps only those of them that are members in the new list.
         self.returned.extend(former.revoked.iter().map(|peer| peer.name));
 
         let old = values(former);
         let new = values(list);
         for key in differing_keys(&old, &new) {
             let is_inherited = stamp_of(list, key).number <= LAST_INHERITED_NUMBER;
-            let was_protection = PROTECTIONS.contains(&(key.as_str(), value(&old, key)));
+            let was_protection = PROTECTIONS.contains(&(key.as_str(), value_or_empty(&old, key)));
             if is_inherited || was_protection {
-                self.add_loss(key, &old, Some(value(&new, key).to_owned()));
+                self.losses.insert(Loss {
+                    key: key.clone(),
+                    value: value_or_empty(&old, key).to_owned(),
+                    inherited: Some(value_or_empty(&new, key).to_owned()),
+                });
             }
         }
-    }
-
-    fn add_loss(&mut self, key: &str, lost: &Values, inherited: Option<String>) {
-        self.losses.insert(Loss { key: key.to_owned(), value: value(lost, key).to_owned(), inherited });
     }
 
     /// Ends the losses that do not persist in this list, and forgets returned peers that it does not have.
     pub(crate) fn end_losses(&mut self, list: &MemberList) {
         self.returned.retain(|peer| list.member(*peer).is_some());
         let values = values(list);
-        self.losses.retain(|loss| loss.persists(value(&values, &loss.key)));
+        self.losses.retain(|loss| loss.persists(value_or_empty(&values, &loss.key)));
     }
 
     /// Ends all warnings.
@@ -194,7 +203,7 @@ impl Journal {
             } else if key == POLICIES {
                 texts.push(format!("the policies {lost} were replaced"));
             } else {
-                texts.push(format!("{key}={lost} became {key}={}", value(&present, key)));
+                texts.push(format!("{key}={lost} became {key}={}", value_or_empty(&present, key)));
             }
         }
         texts

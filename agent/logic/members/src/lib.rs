@@ -30,7 +30,7 @@ pub use gate::{
     MeshState, Proposal,
 };
 pub use journal::Journal;
-pub use lists::{Lists, MAX_LISTS, StoredLists, policy_hash};
+pub use lists::{Lists, MAX_LISTS, Received, StoredLists, policy_hash};
 pub use requests::{RequestState, check_request, denial_for, sign_request};
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Keeps the signed lists of one agent, and their merge.
+//!
+//! One list *covers* another if it has all changes of the other one.
 
 use std::sync::Arc;
 
@@ -30,6 +32,15 @@ pub struct StoredLists {
     /// What only this node knows. 0.3.0 ignores it.
     #[serde(default)]
     pub journal: Journal,
+}
+
+/// What a valid list from a peer adds to those of an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Received {
+    /// It has changes that the agent lacked, and is kept.
+    New,
+    /// One of the agent's lists has all its changes.
+    Known,
 }
 
 /// What happens to the stamp of a value that a change names, but leaves as it is.
@@ -100,19 +111,18 @@ impl Lists {
         self.stored.admin_key.replace(admin_key) != Some(admin_key)
     }
 
-    /// Adds a list from a peer. Returns true if it has something new. Without a trusted admin key, the list's
-    /// key becomes that.
+    /// Adds a list from a peer. A node that trusts no admin key yet trusts that of the list from now on.
     ///
     /// # Errors
     /// Returns an error if the trusted key has not signed the list, or a limit is exceeded.
-    pub fn receive(&mut self, signed: SignedList) -> Result<bool, ListError> {
+    pub fn receive(&mut self, signed: SignedList) -> Result<Received, ListError> {
         let list = &signed.list;
         let key = signed.list.admin_key;
         if self.admin_key().is_some_and(|trusted| trusted != key) {
             return Err(ListError::OtherAdminKey(key));
         }
         if self.signed().contains(&signed) {
-            return Ok(false);
+            return Ok(Received::Known);
         }
 
         self.verify(&signed)?;
@@ -120,7 +130,7 @@ impl Lists {
         // The lists of a former key are never merged, because a thief may have signed them.
         let same_key = self.signed().iter().filter(|known| known.list.admin_key == key);
         if same_key.clone().any(|known| covers(&known.list, list)) {
-            return Ok(false);
+            return Ok(Received::Known);
         }
         let mut lists: Vec<_> = same_key.filter(|known| !covers(list, &known.list)).cloned().collect();
         if lists.len() >= MAX_LISTS {
@@ -132,7 +142,7 @@ impl Lists {
         }
         lists.push(signed);
         self.replace(key, lists);
-        Ok(true)
+        Ok(Received::New)
     }
 
     /// Returns an error unless the list is within its limits, and its own admin key has signed it.
@@ -229,6 +239,7 @@ impl Lists {
 
     fn replace(&mut self, admin_key: PeerKey, lists: Vec<SignedList>) {
         self.merged = merge(&lists).map(Arc::new);
+        // The merge of several lists is provisional until the admin node signs it, so it ends no warning.
         if let [only] = &lists[..] {
             self.stored.journal.end_losses(&only.list);
         }

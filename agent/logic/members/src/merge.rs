@@ -10,13 +10,13 @@ use weave_proto::peer::members::{MemberList, SeenStamps, SignedList, Stamp, Stam
 /// The values of `weave set`, by key.
 pub(crate) type Values = BTreeMap<String, String>;
 
-/// The settings that hold if any side of a fork has them. Only the admin node knows which side has changed
-/// them.
+/// The restrictive settings, as keys and values, that hold if any of the merged lists has them. Only the
+/// admin node knows which list has changed them, so the other nodes choose the safe value.
 pub(crate) const PROTECTIONS: [(&str, &str); 3] =
     [("encrypt", "true"), ("no-gateway", "true"), ("trusted-subnets", "off")];
 
 /// Returns the list on which an agent acts. It does not depend on the order of the lists, and covers each of
-/// them.
+/// them. `None` without a list.
 pub(crate) fn merge(signed: &[SignedList]) -> Option<MemberList> {
     let lists: Vec<_> = signed.iter().map(|signed| &signed.list).collect();
     if let [only] = lists[..] {
@@ -47,7 +47,8 @@ pub(crate) fn heads<'a, T>(
 
 /// Returns the settings with the highest stamp, and the protections of all lists.
 pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
-    let mut values = lists.iter().map(|list| &list.settings).max().cloned().unwrap_or_default().value;
+    let Some(latest) = lists.iter().map(|list| &list.settings).max() else { return Values::new() };
+    let mut values = latest.value.clone();
     for (key, value) in lists.iter().flat_map(|list| &list.settings.value) {
         if PROTECTIONS.contains(&(key.as_str(), value.as_str())) {
             values.insert(key.clone(), value.clone());
@@ -58,9 +59,10 @@ pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
 
 /// Returns true if `other` would neither add to `list` nor remove from it.
 ///
-/// The seen stamps alone cannot decide this: the floor of `list` can include a revocation that only `other`
-/// has.
+/// The seen stamps alone cannot decide this: `list` counts all stamps up to its [floor](SeenStamps::floor) as
+/// seen, and that can include a revocation that only `other` has.
 pub(crate) fn covers(list: &MemberList, other: &MemberList) -> bool {
+    // `union` reorders the entries, so both sides must pass through it.
     union(&[list, other]) == union(&[list])
 }
 

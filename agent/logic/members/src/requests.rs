@@ -46,33 +46,20 @@ pub fn check_request(
     let key = request.key();
     let name = verifier.name_of(&key);
     match action {
-        MemberAction::Join { .. } => {
-            check_admission(list, name, &key, check_invitation(list, &signature.key))
+        MemberAction::Leave if list.locked.value && list.admits(name, &key) => {
+            return Ok(RequestState::Pending);
         }
-        MemberAction::Succeed { .. } => {
-            check_admission(list, name, &key, check_member(list, signer, &signature.key))
-        }
-        MemberAction::Leave if list.locked.value && list.admits(name, &key) => Ok(RequestState::Pending),
-        MemberAction::Leave => Ok(RequestState::Fulfilled),
+        // The node is no member, or the mesh is unlocked and has no membership to end.
+        MemberAction::Leave => return Ok(RequestState::Fulfilled),
+        // This precedes the checks of the signer: granting the request has used up the invitation or replaced
+        // the signer.
+        _ if list.admits(name, &key) => return Ok(RequestState::Fulfilled),
+        _ if list.is_revoked(name) => return Err(Denial::Revoked),
+        MemberAction::Join { .. } => check_invitation(list, &signature.key)?,
+        MemberAction::Succeed { .. } => check_member(list, signer, &signature.key)?,
     }
-}
 
-/// Checks a request to admit `key` as the peer `name`. `authority` says whether its signer may ask for that.
-fn check_admission(
-    list: &MemberList,
-    name: PeerName,
-    key: &PeerKey,
-    authority: Result<(), Denial>,
-) -> Result<RequestState, Denial> {
-    // This comes first, because granting the request has used up the invitation or replaced the signer.
-    if list.admits(name, key) {
-        return Ok(RequestState::Fulfilled);
-    }
-    if list.is_revoked(name) {
-        return Err(Denial::Revoked);
-    }
-    authority?;
-
+    // A former name stays taken, because revoking it also revokes its successor.
     if list.members.iter().any(|member| member.name == name || member.predecessor == Some(name)) {
         return Err(Denial::NameTaken);
     }

@@ -8,7 +8,7 @@ use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
 use weave_ipam::{Config, Ipam, Mode};
 use weave_lab::releases::{self, assert_contains};
-use weave_members::{Lists, RequestState, StoredLists, check_request, policy_hash};
+use weave_members::{Lists, Received, RequestState, StoredLists, check_request, policy_hash};
 use weave_peer::{JoinToken, Secrets};
 use weave_policy::ClusterState;
 use weave_proto::local::cni::{PENDING_DELS, PendingDel};
@@ -117,7 +117,7 @@ fn released_member_lists_are_read_whole_and_their_signatures_hold() {
         let invited = StoredLists { admin_key: saved.lists.admin_key, ..Default::default() };
         let mut lists = Lists::new(Arc::new(loaded.identity.clone()), invited);
         for signed in &saved.lists.lists {
-            assert!(lists.receive(signed.clone()).unwrap());
+            assert_eq!(lists.receive(signed.clone()), Ok(Received::New));
         }
         let list = lists.current().unwrap();
         assert!(saved.is_locked() && list.admits(loaded.identity.name(), &loaded.identity.key()));

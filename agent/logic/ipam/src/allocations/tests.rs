@@ -50,7 +50,7 @@ fn freed_addresses_are_stored() {
 
     allocations.free(|allocation| allocation.key == key("a"), start());
 
-    assert_eq!(allocations.space.quarantined(start()), 1);
+    assert_eq!(allocations.space.quarantined_count(start()), 1);
     let changes = allocations.take_changes();
     assert!(changes.contains(&StoreOp::DeleteAllocation(key("a"))), "{changes:?}");
     assert!(matches!(changes.last(), Some(StoreOp::PutFreed(freed)) if freed.address == addr("10.0.0.1")));
@@ -70,8 +70,8 @@ fn quarantine_starts_again_after_a_restart() {
         .restore(vec![AddressRange::from(range())], Restored { freed, ..Restored::default() }, start())
         .unwrap();
 
-    assert_eq!(allocations.space.quarantined(start()), 2);
-    assert_eq!(allocations.space.oldest(), Some(addr("10.0.0.1")));
+    assert_eq!(allocations.space.quarantined_count(start()), 2);
+    assert_eq!(allocations.space.oldest_freed(), Some(addr("10.0.0.1")));
     assert_eq!(allocations.allocate(key("a"), addr("10.0.0.3"), None).generation, 10);
 }
 
@@ -97,7 +97,7 @@ fn allocations_of_a_lost_range_are_lost() {
     assert_eq!(allocations.set_own(vec![rest], start()), [lost]);
 
     assert_eq!(allocations.by_key.values().collect::<Vec<_>>(), [&kept]);
-    assert_eq!(allocations.space.quarantined(start()), 0, "another peer owns the address");
+    assert_eq!(allocations.space.quarantined_count(start()), 0, "another peer owns the address");
     allocations.check_invariants();
 }
 

@@ -75,8 +75,8 @@ impl ElectionView<'_> {
     /// Returns true if `lock` is the preferred one of the existing locks, and has a later attempt than this
     /// candidate.
     fn is_later_preferred_lock(&self, lock: &Electorate) -> bool {
-        let mine = self.candidacies.get(&self.me).map_or(0, |mine| mine.attempt);
-        lock.attempt > mine && self.preferred_lock().as_ref() == Some(lock)
+        let own_attempt = self.candidacies.get(&self.me).map_or(0, |mine| mine.attempt);
+        lock.attempt > own_attempt && self.preferred_lock().as_ref() == Some(lock)
     }
 
     /// Returns true if the candidate may leave its electorate safely: it has accepted no proposal, or the
@@ -85,7 +85,8 @@ impl ElectionView<'_> {
         mine.vote.accepted.is_none() || is_dead(lock, self.candidacies)
     }
 
-    /// Returns true if the electorate will not decide unless other peers return.
+    /// Returns true if the electorate will not decide unless other peers return, or if its lock is incomplete
+    /// and another one is preferred.
     fn should_leave(&self, lock: &Electorate) -> bool {
         // Once the lock is complete, the vote has begun and needs only a majority. So a lost member matters
         // only if no majority is left.
@@ -122,7 +123,8 @@ impl ElectionView<'_> {
     /// Returns an electorate of the lowest names, or `None` if there are too few candidates.
     fn new_electorate(&self, attempt: u32) -> Option<Electorate> {
         let wanted = usize::from(self.expected);
-        // A candidate that has accepted a proposal must stay in its electorate, and is left out.
+        // A candidate that has accepted a proposal must stay in its electorate, and is left out. For this
+        // candidate, `next_action` has checked that it may leave.
         let free = self.candidates.iter().filter(|peer| **peer == self.me || !self.has_accepted(**peer));
         let members: BTreeSet<PeerName> = free.take(wanted).copied().collect();
         if members.len() == wanted { Some(Electorate { attempt, members }) } else { None }
@@ -184,6 +186,7 @@ pub(crate) fn missing_locks(
                 if candidacy.vote.promised.is_some() {
                     return BTreeSet::new();
                 }
+                // A lock does not count while an electorate that the member has left may still decide.
                 if !candidacy.leaving.is_empty() {
                     missing.insert(member);
                 }

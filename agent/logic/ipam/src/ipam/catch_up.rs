@@ -1,4 +1,5 @@
-//! Tracks what a peer waits for after it has started or joined: a neighbour's state, and routes to the owners.
+//! Tracks what a peer waits for after it has started or joined: a neighbour's state, and routes to the
+//! owners.
 
 use std::time::{Duration, Instant};
 
@@ -24,10 +25,24 @@ pub(super) struct CatchUp {
     /// The end of the wait for routes.
     routes_until: Option<Instant>,
     /// Whether the ring is not compared with a neighbour's yet. This has no timeout.
-    pub(super) may_have_old_ring: bool,
+    is_ring_in_doubt: bool,
 }
 
 impl CatchUp {
+    /// Notes that this peer's ring comes from a store, and may be outdated.
+    pub(super) const fn doubt_ring(&mut self) {
+        self.is_ring_in_doubt = true;
+    }
+
+    /// Notes that a neighbour has no later ring than this peer.
+    pub(super) const fn confirm_ring(&mut self) {
+        self.is_ring_in_doubt = false;
+    }
+
+    pub(super) const fn may_have_old_ring(&self) -> bool {
+        self.is_ring_in_doubt
+    }
+
     /// Starts to wait for a neighbour's state: see [`CATCH_UP_TIMEOUT`].
     pub(super) fn await_state(&mut self, now: Instant) {
         self.state_until = Some(now + CATCH_UP_TIMEOUT);

@@ -19,48 +19,51 @@ use weave_proto::peer::ipam::SpaceNeed;
 use weave_proto::{AddressRange, PeerName};
 
 use super::Ipam;
-use super::requests::{Operation, Pending, Reply};
+use super::requests::{Operation, Pending};
 use crate::api::{Answer, ClaimConflict, RequestError};
 use crate::donation::OpenRequest;
-use crate::space::Unavailable;
 
 /// Limits the number of single addresses that have moved between peers. Each splits a range into up to 20
 /// routes on every node. The ring must also keep room for donations to new nodes.
 pub(super) const MAX_MOVED_ADDRESSES: usize = 1024;
 
 impl Ipam {
-    /// Returns the reply to a claim if this peer can decide it. Otherwise asks the owner of the address.
-    /// Returns `None` for a request that is no claim.
-    pub(super) fn claim(&mut self, waiting: &mut Pending, now: Instant) -> Option<Reply> {
-        let Operation::Address { key, claimed, port } = &waiting.operation else { return None };
-        let address = (*claimed)?;
-
-        if let Some(reason) = self.claim_conflict(key, address) {
+    /// Answers the waiting claims that this peer can decide. For the others, asks the owners of the
+    /// addresses.
+    pub(super) fn process_claims(&mut self, now: Instant) {
+        self.answer_pending(|ipam, waiting| {
+            let Operation::Address { key, claimed: Some(address), port } = &waiting.operation else {
+                return None;
+            };
             // An earlier request of the same key may have got the address just now.
-            if let Some(renewed) = self.renew(&waiting.operation) {
+            if let Some(renewed) = ipam.renew(&waiting.operation) {
                 return Some(renewed);
             }
-            return Some(Err(RequestError::Conflict { address, reason }));
-        }
-        if self.allocations.space.owns(address) {
-            let allocation = self.allocations.allocate(key.clone(), address, port.clone());
-            return Some(Ok(Answer::Allocated { allocation, fresh: true }));
-        }
 
-        self.ask_owner(address, &mut waiting.asked, now);
-        None
+            let address = *address;
+            if let Some(reason) = ipam.claim_conflict(key, address) {
+                return Some(Err(RequestError::Conflict { address, reason }));
+            }
+            if !ipam.allocations.space.owns(address) {
+                ipam.ask_owner(address, waiting, now);
+                return None;
+            }
+            let allocation = ipam.allocations.allocate(key.clone(), address, port.clone());
+            Some(Ok(Answer::Allocated { allocation, fresh: true }))
+        });
     }
 
-    /// Asks the owner of `address` to donate it, if the owner is in reach and the `last` request to it has
-    /// timed out.
-    fn ask_owner(&mut self, address: IpAddr, last: &mut Option<OpenRequest>, now: Instant) {
+    /// Asks the owner of `address` to donate it, unless the owner is out of reach or still has time to
+    /// answer.
+    fn ask_owner(&mut self, address: IpAddr, claim: &mut Pending, now: Instant) {
         let Some(owner) = self.owner_of(address) else { return };
         if !self.peers.contains_key(&owner) {
             return;
         }
 
         let want = SpaceNeed::Address(address);
-        if let Some(request) = OpenRequest::repeat_if_due(last, owner, want, &mut self.rng, now) {
+        if let Some(request) = OpenRequest::next_attempt(claim.asked, owner, want, &mut self.rng, now) {
+            claim.asked = Some(request);
             self.send_request(request);
         }
     }
@@ -74,16 +77,16 @@ impl Ipam {
         if !range.contains(address) {
             return Some(ClaimConflict::Outside(range));
         }
-        match self.allocations.space.available(address) {
-            Ok(()) => None,
-            Err(Unavailable::Reserved) => Some(ClaimConflict::Reserved(range)),
-            Err(Unavailable::Taken) => {
-                let holder = self.allocations().find(|allocation| allocation.address == address)?;
-                Some(ClaimConflict::Held(holder.key.clone()))
-            }
-            Err(Unavailable::Foreign) if self.may_move(address) => None,
-            Err(Unavailable::Foreign) => Some(ClaimConflict::TooManyMoved(MAX_MOVED_ADDRESSES)),
+        if let Some(holder) = self.allocations().find(|allocation| allocation.address == address) {
+            return Some(ClaimConflict::Held(holder.key.clone()));
         }
+        if self.allocations.space.is_reserved(address) {
+            return Some(ClaimConflict::Reserved(range));
+        }
+        if !self.allocations.space.owns(address) && !self.may_move(address) {
+            return Some(ClaimConflict::TooManyMoved(MAX_MOVED_ADDRESSES));
+        }
+        None
     }
 
     /// Returns whether the ring has room for this single address. One that has moved before adds no routes.

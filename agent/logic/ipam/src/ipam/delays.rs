@@ -12,28 +12,36 @@ impl Ipam {
     /// Returns the error for a request that has waited too long.
     pub(super) fn timeout_error(&self, operation: &Operation) -> RequestError {
         let waiting_for = self.waiting_for(operation);
-        let object = match operation {
-            Operation::Address { key, claimed, .. } => {
-                if self.founded().is_none() {
-                    return RequestError::NotReady { object: key.to_string(), waiting_for };
-                }
-                let awaits_donor = self.space_requester.pending_donor().is_some();
-                match claimed {
-                    Some(address) => format!("the claim of {address} for {key}"),
-                    None if awaits_donor => format!("an address for {key}"),
-                    None => return RequestError::NoSpace { object: key.to_string(), waiting_for },
-                }
+        let awaits_donor = self.space_requester.pending_donor().is_some();
+        match operation {
+            Operation::Address { key, .. } if self.founded().is_none() => {
+                RequestError::NotReady { object: key.to_string(), waiting_for }
             }
-            Operation::Remove(peer) => format!("the removal of {peer}"),
-            Operation::Leave => "the handover of this peer's addresses".to_owned(),
-        };
-        RequestError::TimedOut { object, waiting_for }
+            Operation::Address { key, claimed: Some(address), .. } => {
+                RequestError::TimedOut { object: format!("the claim of {address} for {key}"), waiting_for }
+            }
+            // The donor may have free addresses, and only be slow.
+            Operation::Address { key, claimed: None, .. } if awaits_donor => {
+                RequestError::TimedOut { object: format!("an address for {key}"), waiting_for }
+            }
+            Operation::Address { key, claimed: None, .. } => {
+                RequestError::NoSpace { object: key.to_string(), waiting_for }
+            }
+            Operation::Remove(peer) => {
+                RequestError::TimedOut { object: format!("the removal of {peer}"), waiting_for }
+            }
+            Operation::Leave => {
+                let object = "the handover of this peer's addresses".to_owned();
+                RequestError::TimedOut { object, waiting_for }
+            }
+        }
     }
 
     /// Returns what a request waits for.
     pub(super) fn waiting_for(&self, operation: &Operation) -> WaitingFor {
         match operation {
             Operation::Remove(_) => self.founded().map_or(WaitingFor::Ring, Universe::waiting_for),
+            // A handover ends when another peer sends a ring that contains it.
             Operation::Leave => WaitingFor::Ring,
             Operation::Address { claimed: Some(address), .. } => self.waiting_for_claim(*address),
             Operation::Address { claimed: None, .. } => self.waiting_for_address(),
@@ -49,7 +57,8 @@ impl Ipam {
         }
     }
 
-    /// Returns what a request for any address waits for. Of several obstacles, it is the one that must go first.
+    /// Returns what a request for any address waits for. If there are several causes, returns the one that
+    /// must be resolved first.
     pub(super) fn waiting_for_address(&self) -> WaitingFor {
         let founded = match &self.phase {
             Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),

@@ -9,12 +9,13 @@ use std::time::Instant;
 use weave_proto::peer::SpaceMessage;
 use weave_proto::peer::checkpoint::{Base, CheckpointState};
 use weave_proto::peer::ipam::{Donation, SpaceNeed};
-use weave_proto::{AddressRange, PeerName};
+use weave_proto::{AddressRange, Cidr, PeerName};
 
 use super::requests::{Operation, Pending, Reply};
 use super::{Ipam, Phase, saturate};
 use crate::api::{Answer, LeaveError, RequestError, RequestId};
 use crate::donation::OpenRequest;
+use crate::ring::GrantError;
 
 /// A request for this address makes the heir reply with its state, because the heir does not own the address.
 /// The protocol has no other request for a state.
@@ -27,7 +28,7 @@ const UNREQUESTED_TOKEN: u64 = 0;
 struct HeirRank {
     is_outside_cluster: bool,
     owns_nothing: bool,
-    owned: Option<u128>,
+    owned: u128,
 }
 
 /// The handover of all addresses of this peer.
@@ -40,6 +41,7 @@ pub(super) struct Departure {
 }
 
 impl Ipam {
+    /// Starts the removal of `peer`, or replies at once if it is impossible or done already.
     pub(super) fn remove_peer(&mut self, id: RequestId, peer: PeerName, now: Instant) {
         if let Some(reply) = self.removal_reply(peer) {
             self.reply(id, reply);
@@ -74,6 +76,7 @@ impl Ipam {
     /// Advances a [`Request::Leave`](crate::Request::Leave). Returns the reply once another peer knows of the
     /// donations.
     pub(super) fn leave(&mut self, waiting: &mut Pending, now: Instant) -> Option<Reply> {
+        // Wait until this peer knows what it owns. Before the first split, it certainly owns nothing.
         if self.founded().is_some() && self.is_in_doubt() {
             return None;
         }
@@ -87,7 +90,8 @@ impl Ipam {
 
         // This peer's state has the donations. The heir's reply to the probe confirms that it has them, too.
         let want = SpaceNeed::Address(STATE_PROBE);
-        if let Some(probe) = OpenRequest::repeat_if_due(&mut waiting.asked, heir, want, &mut self.rng, now) {
+        if let Some(probe) = OpenRequest::next_attempt(waiting.asked, heir, want, &mut self.rng, now) {
+            waiting.asked = Some(probe);
             let state = Box::new(self.state());
             self.send(heir, SpaceMessage::Granted { token: UNREQUESTED_TOKEN, state });
             self.send_request(probe);
@@ -108,11 +112,12 @@ impl Ipam {
     }
 
     fn heir_rank(&self, peer: PeerName) -> HeirRank {
-        let owned = self.donors.get(&peer).map(|donor| donor.owned);
-        HeirRank { is_outside_cluster: self.outside.contains(&peer), owns_nothing: owned.is_none(), owned }
+        let owned = self.donors.get(&peer).map_or(0, |donor| donor.owned);
+        HeirRank { is_outside_cluster: self.outside.contains(&peer), owns_nothing: owned == 0, owned }
     }
 
-    /// Gives all addresses that this peer still owns to its heir.
+    /// Gives all addresses that this peer still owns to its heir. After an error, the donations that were
+    /// made stay in force, and the next call gives the rest.
     fn hand_over(&mut self, now: Instant) -> Result<Departure, LeaveError> {
         let blocks: Vec<_> = self.own_ranges().into_iter().flat_map(AddressRange::cidrs).collect();
         if blocks.is_empty()
@@ -123,19 +128,26 @@ impl Ipam {
 
         let heir = self.choose_heir()?;
         let addresses = saturate(blocks.iter().map(|block| block.len()).sum());
-        let mut given = Vec::new();
-        for &block in &blocks {
-            let Some(donation) = self.donate(block, heir) else { break };
-            given.push(donation);
-        }
+        let result = self.donate_all(&blocks, heir);
         self.update_own_ranges(now);
-        if given.len() < blocks.len() {
-            return Err(LeaveError::RingFull);
-        }
+        let given = result?;
 
         let departure = Departure { heir, addresses, unconfirmed: given.last().copied() };
         self.departure = Some(departure);
         Ok(departure)
+    }
+
+    /// Gives the `blocks` to `heir`, and stops at the first error.
+    fn donate_all(&mut self, blocks: &[Cidr], heir: PeerName) -> Result<Vec<Donation>, LeaveError> {
+        let mut given = Vec::new();
+        for &block in blocks {
+            match self.donate(block, heir) {
+                Ok(donation) => given.push(donation),
+                Err(GrantError::Full | GrantError::NumbersUsedUp) => return Err(LeaveError::RingFull),
+                Err(GrantError::NotOwned) => return Err(LeaveError::NotOwned(block)),
+            }
+        }
+        Ok(given)
     }
 
     /// Ends the wait of a departure if another peer's state has its donations, or a later checkpoint in which

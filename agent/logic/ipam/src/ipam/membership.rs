@@ -1,8 +1,11 @@
 //! Frees the addresses of the revoked members of a locked mesh.
 //!
-//! The admin node requests their removal as `weave rmpeer` does, and so becomes their heir. The request
-//! follows from the member list and the ring, so it is made again after a restart, and by a new admin node.
-//! The voters do not look at the list.
+//! A *locked* mesh admits only the peers on a member list, which its *admin node* signs (docs/adr/0032). The
+//! [universe](crate::universe) describes voters, heirs, and when an owner is away.
+//!
+//! The admin node requests the removal of revoked members as `weave rmpeer` does, and so becomes their heir.
+//! The request follows from the member list and the ring, so it is made again after a restart, and by a new
+//! admin node. The voters do not look at the list.
 //!
 //! An owner that the list merely lacks is never removed, because the list may be an old one. The ring may be
 //! an old one, too, in which all other voters are revoked. The admin node would then decide alone, and fork
@@ -30,15 +33,26 @@ pub struct Membership {
     pub is_restored: bool,
 }
 
+impl Membership {
+    /// Returns true if the mesh is locked. Only then does it have members.
+    fn is_locked(&self) -> bool {
+        !self.members.is_empty()
+    }
+}
+
 impl Ipam {
     /// Sets the members of a locked mesh.
     pub fn handle_membership(&mut self, membership: Membership, now: Instant) {
         if self.membership == membership {
             return;
         }
-        self.catch_up.may_have_old_ring |= membership.is_restored;
-        // A member's list arrives before its ring.
-        if self.membership.is_restored && self.catch_up.may_have_old_ring {
+        if membership.is_restored {
+            self.catch_up.doubt_ring();
+        }
+        // Another member's list can end the restore before that member's ring has arrived. So this peer
+        // waits for the ring before it gives out addresses again.
+        let was_restored = self.membership.is_restored;
+        if was_restored && self.catch_up.may_have_old_ring() {
             self.catch_up.await_state(now);
         }
         self.membership = membership;
@@ -56,7 +70,7 @@ impl Ipam {
     pub fn unlisted_owners(&self) -> BTreeSet<PeerName> {
         let Membership { members, revoked, .. } = &self.membership;
         let Some(founded) = self.founded() else { return BTreeSet::new() };
-        if members.is_empty() {
+        if !self.membership.is_locked() {
             return BTreeSet::new();
         }
 
@@ -69,28 +83,29 @@ impl Ipam {
     pub fn awaited_for_freeing(&self) -> BTreeSet<PeerName> {
         let Some(founded) = self.founded() else { return BTreeSet::new() };
         let revoked = self.revoked_owners();
-        // Until then, no vote is due, and this peer may still be connecting.
+        // Until a revoked owner is away, no vote is due, and this peer may still be connecting.
         if !revoked.iter().any(|owner| founded.presence.is_away(*owner)) {
             return BTreeSet::new();
         }
 
         let mut awaited = &self.absent_newcomers() | &founded.awaited_for_removal(&revoked);
-        if self.catch_up.may_have_old_ring && self.membership.is_admin && awaited.is_empty() {
+        // The vote could begin, but the admin node must first compare its ring with that of any member.
+        if self.catch_up.may_have_old_ring() && self.membership.is_admin && awaited.is_empty() {
             awaited.extend(self.membership.members.iter().filter(|member| !self.reaches(**member)));
         }
         awaited
     }
 
-    /// Returns whether a restore keeps this peer from giving out addresses. The node's own is exempt, because
-    /// its bridge needs it.
+    /// Returns whether a restore keeps this peer from giving out addresses. The bridge needs the node's own
+    /// address, [`AttachmentKey::expose`], so the restriction begins only once that is allocated.
     pub(super) fn awaits_member(&self) -> bool {
         self.membership.is_restored && self.allocations.by_key.contains_key(&AttachmentKey::expose())
     }
 
     /// Notes that a neighbour has no later ring. The next step makes the requests that have waited for that.
     pub(super) fn note_current_ring(&mut self) {
-        if self.catch_up.may_have_old_ring {
-            self.catch_up.may_have_old_ring = false;
+        if self.catch_up.may_have_old_ring() {
+            self.catch_up.confirm_ring();
             self.is_presence_stale = true;
         }
     }
@@ -100,7 +115,8 @@ impl Ipam {
         let mut revoked = self.revoked_owners();
         revoked.retain(|owner| !self.reaches(*owner));
         let may_inherit = self.membership.is_admin && self.heir.is_none() && self.departure.is_none();
-        let awaits_ring = self.catch_up.may_have_old_ring && self.membership.members.len() > 1;
+        // A sole member has no other ring to compare its own with.
+        let awaits_ring = self.catch_up.may_have_old_ring() && self.membership.members.len() > 1;
         if !may_inherit || awaits_ring || revoked.is_empty() || !self.absent_newcomers().is_empty() {
             return;
         }

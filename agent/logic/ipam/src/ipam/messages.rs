@@ -14,9 +14,17 @@ use super::{Ipam, Phase};
 use crate::api::{Mode, Notice, Output};
 use crate::donation;
 use crate::hash;
-use crate::rejection::{RejectedUpdate, Rejection};
-use crate::ring::Added;
+use crate::rejection::{MergedCopy, RejectedUpdate, Rejection};
+use crate::ring::{Added, GrantError};
 use crate::universe::{self, Universe};
+
+/// How a request for addresses is answered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Response {
+    /// With this peer's state, which shows who owns the addresses now.
+    State,
+    Denial,
+}
 
 impl Ipam {
     /// Merges the state that `from` has sent.
@@ -35,23 +43,24 @@ impl Ipam {
         result.map_err(|reason| self.reject(from, reason))
     }
 
-    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false if this peer's ring lacks a
-    /// part of it afterwards. A copy never takes addresses from this peer.
-    pub fn handle_copy(&mut self, state: IpamState, now: Instant) -> bool {
+    /// Merges the copy of a state that a Kubernetes cluster keeps. It is not applied if it is of another
+    /// universe, has a checkpoint that this peer does not adopt, or would take addresses from this peer.
+    pub fn handle_copy(&mut self, state: IpamState, now: Instant) -> MergedCopy {
+        let ignored = MergedCopy { is_applied: false, rejection: None };
         if !self.is_same_universe(&state) {
-            return false;
+            return ignored;
         }
         let theirs = match state.phase {
-            IpamPhase::Electing(_) => return false,
+            IpamPhase::Electing(_) => return ignored,
             IpamPhase::Founded(founded) => universe::expand_short_form(*founded),
             IpamPhase::Checkpointed(theirs) => *theirs,
         };
         self.update_presence(now);
-        let Phase::Founded(ours) = &mut self.phase else { return false };
-        // A vote is for the peers that are connected.
-        let is_merged = ours.merge_copy(CheckpointState { opinions: BTreeMap::new(), ..theirs });
+        let Phase::Founded(ours) = &mut self.phase else { return ignored };
+        // Opinions are the votes of connected peers, so they are not taken from a stored copy.
+        let merged = ours.merge_copy(CheckpointState { opinions: BTreeMap::new(), ..theirs });
         self.process(None, now);
-        is_merged
+        merged
     }
 
     /// Returns true if the state has the same first split as this peer.
@@ -125,9 +134,10 @@ impl Ipam {
         self.effects_mut().outputs.push(Output::Directed { to, body });
     }
 
+    /// Counts a rejection for the status, and returns it as an error.
     pub(super) fn reject(&mut self, from: PeerName, reason: Rejection) -> RejectedUpdate {
         let rejected = RejectedUpdate { from, reason };
-        self.rejections.count(&rejected);
+        self.rejections.record(&rejected);
         rejected
     }
 
@@ -209,70 +219,70 @@ impl Ipam {
         want: SpaceNeed,
         now: Instant,
     ) -> SpaceMessage {
-        let is_granted = match want {
+        let response = match want {
             SpaceNeed::Address(address) => self.grant_address(from, address, now),
             SpaceNeed::Share | SpaceNeed::Leftover | SpaceNeed::Balance { .. } => {
                 self.grant_once(from, token, want, now)
             }
         };
-        if is_granted {
-            SpaceMessage::Granted { token, state: Box::new(self.state()) }
-        } else {
-            SpaceMessage::Denied { token }
+        match response {
+            Response::State => SpaceMessage::Granted { token, state: Box::new(self.state()) },
+            Response::Denial => SpaceMessage::Denied { token },
         }
     }
 
-    /// Gives one address to `to`. Returns false if this peer keeps it.
-    fn grant_address(&mut self, to: PeerName, address: IpAddr, now: Instant) -> bool {
+    /// Gives one address to `to`, if this peer owns it and can spare it.
+    fn grant_address(&mut self, to: PeerName, address: IpAddr, now: Instant) -> Response {
         // If this peer is not the owner, its state tells the sender who is. This also answers a repeated
         // request.
         if !self.allocations.space.owns(address) {
-            return true;
+            return Response::State;
         }
         if !self.may_move(address) {
-            return false;
+            return Response::Denial;
         }
         self.grant_space(to, SpaceNeed::Address(address), now)
     }
 
     /// As [`Self::grant_space`], but a repeated request, which has the same `token`, gets no more addresses.
-    fn grant_once(&mut self, to: PeerName, token: u64, want: SpaceNeed, now: Instant) -> bool {
+    fn grant_once(&mut self, to: PeerName, token: u64, want: SpaceNeed, now: Instant) -> Response {
         if self.granted_tokens.get(&to) == Some(&token) {
-            return true;
+            return Response::State;
         }
-        let is_granted = self.grant_space(to, want, now);
-        if is_granted {
+        let response = self.grant_space(to, want, now);
+        if response == Response::State {
             self.granted_tokens.insert(to, token);
         }
-        is_granted
+        response
     }
 
-    /// Gives a part of this peer's free addresses to `to`. Returns false if it cannot.
-    fn grant_space(&mut self, to: PeerName, want: SpaceNeed, now: Instant) -> bool {
+    /// Gives a part of this peer's free addresses to `to`, if it can spare any.
+    fn grant_space(&mut self, to: PeerName, want: SpaceNeed, now: Instant) -> Response {
         let is_refused = to == self.config.me || self.removed_peers().contains(&to);
         if is_refused || self.wants_address() || self.is_in_doubt() {
-            return false;
+            return Response::Denial;
         }
 
         let offered = donation::block_to_donate(&self.allocations.space, want, self.mesh_counts(), now);
-        let Some(mut block) = offered else { return false };
+        let Some(mut block) = offered else { return Response::Denial };
         if self.outside.contains(&to) {
-            let Some(part) = donation::part_for_outside_machine(block) else { return false };
-            block = part;
+            block = donation::part_for_outside_machine(block);
         }
-        self.donate(block, to).is_some()
+        match self.donate(block, to) {
+            Ok(_) => Response::State,
+            // In each case, the ring is unchanged. The protocol has no field for the reason of a denial.
+            Err(GrantError::Full | GrantError::NumbersUsedUp | GrantError::NotOwned) => Response::Denial,
+        }
     }
 
-    /// Gives `block` to another peer. Returns `None` if the ring does not permit it.
-    pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> Option<Donation> {
-        let Phase::Founded(founded) = &mut self.phase else { return None };
-        // Callers give only their own addresses. So an error means that the ring is full until the next
-        // checkpoint, and they need no other reason.
-        let donation = founded.ring.grant(block, to, &founded.notary).ok()?;
+    /// Gives `block` to another peer.
+    pub(super) fn donate(&mut self, block: Cidr, to: PeerName) -> Result<Donation, GrantError> {
+        let Phase::Founded(founded) = &mut self.phase else { return Err(GrantError::NotOwned) };
+        let donation = founded.ring.grant(block, to, &founded.notary)?;
         founded.effects.changed = true;
         founded.effects.ring_changed = true;
         self.is_presence_stale = true;
         founded.effects.notify(Notice::Donated { block, to });
-        Some(donation)
+        Ok(donation)
     }
 }

@@ -20,6 +20,8 @@ impl Ipam {
     /// All changes for the store leave as one [`Output::Persist`]. Replies and messages follow it. So nothing
     /// is sent before the state that it depends on is stored, and one event costs at most one write to the
     /// disk.
+    ///
+    /// `from` is the peer whose message has caused the event, or `None` for a local event.
     pub(super) fn flush(&mut self, from: Option<PeerName>) {
         let effects = std::mem::take(self.effects_mut());
 
@@ -71,19 +73,19 @@ impl Ipam {
 
     /// Reports the number of free addresses, unless the last report is still good enough.
     pub(super) fn publish_free_hint(&mut self) {
-        let free = saturate(self.allocations.space.free());
+        let free = saturate(self.allocations.space.free_count());
         if self.last_free_hint.is_none_or(|reported| self.is_hint_outdated(reported, free)) {
             self.last_free_hint = Some(free);
             self.effects_mut().outputs.push(Output::FreeHint(free));
         }
     }
 
-    /// Returns true if `free` differs much from the `reported` number, or has crossed zero or the number that a
-    /// donor keeps for its own pods.
+    /// Returns true if `free` differs much from the `reported` number, or has crossed zero or the number that
+    /// a donor keeps for its own pods.
     fn is_hint_outdated(&self, reported: u64, free: u64) -> bool {
         // Other peers cut the reported number down to what this one owns, so a donation rarely needs a new
         // report.
-        let believed = reported.min(saturate(self.allocations.space.owned()));
+        let believed = reported.min(saturate(self.allocations.space.owned_count()));
         let has_changed_much = free.abs_diff(believed) > believed / FREE_HINT_DIVISOR;
         has_changed_much
             || crosses(believed, free, 0)
@@ -96,9 +98,11 @@ impl Ipam {
             Phase::Electing(election) => (election.deadline(now), None),
             Phase::Founded(founded) => (None, founded.deadline()),
         };
-        let quarantine = if self.wants_address() { self.allocations.space.next_release(now) } else { None };
+        let quarantine =
+            if self.wants_address() { self.allocations.space.next_quarantine_end(now) } else { None };
         let request_timeout = self.pending.iter().map(|waiting| waiting.until).min();
         let open_requests = self.pending.iter().filter_map(|waiting| waiting.asked);
+        // A request to a peer out of reach is not repeated. Its past deadline must not wake this peer again.
         let retry = open_requests.map(|request| request.until).filter(|until| *until > now).min();
 
         let reasons = [

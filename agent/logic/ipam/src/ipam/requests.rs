@@ -54,7 +54,9 @@ impl Ipam {
             }
             Request::Free { key, generation } => {
                 // A generation names an earlier allocation, so it concerns no request that still waits.
-                self.cancel_pending(|waiting| *waiting == key && generation.is_none());
+                if generation.is_none() {
+                    self.cancel_pending(|waiting| *waiting == key);
+                }
                 let selects = |held: &Allocation| {
                     held.key == key && generation.is_none_or(|last| held.generation <= last)
                 };
@@ -76,7 +78,7 @@ impl Ipam {
         self.process(None, now);
     }
 
-    /// Cancels a request that is not answered yet.
+    /// Drops a request that is not answered yet. It gets no reply.
     pub fn handle_cancel(&mut self, request: RequestId, now: Instant) {
         self.pending.retain(|waiting| waiting.id != request);
         self.process(None, now);
@@ -106,7 +108,7 @@ impl Ipam {
         self.reply(id, Ok(Answer::Freed(freed)));
     }
 
-    /// Cancels the requests for these keys.
+    /// Fails the waiting requests of the selected keys with [`RequestError::Cancelled`].
     fn cancel_pending(&mut self, selects: impl Fn(&AttachmentKey) -> bool) {
         self.answer_pending(|_, waiting| {
             let Operation::Address { key, .. } = &waiting.operation else { return None };
@@ -144,9 +146,10 @@ impl Ipam {
 
     /// Gives addresses to the waiting requests: first the claimed ones, then free ones while there are any.
     fn allocate_pending(&mut self, now: Instant) {
-        self.answer_pending(|ipam, waiting| ipam.claim(waiting, now));
+        self.process_claims(now);
         // A claim may have given an address to a key for which a second request waits.
         self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
+        // A restored peer must stop once it has the node's own address, so each pass checks `awaits_member`.
         while self.wants_address()
             && !self.awaits_member()
             && let Some(address) = self.allocations.space.next_free(now)
@@ -162,8 +165,8 @@ impl Ipam {
             .any(|waiting| matches!(waiting.operation, Operation::Address { claimed: None, .. }))
     }
 
-    /// Returns the reply for a key that has a fitting address already. This works before the first split,
-    /// too.
+    /// If the request's key has a fitting address already, gives that allocation a new generation and returns
+    /// the reply. This needs no free address, so it does not wait for [`Self::may_allocate`].
     pub(super) fn renew(&mut self, operation: &Operation) -> Option<Reply> {
         let Operation::Address { key, claimed, port } = operation else { return None };
         let held = self.allocations.by_key.get(key)?.address;
@@ -207,12 +210,12 @@ impl Ipam {
         // An address from the quarantine serves only one request, so the next may need another step.
         loop {
             let view = DonorView {
-                // A machine asks for no more addresses while it waits for its last ones.
+                // A machine outside the cluster asks no donor until the cluster has saved its last addresses.
                 donors: if self.unsaved.is_empty() { &self.donors } else { &BTreeMap::new() },
-                owned: self.allocations.space.owned(),
+                owned: self.allocations.space.owned_count(),
                 peers: self.peers.len().max(self.expected_peers),
                 needs_address: self.wants_address(),
-                quarantined: self.allocations.space.oldest(),
+                quarantined: self.allocations.space.oldest_freed(),
             };
             match self.space_requester.next(&view, &mut self.rng, now) {
                 RequestAction::Wait => return,

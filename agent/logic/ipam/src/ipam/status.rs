@@ -37,7 +37,7 @@ impl Ipam {
             allocations: self.allocations().map(allocation_status).collect(),
             lost: self.lost().map(allocation_status).collect(),
             free: if self.founded().is_some() { Some(free) } else { None },
-            quarantined: self.allocations.space.quarantined(now) as u64,
+            quarantined: self.allocations.space.quarantined_count(now) as u64,
             pending: self.pending.iter().map(|waiting| self.pending_line(&waiting.operation)).collect(),
             pending_claims: Some(claims.count()),
             refused: self.rejections.lines(),
@@ -69,16 +69,16 @@ impl Ipam {
         self.founded()?.conflict()
     }
 
-    /// Returns why no container can get an address now. `None` if one can, if necessary from another peer's
-    /// ranges.
+    /// Returns why this peer has no source of addresses: it was removed, has no ring, or neither it nor a
+    /// donor has any to spare. `None` otherwise, although a request may still have to wait.
     fn not_ready_reason(&self) -> Option<String> {
-        if let Some(heir) = self.removed() {
+        if let Some(heir) = self.heir {
             return Some(RequestError::Removed { heir }.to_string());
         }
         let reserve = self.mesh_counts().reserve();
         let may_ask = !self.lacks_room() && self.unsaved.is_empty();
         let has_donor = may_ask && self.donors.values().any(|donor| u128::from(donor.free) > reserve);
-        let has_free = self.allocations.space.free() > 0 || has_donor;
+        let has_free = self.allocations.space.free_count() > 0 || has_donor;
         if self.founded().is_none() || !has_free {
             Some(self.waiting_for_address().to_string())
         } else {
@@ -99,6 +99,7 @@ impl Ipam {
         let me = self.config.me;
         let Some(founded) = self.founded() else { return Vec::new() };
 
+        // This crate knows neither nicknames nor keys nor Kubernetes Nodes, so those fields stay unset.
         let mut shares = Vec::new();
         for (peer, size) in founded.ring.sizes() {
             let mut share = ShareStatus {
@@ -114,7 +115,7 @@ impl Ipam {
             };
             if peer == me {
                 share.active = Some(self.allocations().len() as u64);
-                share.free = Some(saturate(self.allocations.space.free()));
+                share.free = Some(saturate(self.allocations.space.free_count()));
             }
             shares.push(share);
         }
@@ -140,6 +141,7 @@ impl Ipam {
             statuses.insert(peer, RemovedStatus { peer, heir, state });
         }
         let mut removed = founded.removed();
+        // A checkpoint lists only the last removals, so it may lack that of this peer.
         if let Some(heir) = self.heir {
             removed.insert(self.config.me, heir);
         }

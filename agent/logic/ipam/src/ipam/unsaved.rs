@@ -21,7 +21,8 @@ impl Ipam {
 
     /// Handles the confirmation that the cluster has saved these addresses as this peer's.
     pub fn handle_saved(&mut self, saved: AddressRange, now: Instant) {
-        self.set_own_ranges(without(&self.unsaved, &[saved]), now);
+        self.set_unsaved(without(&self.unsaved, &[saved]));
+        self.apply_usable_ranges(now);
         self.process(None, now);
     }
 
@@ -33,20 +34,24 @@ impl Ipam {
         } else {
             Vec::new()
         };
-        self.set_own_ranges(unsaved, now);
+        self.set_unsaved(unsaved);
+        self.apply_usable_ranges(now);
     }
 
-    fn set_own_ranges(&mut self, unsaved: Vec<AddressRange>, now: Instant) {
+    fn set_unsaved(&mut self, unsaved: Vec<AddressRange>) {
         if unsaved != self.unsaved {
             self.effects_mut().unsaved_changed = true;
             self.unsaved = unsaved;
         }
+    }
 
+    /// Passes the usable ranges to the allocations, and reports the allocations outside them as lost.
+    fn apply_usable_ranges(&mut self, now: Instant) {
         let own = self.usable_ranges();
         if own == self.allocations.space.own {
             return;
         }
-        if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned() {
+        if own.iter().map(|span| span.len()).sum::<u128>() > self.allocations.space.owned_count() {
             self.space_requester.on_gain();
         }
 
@@ -65,8 +70,8 @@ impl Ipam {
     }
 }
 
-/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 may have allocated from the
-/// others.
+/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 does not hold ranges back,
+/// and may have allocated from them after a rollback. Such a range must stay usable for its containers.
 pub(super) fn restore(stored: &Restored) -> Vec<AddressRange> {
     let mut unsaved = stored.unsaved.clone();
     unsaved.retain(|range| !stored.allocations.iter().any(|allocation| range.contains(allocation.address)));

@@ -10,7 +10,7 @@ use super::*;
 fn voter_promises_the_highest_ballot() {
     let mut mine = Vote::default();
 
-    assert!(follow(&mut mine, &votes([&promise(1), &promise(3), &promise(2)]), |_| true));
+    assert_eq!(follow(&mut mine, &votes([&promise(1), &promise(3), &promise(2)]), |_| true), Promise::Raised);
 
     assert_eq!(mine, promise(3));
 }
@@ -28,7 +28,7 @@ fn voter_accepts_what_others_have_accepted() {
 fn promise_excludes_lower_ballots() {
     let mut mine = promise(3);
 
-    assert!(!follow(&mut mine, &votes([&accepted(2, "a")]), |_| true));
+    assert_eq!(follow(&mut mine, &votes([&accepted(2, "a")]), |_| true), Promise::Unchanged);
 
     assert_eq!(mine, promise(3));
 }

@@ -58,7 +58,7 @@ impl Ring {
             heirs: BTreeMap::new(),
             entries: BTreeMap::new(),
             owners: BTreeSet::new(),
-            removed_members: BTreeSet::new(),
+            removed_owners: BTreeSet::new(),
         };
         ring.compute();
         Ok(ring)
@@ -92,6 +92,7 @@ impl Ring {
     /// As [`new`](Self::new).
     pub fn rebased(&self, base: Checkpoint) -> Result<Self, MalformedRing> {
         let mut ring = Self::new(self.range, base)?;
+        // Separate heirs exist only until the first checkpoint, which lists them as owners.
         if ring.base.number == 0 {
             ring.heirs = self.heirs.clone();
         }
@@ -133,10 +134,13 @@ impl Ring {
         // Owners keep their order of age. Heirs that owned nothing come last.
         let mut unlisted: BTreeSet<_> = entries.iter().map(|(_, owner)| *owner).collect();
         let last_numbers = self.last_numbers(heirs);
+        // Higher numbers belong to donations after the new checkpoint, and `Ring::new` refuses to settle
+        // them.
         let max_settled = number.saturating_mul(NUMBERS_PER_CHECKPOINT);
         let mut owners = Vec::new();
         for name in self.by_age().into_iter().chain(heirs.values().copied()) {
-            if unlisted.remove(&name) {
+            let is_first_mention = unlisted.remove(&name);
+            if is_first_mention {
                 let last = last_numbers.get(&name).copied().unwrap_or(0);
                 owners.push(Owner { name, settled: last.min(max_settled) });
             }
@@ -158,6 +162,7 @@ impl Ring {
             *last = donation.number.max(*last);
         }
         for entry in self.entries.values() {
+            // An inflated number from a malicious giver would also settle the taker's next donations.
             if self.is_usual_number(entry.number) {
                 let last = last_numbers.entry(next_owner(entry, heirs)).or_default();
                 *last = entry.number.max(*last);

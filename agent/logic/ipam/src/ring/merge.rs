@@ -27,7 +27,7 @@ pub struct Merged {
     pub changed_here: bool,
     /// The other peer lacks a donation.
     pub peer_is_behind: bool,
-    /// Why the whole message was ignored. With [`Refused::NotOwned`], only that donation was ignored.
+    /// The first fault in the message. [`Ring::merge`] says when the other donations still count.
     pub refused: Option<Refused>,
 }
 
@@ -59,35 +59,33 @@ impl Ring {
     /// Adds the donations that another peer knows. A donation that one peer accepts is accepted by all
     /// others, also after a restart and by peers that join later.
     ///
-    /// Only donations with an effect are kept, so only their signatures are verified. Honest peers verify
-    /// what they pass on. So a message with a forged donation is ignored as a whole.
+    /// Only donations with an effect are kept. Honest peers verify what they pass on. So the whole message is
+    /// ignored if one of these is forged, or if the ring would be too large. A donation whose giver did not
+    /// own the block is reported, and the others are still added.
     pub fn merge(&mut self, theirs: &[Donation], notary: &Notary) -> Merged {
         let theirs: BTreeSet<&Donation> = theirs.iter().collect();
         let new: Vec<Donation> =
             theirs.iter().copied().filter(|donation| self.is_new(donation)).copied().collect();
 
-        let (changed_here, refused) = match self.insert_verified(&new, notary) {
-            Ok(changed_here) => (changed_here, self.refusal_of_non_owner(&new, notary)),
-            Err(refused) => (false, Some(refused)),
-        };
+        let mut changed_here = false;
+        let mut refused = None;
+        if !new.is_empty() {
+            let merged = self.with_donations(&new);
+            match merged.verify(&new, notary) {
+                Ok(()) => {
+                    changed_here = merged.donations != self.donations;
+                    refused = merged.refusal_of_non_owner(&new, notary);
+                    *self = merged;
+                }
+                Err(reason) => refused = Some(reason),
+            }
+        }
 
         // Two peers whose donations do not fit into one ring must not send them to each other again and
         // again.
         let peer_is_behind =
             refused != Some(Refused::Large) && self.donations.values().any(|ours| !theirs.contains(ours));
         Merged { changed_here, peer_is_behind, refused }
-    }
-
-    /// Adds the `new` donations, either all or none. Returns true if any has an effect.
-    fn insert_verified(&mut self, new: &[Donation], notary: &Notary) -> Result<bool, Refused> {
-        if new.is_empty() {
-            return Ok(false);
-        }
-        let merged = self.with_donations(new);
-        merged.verify(new, notary)?;
-        let has_changed = merged.donations != self.donations;
-        *self = merged;
-        Ok(has_changed)
     }
 
     /// Returns the refusal of the first of the `merged` donations whose giver did not own its block.
@@ -166,7 +164,7 @@ impl Ring {
         if self.donations.len() > MAX_DONATIONS {
             return Err(Refused::Large);
         }
-        match new.iter().find(|donation| self.has(donation) && !notary.has_donated(donation)) {
+        match new.iter().find(|donation| self.has(donation) && !notary.verify_donation(donation)) {
             Some(forged) => Err(Refused::forged(forged)),
             None => Ok(()),
         }
@@ -201,7 +199,7 @@ impl Refused {
     /// Blames the giver only if it has signed the donation.
     fn not_owned(donation: &Donation, notary: &Notary) -> Self {
         let Donation { giver, block, taker, .. } = *donation;
-        if notary.has_donated(donation) {
+        if notary.verify_donation(donation) {
             Self::NotOwned { giver, block, taker }
         } else {
             Self::forged(donation)

@@ -10,18 +10,18 @@ const SECOND: Duration = Duration::from_secs(1);
 fn network_and_broadcast_addresses_are_never_free() {
     let space = owning("10.0.0.0/30");
 
-    assert_eq!(space.free(), 2);
+    assert_eq!(space.free_count(), 2);
     assert_eq!(space.next_free(start()), Some(addr("10.0.0.1")));
-    assert_eq!(space.available(addr("10.0.0.0")), Err(Unavailable::Reserved));
-    assert_eq!(space.available(addr("10.0.0.3")), Err(Unavailable::Reserved));
+    assert_eq!(space.check_available(addr("10.0.0.0")), Err(Unavailable::Reserved));
+    assert_eq!(space.check_available(addr("10.0.0.3")), Err(Unavailable::Reserved));
 }
 
 #[test]
 fn ipv6_range_reserves_only_the_anycast_address() {
     let space = owning("fd00::/126");
 
-    assert_eq!(space.free(), 3);
-    assert_eq!(space.available(addr("fd00::3")), Ok(()));
+    assert_eq!(space.free_count(), 3);
+    assert_eq!(space.check_available(addr("fd00::3")), Ok(()));
 }
 
 #[test]
@@ -65,8 +65,8 @@ fn last_free_address_stays_in_quarantine() {
     space.release(all[0], 1, start());
 
     assert_eq!(space.next_free(start() + QUARANTINE - SECOND), None);
-    assert_eq!(space.next_release(start()), Some(start() + QUARANTINE));
-    assert_eq!(space.oldest(), Some(all[0]), "it is available if there is no other");
+    assert_eq!(space.next_quarantine_end(start()), Some(start() + QUARANTINE));
+    assert_eq!(space.oldest_freed(), Some(all[0]), "it is available if there is no other");
     assert_eq!(space.next_free(start() + QUARANTINE), Some(all[0]));
 }
 
@@ -116,7 +116,7 @@ fn freed_addresses_of_a_lost_range_are_forgotten() {
     space.set_own(Vec::new());
 
     assert_eq!(space.changes.last(), Some(&StoreOp::DeleteFreed(address)));
-    assert_eq!((space.owned(), space.free(), space.oldest()), (0, 0, None));
+    assert_eq!((space.owned_count(), space.free_count(), space.oldest_freed()), (0, 0, None));
 }
 
 proptest! {

@@ -20,7 +20,7 @@ use weave_proto::peer::ipam::{Donation, Signature};
 use super::merge::TheirBase;
 use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::vote::FORCED_SKIP;
-use super::{Universe, VOTERS};
+use super::{BaseChange, Universe, VOTERS};
 use crate::effects::Inheritance;
 use crate::paxos::Proposer;
 use crate::rejection::{Rejection, Statement};
@@ -59,7 +59,8 @@ impl Universe {
         donations: &[Donation],
     ) -> Result<TheirBase, Rejection> {
         let number = theirs.checkpoint.number;
-        if number == 0 || number - self.checkpoint_number() > MAX_LEAD {
+        // The number 0 is reserved for the first split.
+        if number == 0 || number.saturating_sub(self.checkpoint_number()) > MAX_LEAD {
             return Err(Rejection::CheckpointNumber(number));
         }
 
@@ -68,7 +69,7 @@ impl Universe {
 
         let received = theirs.signatures.clone();
         theirs.signatures.extend(known);
-        self.countersign(&mut theirs);
+        self.prune_and_countersign(&mut theirs);
         if let Base::Checkpoint(ours) = &mut self.base
             && ours.checkpoint == theirs.checkpoint
         {
@@ -88,7 +89,7 @@ impl Universe {
     ) -> Result<(), Rejection> {
         for (&by, signature) in &signed.signatures {
             let is_verified = known.get(&by) == Some(signature);
-            if !is_verified && !self.notary.has_approved(by, &signed.checkpoint, signature) {
+            if !is_verified && !self.notary.verify_approval(by, &signed.checkpoint, signature) {
                 return Err(Rejection::Forged { by, statement: Statement::Checkpoint });
             }
         }
@@ -104,7 +105,8 @@ impl Universe {
         }
     }
 
-    /// Adopts a later checkpoint, or keeps it as an offer.
+    /// Adopts a later checkpoint, or keeps it as an offer. Fails if it is malformed, or if the offer has
+    /// become a [conflict](Self::conflict). Such an offer is still kept.
     fn adopt_or_keep(
         &mut self,
         signed: SignedCheckpoint,
@@ -145,11 +147,11 @@ impl Universe {
     }
 
     /// Applies the rules to the offer again, because peers come and go. Forgets an offer that no neighbour
-    /// repeats. Returns true if it has adopted the offer.
-    pub(super) fn review_offer(&mut self) -> bool {
-        let Some(mut offer) = self.offer.take() else { return false };
+    /// repeats.
+    pub(super) fn review_offer(&mut self) -> BaseChange {
+        let Some(mut offer) = self.offer.take() else { return BaseChange::Kept };
         if offer.received + RETURN_PERIOD <= self.presence.now {
-            return false;
+            return BaseChange::Kept;
         }
 
         // A donation that the offered ring refuses has no effect on it, and has no sender to blame.
@@ -157,14 +159,15 @@ impl Universe {
         offer.ring.merge(&donations, &self.notary);
         if !self.objectors(&offer.signed, &offer.ring).is_empty() {
             self.offer = Some(offer);
-            return false;
+            return BaseChange::Kept;
         }
         self.adopt(offer.signed, offer.ring);
         self.effects.changed = true;
-        true
+        BaseChange::Replaced
     }
 
-    /// Returns true if this peer has just returned and has seen a later checkpoint.
+    /// Returns true if this peer has just returned and has seen a later checkpoint, except that of a smaller
+    /// mesh.
     pub(super) fn yields(&self) -> bool {
         !self.presence.is_steady() && self.offer.as_ref().is_some_and(|offer| !self.outnumbers(&offer.ring))
     }
@@ -189,7 +192,7 @@ impl Universe {
         self.ring = ring;
 
         let known = signed.signatures.len();
-        self.countersign(&mut signed);
+        self.prune_and_countersign(&mut signed);
         self.effects.changed |= signed.signatures.len() > known;
         self.effects.ring_changed = true;
 
@@ -220,8 +223,8 @@ impl Universe {
             if let Some(&addresses) = sizes.get(&peer) {
                 self.effects.removed.insert(peer, Inheritance { heir, addresses });
             } else if peer == me {
-                // Later donations of a former owner have taken all addresses from this peer before the
-                // checkpoint has.
+                // This peer owns nothing any more, because a former owner has given the same addresses to
+                // another peer. It must still learn that it is removed.
                 self.effects.removed.entry(me).or_insert(Inheritance { heir, addresses: 0 });
             }
         }
@@ -229,7 +232,7 @@ impl Universe {
 
     /// Drops all signatures except those that others need: of the voters, and of the removed peers, who
     /// consent by signing. If this peer is one of these and has adopted the checkpoint, adds its own.
-    fn countersign(&self, signed: &mut SignedCheckpoint) {
+    fn prune_and_countersign(&self, signed: &mut SignedCheckpoint) {
         let SignedCheckpoint { checkpoint, signatures, .. } = signed;
         let voters = checkpoint.owners.iter().take(VOTERS).map(|owner| owner.name);
         let removed = checkpoint.removed.iter().map(|(peer, _)| *peer);

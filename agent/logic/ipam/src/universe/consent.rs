@@ -41,14 +41,14 @@ impl Tally {
         }
     }
 
-    /// Returns the voters whose consent is lacking, which are none if most have signed. `None` if all abstain.
-    fn into_objectors(self) -> Option<BTreeSet<PeerName>> {
-        let voters = self.signers + self.missing.len();
-        if voters == 0 {
-            return None;
-        }
-        let has_majority = self.signers >= majority(voters);
-        Some(if has_majority { BTreeSet::new() } else { self.missing })
+    fn have_all_abstained(&self) -> bool {
+        self.signers == 0 && self.missing.is_empty()
+    }
+
+    /// Returns the voters whose consent is lacking, which are none if most have signed.
+    fn into_objectors(self) -> BTreeSet<PeerName> {
+        let has_majority = self.signers >= majority(self.signers + self.missing.len());
+        if has_majority { BTreeSet::new() } else { self.missing }
     }
 }
 
@@ -69,7 +69,8 @@ impl Universe {
 
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
         let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
-        // A peer that has become an owner after the checkpoint cannot sign it, so it abstains.
+        // A peer that has become an owner after the checkpoint cannot sign it. It is treated like a removed
+        // owner that has signed, and so abstains.
         let is_later = |peer: &PeerName| {
             !staying.contains(peer) && self.ring.is_owner_only_since(*peer, signed.checkpoint.number)
         };
@@ -78,6 +79,7 @@ impl Universe {
         if !missing.is_empty() {
             return missing;
         }
+        // A peer that has just returned cannot judge who was away. One that has signed has judged already.
         if !self.presence.is_steady() || has_signed(&self.notary.me) {
             return BTreeSet::new();
         }
@@ -91,8 +93,8 @@ impl Universe {
         losers
     }
 
-    /// Returns true if this peer is a machine outside the cluster that has just returned, and `next` leaves it
-    /// its addresses. It may have missed generations of Nodes, so it cannot tell who the voters are.
+    /// Returns true if this peer is a machine outside the cluster that has just returned, and `next` leaves
+    /// it its addresses. It may have missed generations of Nodes, so it cannot tell who the voters are.
     fn trusts_as_outside_machine(&self, next: &Ring) -> bool {
         let me = self.notary.me;
         !self.presence.may_vote(me) && !self.presence.is_steady() && !self.ring.losers(next).contains(&me)
@@ -135,41 +137,40 @@ impl Universe {
             let mut tally = Tally::default();
             for &peer in group {
                 let consent = if is_dropped(&peer) {
-                    self.consent_of_dropped(peer, has_signed(&peer))
+                    // A voter that consents to its own removal leaves the vote to the others.
+                    if has_signed(&peer) || self.has_yielded(peer) {
+                        Consent::Abstained
+                    } else {
+                        Consent::Missing
+                    }
                 } else if has_signed(&peer) {
                     Consent::Given
+                } else if self.may_be_outside(peer) || (!knows_voters && self.is_returning_self(peer)) {
+                    Consent::Abstained
                 } else {
-                    self.consent_without_signature(peer, knows_voters)
+                    Consent::Missing
                 };
                 tally.add(peer, consent);
             }
-            if let Some(objectors) = tally.into_objectors() {
-                return objectors;
+            if !tally.have_all_abstained() {
+                return tally.into_objectors();
             }
         }
         BTreeSet::new()
     }
 
-    /// Returns how a voter counts that is to be removed. If it consents to that, it leaves the vote to the
-    /// others.
-    fn consent_of_dropped(&self, voter: PeerName, has_signed: bool) -> Consent {
-        if has_signed || self.has_yielded(voter) { Consent::Abstained } else { Consent::Missing }
+    /// Returns true if this peer is outside the cluster, and `voter` is away. This peer cannot tell whether
+    /// such an owner is outside, too, and will never sign.
+    fn may_be_outside(&self, voter: PeerName) -> bool {
+        !self.presence.may_vote(self.notary.me) && self.presence.is_away(voter)
     }
 
-    /// Returns how a voter counts that stays an owner, and has not signed.
-    fn consent_without_signature(&self, voter: PeerName, knows_voters: bool) -> Consent {
-        let me = self.notary.me;
-        let abstains = if self.presence.may_vote(me) {
-            // If this peer has just returned, it cannot know whether it is still a voter.
-            voter == me && !knows_voters && self.has_yielded(voter)
-        } else {
-            // A machine outside the cluster cannot tell whether an absent owner is outside, too, and will
-            // never sign.
-            self.presence.is_away(voter)
-        };
-        if abstains { Consent::Abstained } else { Consent::Missing }
+    /// Returns true if `voter` is this peer, and has just returned. It may have been no voter meanwhile.
+    fn is_returning_self(&self, voter: PeerName) -> bool {
+        voter == self.notary.me && !self.presence.is_steady()
     }
 
+    /// Returns true if `peer` has just returned, and so does not object to a later checkpoint.
     fn has_yielded(&self, peer: PeerName) -> bool {
         if peer == self.notary.me {
             return !self.presence.is_steady();

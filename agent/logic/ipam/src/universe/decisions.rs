@@ -62,7 +62,7 @@ impl Universe {
             return MergedDecisions::default();
         }
 
-        let members = self.ring.members();
+        let members = self.ring.owners_and_removed();
         self.effects.peer_is_behind |=
             self.decisions.keys().any(|peer| members.contains(peer) && !theirs.contains_key(peer));
 
@@ -76,33 +76,42 @@ impl Universe {
                 rejection.get_or_insert(error);
             }
         }
-        MergedDecisions { ring_changed: self.apply_decisions(), rejection }
+
+        let heirs = self.heirs();
+        let ring_changed = heirs != *self.ring.heirs();
+        if ring_changed {
+            self.pass_to_heirs(heirs);
+        }
+        MergedDecisions { ring_changed, rejection }
     }
 
-    /// Keeps another peer's decision to remove `peer`, if it is proven and ranks above the known one.
+    /// Keeps another peer's decision to remove `peer`, if it is proven. It replaces a known decision only if
+    /// it names another heir and ranks higher.
     fn merge_decision(&mut self, peer: PeerName, theirs: &Decision) -> Result<(), Rejection> {
         if let Some(ours) = self.decisions.get(&peer)
             && (ours.heir == theirs.heir || self.rank(ours) > self.rank(theirs))
         {
             return Ok(());
         }
-        self.check_signatures(peer, theirs)?;
+        self.check_proof(peer, theirs)?;
 
         // A peer that has just gone may only be restarting. A neighbour sends the decision again later.
-        if self.presence.reaches(peer) || self.presence.is_away(peer) || self.owns_nothing() {
+        // If this peer owns nothing, it has nothing to lose, and trusts the sender.
+        let has_just_gone = !self.presence.reaches(peer) && !self.presence.is_away(peer);
+        if !has_just_gone || self.owns_nothing() {
             self.decisions.insert(peer, theirs.clone());
             self.effects.learned = true;
         }
         Ok(())
     }
 
-    /// Checks that the signatures are genuine. If the removed peer is in reach, they must also be those of
-    /// most voters.
-    fn check_signatures(&self, peer: PeerName, decision: &Decision) -> Result<(), Rejection> {
+    /// Checks that a decision has genuine signatures, and that the removed peer is not its own heir. If that
+    /// peer is in reach, the signatures must also prove that it was gone.
+    fn check_proof(&self, peer: PeerName, decision: &Decision) -> Result<(), Rejection> {
         let heir = decision.heir;
         let signatures = &decision.acknowledged;
         for (&by, signature) in signatures {
-            if !self.notary.has_acknowledged(by, peer, heir, signature) {
+            if !self.notary.verify_acknowledgement(by, peer, heir, signature) {
                 return Err(Rejection::Forged { by, statement: Statement::Removal });
             }
         }
@@ -126,20 +135,15 @@ impl Universe {
         self.missing_voters(|by| decision.acknowledged.contains_key(by), |owner| *owner == peer).is_empty()
     }
 
-    /// Gives the addresses of removed peers to their heirs. Returns true if the ring has changed.
-    fn apply_decisions(&mut self) -> bool {
-        let heirs = self.heirs();
-        if heirs == *self.ring.heirs() {
-            return false;
-        }
-
+    /// Gives the addresses of removed peers to their heirs.
+    fn pass_to_heirs(&mut self, heirs: BTreeMap<PeerName, PeerName>) {
         for (peer, addresses) in self.ring.sizes() {
             if let Some(heir) = heirs_of(&heirs, peer).last() {
                 self.effects.removed.insert(peer, Inheritance { heir, addresses });
             }
         }
         self.effects.ring_changed = true;
-        self.ring.set_heirs(heirs)
+        self.ring.set_heirs(heirs);
     }
 
     /// Returns the heir of each removed peer.

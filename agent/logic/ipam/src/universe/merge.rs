@@ -1,4 +1,7 @@
 //! Merges the state of another peer of the same universe, and finds what another peer lacks.
+//!
+//! A [ring](crate::ring) is a *base* plus the donations since. The base is the first split, a ring that was
+//! imported from an earlier format of the store, or the last checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +10,7 @@ use weave_proto::peer::checkpoint::{Base, CheckpointState, Opinion};
 use weave_proto::peer::ipam::{Donation, IpamPhase, UniverseState};
 
 use super::{Universe, ring_of};
-use crate::rejection::Rejection;
+use crate::rejection::{MergedCopy, Rejection};
 use crate::ring::{self, MalformedRing, Refused};
 
 /// How another peer's base relates to this peer's, after the two were merged.
@@ -21,7 +24,7 @@ pub(super) enum TheirBase {
 }
 
 impl Universe {
-    /// Merges the state of another peer of this universe.
+    /// Merges the state of another peer of this universe. An error does not undo the parts that were merged.
     pub(crate) fn merge(&mut self, theirs: CheckpointState) -> Result<(), Rejection> {
         let CheckpointState { universe, base, opinions } = theirs;
         match self.merge_base(base, &universe.donations)? {
@@ -34,8 +37,8 @@ impl Universe {
                 }
             }
             TheirBase::Offered => {
-                // The donations belong to the offered ring, so a refusal is no fault of the sender. Sending it
-                // this state again would change nothing.
+                // The donations belong to the offered ring, so a refusal is no fault of the sender. Sending
+                // it this state again would change nothing.
                 self.merge_donations(&universe.donations);
                 self.effects.peer_is_behind = false;
                 Ok(())
@@ -63,15 +66,18 @@ impl Universe {
         let UniverseState { donations, removals, .. } = theirs;
         let mut refused = self.merge_donations(donations);
         let mut unproven_removal = None;
-        // Only the time before the first checkpoint has removals. Repeat until nothing changes: a removal
-        // counts only for an owner, and an heir's donations count only after the removal.
-        while self.checkpoint_number() == 0 {
-            let merged = self.merge_decisions(removals);
-            unproven_removal = unproven_removal.or(merged.rejection);
-            if !merged.ring_changed {
-                break;
+        // Only the time before the first checkpoint has removals.
+        if self.checkpoint_number() == 0 {
+            // Repeat until nothing changes: a removal counts only for an owner, and an heir's donations count
+            // only after the removal. So only the last refusal of a donation is final.
+            loop {
+                let merged = self.merge_decisions(removals);
+                unproven_removal = unproven_removal.or(merged.rejection);
+                if !merged.ring_changed {
+                    break;
+                }
+                refused = self.merge_donations(donations);
             }
-            refused = self.merge_donations(donations);
         }
         self.merge_opinions(opinions)?;
 
@@ -85,24 +91,22 @@ impl Universe {
         }
     }
 
-    /// Merges the copy of a state that a Kubernetes cluster keeps. Returns false and changes nothing if this
-    /// peer does not adopt its checkpoint, or would lose addresses: it learns of a loss only from other
-    /// peers.
-    pub(crate) fn merge_copy(&mut self, theirs: CheckpointState) -> bool {
+    /// Merges the copy of a state that a Kubernetes cluster keeps. Changes nothing if this peer does not
+    /// adopt its checkpoint, or would lose addresses: it learns of a loss only from other peers.
+    pub(crate) fn merge_copy(&mut self, theirs: CheckpointState) -> MergedCopy {
         let checkpoint = match &theirs.base {
             Base::Checkpoint(signed) => Some(signed.checkpoint.clone()),
             Base::FirstSplit | Base::Imported(_) => None,
         };
 
         let mut merged = self.clone();
-        // The invalid parts of a copy have no effect.
-        let _ = merged.merge(theirs);
+        let rejection = merged.merge(theirs).err();
         let is_adopted = checkpoint.is_none_or(|checkpoint| checkpoint <= *merged.ring.base());
-        if !is_adopted || self.ring.losers(&merged.ring).contains(&self.notary.me) {
-            return false;
+        let is_applied = is_adopted && !self.ring.losers(&merged.ring).contains(&self.notary.me);
+        if is_applied {
+            *self = merged;
         }
-        *self = merged;
-        true
+        MergedCopy { is_applied, rejection }
     }
 
     /// Merges a base that is no later checkpoint.
@@ -113,6 +117,7 @@ impl Universe {
                 self.effects.peer_is_behind |= merged != theirs;
                 Base::Imported(merged)
             }
+            // An imported ring has no signatures, so only a peer with nothing to lose takes it on trust.
             (theirs @ Base::Imported(_), Base::FirstSplit) if self.owns_nothing() => theirs,
             (theirs, ours) => {
                 self.effects.peer_is_behind |= theirs != *ours;

@@ -14,9 +14,10 @@ const DONATIONS_BEFORE_NEXT: usize = 64;
 /// A vote takes time for each owner. So a checkpoint also waits for one donation per this many owners.
 const OWNERS_PER_DONATION: usize = 4;
 
-/// How many removed peers a checkpoint lists, and how many donations it keeps as evidence, unless it adds
-/// more itself.
-const MAX_REMEMBERED: usize = 16;
+/// A checkpoint repeats earlier removals until it lists this many. Its own removals are always listed.
+const REMEMBERED_REMOVALS: usize = 16;
+/// A checkpoint repeats the evidence of the previous one until it has this many donations.
+const REMEMBERED_DONATIONS: usize = 16;
 
 impl Universe {
     /// Returns whether a vote is due: to remove peers, to replace the later checkpoint of a smaller mesh that
@@ -40,7 +41,7 @@ impl Universe {
             && self.ring.owners().iter().all(|owner| self.presence.reaches(*owner))
     }
 
-    /// Returns true if donations have piled up, or their numbers run out.
+    /// Returns true if donations have piled up, or their numbers run out, and a checkpoint has room for them.
     fn must_settle_donations(&self) -> bool {
         let least =
             if self.checkpoint_number() == 0 { DONATIONS_BEFORE_FIRST } else { DONATIONS_BEFORE_NEXT };
@@ -64,25 +65,25 @@ impl Universe {
         let step = if is_forced { FORCED_SKIP } else { 1 };
         let mut checkpoint = self.ring.checkpoint(self.checkpoint_number() + step, heirs);
 
-        // Peers keep the signatures of the first owners, whether or not they know which owners are outside
-        // the cluster.
+        // Peers keep only the signatures of the first owners, so these must be the voters. The stable sort
+        // moves the owners that never vote to the end, and keeps the order of age.
         checkpoint.owners.sort_by_key(|owner| !self.presence.may_vote(owner.name));
 
         // The checkpoint also lists some earlier removals, so that such a peer learns its heir if it returns.
         let earlier = self.ring.base().removed.iter().copied().chain(self.ring.heirs().clone());
         let earlier = earlier.filter(|(peer, _)| !heirs.contains_key(peer));
-        checkpoint.removed.extend(earlier.take(MAX_REMEMBERED.saturating_sub(heirs.len())));
+        checkpoint.removed.extend(earlier.take(REMEMBERED_REMOVALS.saturating_sub(heirs.len())));
         checkpoint
     }
 
-    /// Returns the last donations, the latest first. They show a peer that has missed one that the giver
-    /// consented to its loss.
+    /// Returns the last donations, the latest first. A peer may have missed one of them. With this evidence,
+    /// it can verify that the giver gave the addresses away, and that the voters did not take them.
     pub(super) fn evidence(&self) -> Vec<Donation> {
         let mut evidence: Vec<Donation> = self.ring.donations().copied().collect();
         evidence.sort_unstable_by(|a, b| b.cmp(a));
         evidence.truncate(MAX_EVIDENCE);
         if let Base::Checkpoint(last) = &self.base {
-            evidence.extend(last.evidence.iter().take(MAX_REMEMBERED.saturating_sub(evidence.len())));
+            evidence.extend(last.evidence.iter().take(REMEMBERED_DONATIONS.saturating_sub(evidence.len())));
         }
         evidence
     }

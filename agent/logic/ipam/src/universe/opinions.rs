@@ -11,14 +11,15 @@ use weave_proto::peer::ipam::{Accepted, Signature};
 use super::Universe;
 use crate::rejection::{Rejection, Statement};
 
-/// The most names and entries in the opinions of peers that are no voters. An opinion itself counts as
-/// [`OPINION_SIZE`].
+/// Limits the names and entries in all opinions together. Only the opinion of a voter may exceed the limit.
+/// An opinion itself counts as [`OPINION_SIZE`].
 const MAX_OPINIONS_SIZE: usize = 1 << 18;
 /// The cost of an opinion without its lists, in the unit of [`MAX_OPINIONS_SIZE`]. It limits their number.
 const OPINION_SIZE: usize = 256;
 
 impl Universe {
-    /// Keeps the latest opinion of each peer.
+    /// Keeps the latest opinion of each peer, as far as [`MAX_OPINIONS_SIZE`] permits. Stops with an error at
+    /// the first forged opinion. Those before it stay merged.
     pub(super) fn merge_opinions(&mut self, theirs: BTreeMap<PeerName, Opinion>) -> Result<(), Rejection> {
         self.effects.peer_is_behind |= self
             .opinions
@@ -39,7 +40,7 @@ impl Universe {
                 continue;
             }
 
-            if !self.notary.has_opinion(peer, self.checkpoint_number(), &opinion) {
+            if !self.notary.verify_opinion(peer, self.checkpoint_number(), &opinion) {
                 return Err(Rejection::Forged { by: peer, statement: Statement::Vote });
             }
             self.opinions.insert(peer, opinion);
@@ -52,6 +53,7 @@ impl Universe {
     /// Returns true if `opinion` is the first one of `peer`, or replaces the known one.
     fn is_new_opinion(&self, peer: PeerName, opinion: &Opinion) -> bool {
         let Some(known) = self.opinions.get(&peer) else { return true };
+        // This peer's own vote is replaced only by a later version, never by the tie-break of signatures.
         let is_own_version = peer == self.notary.me && known.version == opinion.version;
         !is_own_version && precedence(known) < precedence(opinion)
     }

@@ -23,6 +23,7 @@ pub(crate) const RETURN_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub(crate) struct Presence {
     me: PeerName,
+    /// The time of the last [`Self::set_time`], to which all other methods refer.
     pub(super) now: Instant,
     reachable: BTreeSet<PeerName>,
     /// The peers outside the Kubernetes cluster, which never vote.
@@ -32,7 +33,7 @@ pub(crate) struct Presence {
     absent_since: BTreeMap<PeerName, Instant>,
     /// When owners came back that had been away.
     returned_at: BTreeMap<PeerName, Instant>,
-    /// From when this peer is steady. `None` while it reaches no other owner.
+    /// From when this peer is steady. `None` while it reaches no other owner that may vote.
     steady_from: Option<Instant>,
 }
 
@@ -56,7 +57,8 @@ impl Presence {
         self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
     }
 
-    /// Sets the peers in reach, and notes which of the `owners` have gone or returned.
+    /// Sets the peers in reach, and notes which of the `owners` have gone or returned. Call
+    /// [`Self::set_time`] and set `outside` first.
     pub(crate) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
         let now = self.now;
         self.reachable = reachable;
@@ -80,7 +82,7 @@ impl Presence {
     }
 
     /// Notes that this peer may have returned at that time. Returns true if it becomes steady later than it
-    /// would have.
+    /// would have. A peer that is still cut off is not affected: its [`RETURN_PERIOD`] has not begun.
     pub(crate) fn note_return(&mut self, at: Instant) -> bool {
         let is_later = self.steady_from.is_some_and(|from| from < at + RETURN_PERIOD);
         if is_later {

@@ -16,8 +16,9 @@ use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{Checkpoint, Opinion, SignedCheckpoint, Stance};
 use weave_proto::peer::ipam::{Accepted, Vote};
 
-use super::{Universe, VOTERS};
-use crate::paxos::{self, Proposer, Votes, majority};
+use super::{BaseChange, Universe, VOTERS};
+use crate::paxos::{self, Promise, Proposer, Votes, majority};
+use crate::ring::MalformedRing;
 
 /// How long the first voter waits before it opens a ballot. Requests of one command arrive in this time, and
 /// get one checkpoint.
@@ -35,21 +36,16 @@ const MAX_ROUND_LEAD: u64 = 1 << 32;
 pub(super) type Heirs = BTreeMap<PeerName, PeerName>;
 
 impl Universe {
-    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen, and then
-    /// returns true.
-    pub(super) fn vote(&mut self, rng: &mut impl Rng) -> bool {
+    /// Updates this peer's opinion. Adopts the checkpoint that it has accepted, if that is chosen. Fails if
+    /// the chosen checkpoint is malformed, which happens when checkpoint numbers have run out.
+    pub(super) fn vote(&mut self, rng: &mut impl Rng) -> Result<BaseChange, MalformedRing> {
         self.update_own_opinion(rng);
 
-        let Some(signed) = self.chosen() else { return false };
-        // This peer has accepted the checkpoint. So `may_accept` has found it valid, or this peer has made it
-        // from its own ring. It is then malformed only if checkpoint numbers have run out. No peer can adopt
-        // such a checkpoint, and the present ring stays valid.
-        let Ok(ring) = self.ring.rebased(signed.checkpoint.clone()) else { return false };
+        let Some(signed) = self.chosen() else { return Ok(BaseChange::Kept) };
+        let ring = self.ring.rebased(signed.checkpoint.clone())?;
         self.adopt(signed, ring);
         self.effects.changed = true;
-        // Other requests of this peer go on after the new checkpoint.
-        self.step(rng);
-        true
+        Ok(BaseChange::Replaced)
     }
 
     /// Signs a new version of this peer's opinion, if its requests or its vote have changed.
@@ -79,9 +75,9 @@ impl Universe {
 
         let voters = self.voters_after(&heirs);
         let Some(rank) = voters.iter().position(|voter| *voter == me) else { return };
-        let has_followed =
+        let promise =
             paxos::follow(mine, &self.other_votes(&voters, mine), |proposal| self.may_accept(proposal));
-        if has_followed {
+        if promise == Promise::Raised {
             self.proposer.yield_to_others(rng, now);
         }
         if !is_due || !self.is_quorum(&voters, |voter| self.presence.reaches(*voter)) {
@@ -121,6 +117,7 @@ impl Universe {
         let is_present = |owner: &PeerName| self.presence.reaches(*owner);
         let mut needed = self.electors();
         needed.retain(|owner| !peers.contains(owner));
+        // A removal needs most of the remaining owners in reach, and then a quorum of the oldest ones.
         if is_majority(&needed, is_present) {
             needed.truncate(VOTERS);
             if self.is_quorum(&needed, is_present) {
@@ -137,10 +134,16 @@ impl Universe {
 
     /// Returns the voters of a checkpoint with these removals.
     fn voters_after(&self, heirs: &Heirs) -> Vec<PeerName> {
-        let mut seen = BTreeSet::new();
-        let owners = self.electors().into_iter().filter(|owner| !heirs.contains_key(owner));
-        let voting_heirs = heirs.values().copied().filter(|heir| self.presence.may_vote(*heir));
-        owners.chain(voting_heirs).filter(|owner| seen.insert(*owner)).take(VOTERS).collect()
+        let mut voters = self.electors();
+        voters.retain(|owner| !heirs.contains_key(owner));
+        // An heir that owns nothing yet becomes the youngest owner.
+        for &heir in heirs.values() {
+            if self.presence.may_vote(heir) && !voters.contains(&heir) {
+                voters.push(heir);
+            }
+        }
+        voters.truncate(VOTERS);
+        voters
     }
 
     fn voters_of(&self, checkpoint: &Checkpoint) -> Vec<PeerName> {
@@ -177,7 +180,8 @@ impl Universe {
     }
 
     /// Returns true if the checkpoint takes addresses only from peers that are away and to be removed, and
-    /// keeps the order of the voters.
+    /// keeps the order of the voters. Its number must be later by at most [`FORCED_SKIP`]. A checkpoint that
+    /// this peer has accepted before stays acceptable, because it may have been chosen.
     fn may_accept(&self, checkpoint: &Checkpoint) -> bool {
         let accepted = self.opinions.get(&self.notary.me).and_then(|mine| mine.stance.vote.accepted.as_ref());
         if accepted.is_some_and(|accepted| accepted.value == *checkpoint) {
@@ -199,7 +203,7 @@ impl Universe {
         losers.iter().all(|peer| self.presence.is_away(*peer) && requested.contains_key(peer))
     }
 
-    /// Returns what to propose in this peer's open ballot, or `None` to wait for more promises.
+    /// Returns what to propose in this peer's open ballot, or `None` if it may propose nothing yet.
     ///
     /// Paxos must repeat an earlier proposal that may have been chosen. But the voters no longer accept one
     /// that removes a peer which has returned. Such a proposal is dropped as soon as their promises show that

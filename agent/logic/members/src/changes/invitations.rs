@@ -37,16 +37,23 @@ impl Draft<'_> {
     fn is_known_invitation(&self, id: InvitationId) -> bool {
         self.list.invitations.iter().any(|open| open.id() == id)
             || self.list.ended.iter().any(|ended| ended.id == id)
-            || self.list.members.iter().any(|member| member.invitation == Some(id))
+            || self.has_member_invited_by(id)
     }
 
-    /// Cancels an invitation. It is no error if it has expired or was cancelled before.
+    fn has_member_invited_by(&self, id: InvitationId) -> bool {
+        self.list.members.iter().any(|member| member.invitation == Some(id))
+    }
+
+    /// Cancels an invitation. It is no error if it has expired or was cancelled before, as long as the list
+    /// remembers that. Fails if it is used up or unknown.
     pub(super) fn cancel(&mut self, id: InvitationId) -> Result<(), ChangeError> {
         self.end_invitations(EndReason::Cancelled, |open| open.id() == id);
         match self.list.ended.iter().find(|ended| ended.id == id) {
-            Some(ended) if ended.reason != EndReason::Used => Ok(()),
-            _ if self.is_known_invitation(id) => Err(ChangeError::InvitationUsed(id)),
-            _ => Err(ChangeError::UnknownInvitation(id)),
+            Some(ended) if ended.reason == EndReason::Used => Err(ChangeError::InvitationUsed(id)),
+            Some(_) => Ok(()),
+            // The list forgets old ended invitations, but each member still names its own.
+            None if self.has_member_invited_by(id) => Err(ChangeError::InvitationUsed(id)),
+            None => Err(ChangeError::UnknownInvitation(id)),
         }
     }
 

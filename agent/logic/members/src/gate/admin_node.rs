@@ -37,7 +37,7 @@ struct WallClock {
 /// A request that waits for the next batch.
 #[derive(Debug)]
 struct QueuedRequest {
-    /// The member that has forwarded it last.
+    /// The member that has forwarded it last, and receives a denial.
     from: PeerName,
     request: MemberRequest,
 }
@@ -48,6 +48,7 @@ pub(super) struct AdminState {
     pub(super) identity: Option<Admin>,
     /// Makes the stamps of this run differ from those of earlier ones.
     seed: u64,
+    /// Counts from 1970 until the first [`Gate::set_wall_clock`], so no invitation expires too early.
     wall_clock: WallClock,
     requests: BTreeMap<PeerKey, QueuedRequest>,
     batches: TokenBucket,
@@ -90,16 +91,18 @@ impl Gate {
         self.updates.request();
     }
 
-    /// Returns this node's identity with the admin key `signer`. `None` without one, or if the gate is disabled.
+    /// Returns this node's identity with the admin key `signer`. `None` without one, or if the gate is
+    /// disabled.
     pub(super) fn admin_with(&self, signer: Option<Arc<dyn Signer>>) -> Option<Admin> {
         if !self.is_enabled {
             return None;
         }
         let signer = signer?;
         Some(Admin {
-            // Each signature contains the public key.
+            // A `Signer` reveals its public key only as a part of its signatures.
             key: signer.sign(&[]).key,
             signer,
+            // The peer key keeps two nodes with the same seed apart.
             writer: self.admin.seed ^ fnv1a(self.me.key.0),
             node: self.me.key,
             nickname: self.me.nickname.clone(),
@@ -112,7 +115,8 @@ impl Gate {
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, change: Change, now: Instant) -> Result<ChangeOutcome, ChangeError> {
         let admin = self.check_author(self.admin.identity.as_ref(), &change)?;
-        let is_decision = matches!(change, Change::Request(_)) || self.lists.signed().len() > 1;
+        let merges_lists = self.lists.signed().len() > 1;
+        let is_decision = matches!(change, Change::Request(_)) || merges_lists;
         let outcome = self.lists.change(admin, change, self.admin.unix_seconds(now))?;
         if outcome.is_new {
             if is_decision {
@@ -140,7 +144,8 @@ impl Gate {
             return Err(ChangeError::Busy);
         }
 
-        // A revoked node gets no new list, so its own list still admits it.
+        // A revoked node gets no new list, so its own list still admits it. Only the refusal of a peer shows
+        // that it must not take over.
         let is_refused =
             self.view.refusal.as_ref().is_some_and(|refusal| refusal.code == RefusalCode::NotMember);
         if is_refused && *change == Change::TakeOver {
@@ -155,15 +160,16 @@ impl Gate {
         has_key && self.admin_node() == Some(self.me.name)
     }
 
-    /// Adds a request to the next batch. An invalid one takes no place there.
+    /// Adds a request to the next batch. An invalid one is denied at once. A request that cannot be decided
+    /// now is dropped, because its sender repeats it.
     pub(super) fn queue_request(&mut self, from: PeerName, request: MemberRequest) {
         let Some(list) = self.lists.current() else { return };
         if !self.is_admin() || self.admin.requests.len() >= MAX_BATCH {
             return;
         }
 
-        // The invitation may be used or cancelled by now, and the new node would pass for a member that has
-        // returned.
+        // A node that is restored from a backup admits no new nodes. Their invitation may have ended since
+        // the backup, and their connection would be mistaken for that of a member with the latest list.
         if self.view.is_restored && matches!(request.action, MemberAction::Join { .. }) {
             return;
         }
@@ -171,11 +177,10 @@ impl Gate {
             Ok(RequestState::Pending) => {
                 self.admin.requests.insert(request.key(), QueuedRequest { from, request });
             }
+            Ok(RequestState::Fulfilled) => {}
             // A node that still compares its lists may lack the one that allows the request.
-            Err(denial) if self.comparing_until.is_none() => {
-                self.route(from, AdmissionMessage::Denied { key: request.key(), denial });
-            }
-            Ok(RequestState::Fulfilled) | Err(_) => {}
+            Err(_) if self.comparing_until.is_some() => {}
+            Err(denial) => self.route(from, AdmissionMessage::Denied { key: request.key(), denial }),
         }
     }
 
@@ -225,6 +230,7 @@ impl Gate {
         let Some(list) = self.lists.current() else { return };
         let Some(expiry) = list.invitations.iter().map(|open| open.expires_at).min() else { return };
         let left = expiry.saturating_sub(self.admin.unix_seconds(now));
+        // An expired invitation may be waiting for its batch. A delay of zero would cause a busy loop.
         self.updates.request_at(now + Duration::from_secs(left.clamp(1, MAX_EXPIRY_INTERVAL_SECS)));
     }
 
@@ -245,7 +251,9 @@ impl Gate {
 
     fn decide_batch(&mut self, mesh: &dyn MeshState, now: Instant) {
         for QueuedRequest { from, request } in std::mem::take(&mut self.admin.requests).into_values() {
-            // Otherwise one member could become many owners, one key after the other.
+            // A member gets a new key only once its former key owns no addresses. Otherwise it could become
+            // many owners, one key after the other. A premature request is dropped, and its sender repeats
+            // it.
             let is_premature = matches!(request.action, MemberAction::Succeed { .. })
                 && mesh.owners().contains(&self.me.signer.name_of(&request.signature.key));
             if !is_premature {

@@ -51,11 +51,12 @@ pub struct MembersView {
     pub is_admin: bool,
     /// Why a peer does not admit this node. No signature proves it. `None` while the admin node is reachable.
     pub refusal: Option<Refusal>,
-    /// The neighbours with a list that the trusted admin key has not signed.
+    /// The neighbours with a list that is invalid, or that the trusted admin key has not signed.
     pub other_admin: BTreeSet<PeerName>,
-    /// The changes that a merge or a new admin key has undone, until the operator answers.
+    /// One warning per change that a merge or a new admin key has undone. It stays until the operator sets
+    /// that value again, or [accepts](MembersCommand::Accept) the loss.
     pub losses: Vec<String>,
-    /// True from the restore of a backup until this node has all lists of one neighbour.
+    /// True from the restore of a backup until a [`MembersCommand::Accept`].
     pub is_restored: bool,
     /// How many requests and merges this agent has signed. Unlike commands, they are not stored beforehand.
     pub decisions: u64,
@@ -81,6 +82,7 @@ pub struct Proposal {
     pub lists: StoredLists,
     /// `None` if the policies stay.
     pub policies: Option<Arc<PolicyBundle>>,
+    /// This node's identity as an admin after the command. `None` without an admin key.
     pub(super) admin: Option<Admin>,
 }
 
@@ -103,7 +105,7 @@ pub trait MeshState {
 pub enum Dismissal {
     /// The list or the admin node denies the key.
     Denied(Denial),
-    /// Nothing is decided yet. The text says what is missing.
+    /// Nothing is decided yet. The text says what is missing, and is sent to the peer for its operator.
     Undecided(&'static str),
 }
 

@@ -74,6 +74,7 @@ struct QueuePosition {
 pub(super) struct Applicant {
     since: Instant,
     request: Option<MemberRequest>,
+    /// When to check `request` again, if there is one.
     next_check: Instant,
     verdict: Verdict,
     /// The admin node has sent a denial. This stays true if a later check gives another verdict.
@@ -91,13 +92,8 @@ impl Applicant {
         }
     }
 
-    /// Returns when to check the request again. `None` without a request.
-    const fn next_check(&self) -> Option<Instant> {
-        if self.request.is_some() { Some(self.next_check) } else { None }
-    }
-
-    /// Checks the request against a list.
-    fn check(&mut self, list: &MemberList, signer: &dyn Signer, now: Instant) {
+    /// Checks the request against a list, notes the verdict, and schedules the next check.
+    fn update_verdict(&mut self, list: &MemberList, signer: &dyn Signer, now: Instant) {
         let Some(request) = &self.request else { return };
         self.verdict = match check_request(list, request, signer) {
             Ok(_) => Verdict::Valid,
@@ -137,6 +133,7 @@ impl Applicant {
 }
 
 impl Gate {
+    /// Keeps an applicant's first request for the admission of its own key. Ignores all other requests.
     pub(super) fn on_application(&mut self, id: ConnectionId, request: MemberRequest) {
         if let Some(Connection { key, applicant: Some(applicant), .. }) = self.connections.get_mut(&id)
             && request.key() == *key
@@ -146,6 +143,7 @@ impl Gate {
         }
     }
 
+    /// Notes the admin node's denial on all waiting connections of `key`.
     pub(super) fn on_denied(&mut self, key: &PeerKey, denial: Denial) {
         let connections = self.connections.values_mut().filter(|connection| connection.key == *key);
         for applicant in connections.filter_map(|connection| connection.applicant.as_mut()) {
@@ -201,17 +199,19 @@ impl Gate {
         let Some(Connection { applicant: Some(applicant), .. }) = self.connections.get_mut(&id) else {
             return;
         };
-        let Some(next_check) = applicant.next_check() else { return };
+        if applicant.request.is_none() {
+            return;
+        }
         let Some(list) = self.lists.current() else { return };
-        if now < next_check {
-            self.updates.request_at(next_check);
+        if now < applicant.next_check {
+            self.updates.request_at(applicant.next_check);
             return;
         }
         if let Verdict::Denied(_) = applicant.verdict {
             return;
         }
 
-        applicant.check(list, &*self.me.signer, now);
+        applicant.update_verdict(list, &*self.me.signer, now);
         self.updates.request_at(applicant.next_check);
         if let Some(request) = applicant.grantable_request().cloned() {
             let admin_node = list.admin_node.value;
@@ -222,6 +222,7 @@ impl Gate {
     fn deadline_of(&self, id: ConnectionId) -> Option<Deadline> {
         let connection = self.connections.get(&id)?;
         let applicant = connection.applicant.as_ref()?;
+        // This node's list may be outdated if it lacks this node, or while the applicant is sending another.
         let has_current_list = self.is_admitted() && !connection.transfer.awaits_list();
         let list = if has_current_list { self.lists.current().map(Arc::as_ref) } else { None };
         Some(applicant.deadline(connection.name, list))

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use weave_proto::codec::{decode_list, encode_list, list_difference};
+use weave_proto::codec::{DecodeError, decode_list, encode_list, list_difference};
 use weave_proto::peer::MembersMessage;
 use weave_proto::peer::member_exchange::{ContentId, Inventory, MAX_OFFERED_LISTS};
 use weave_proto::peer::members::{PolicyBundle, PolicyHash, SignedList};
@@ -17,7 +17,7 @@ use weave_proto::{Backoff, PeerKey, PeerName, RateLimit, TokenBucket};
 use super::schedule::UpdateSchedule;
 use super::{Connection, ConnectionId, Gate, GateOutput, StoredPolicies};
 use crate::error::ListError;
-use crate::lists::{Lists, MAX_LISTS, policy_hash};
+use crate::lists::{Lists, MAX_LISTS, Received, policy_hash};
 
 /// The delays before further neighbours are asked for the same content. They grow, because a slow line may be
 /// the cause.
@@ -29,6 +29,19 @@ const MAX_BASES: usize = 4;
 /// How many lists are remembered by their ID. An older one is fetched once more if a neighbour offers it.
 const MAX_KNOWN: usize = 256;
 const _: () = assert!(MAX_LISTS <= MAX_OFFERED_LISTS);
+
+/// Why the list in a neighbour's answer is ignored.
+#[derive(Debug, thiserror::Error)]
+enum AnswerError {
+    #[error(transparent)]
+    Malformed(#[from] DecodeError),
+    #[error("the member list is not the announced one")]
+    OtherList,
+    #[error("the sender of the member list is revoked")]
+    RevokedSender,
+    #[error(transparent)]
+    Refused(#[from] ListError),
+}
 
 /// The state of the exchange that all connections share.
 #[derive(Debug, Default)]
@@ -65,6 +78,7 @@ impl Exchange {
     }
 
     /// Returns the list `wanted` as its difference from `base`, or whole if this agent lacks that base.
+    /// `None` if the list is gone or cannot be encoded. The neighbour then asks another one.
     fn answer(&mut self, wanted: ContentId, base: Option<ContentId>) -> Option<MembersMessage> {
         let base_bytes = base.and_then(|base| self.bytes(base));
         let base = if base_bytes.is_some() { base } else { None };
@@ -75,9 +89,13 @@ impl Exchange {
             return self.last_answer.clone();
         }
 
-        // A neighbour that gets no answer asks another one. So a list that is gone or cannot be encoded needs
-        // no reply.
-        let difference = list_difference(base_bytes.unwrap_or_default(), self.bytes(wanted)?).ok()?;
+        let difference = match list_difference(base_bytes.unwrap_or_default(), self.bytes(wanted)?) {
+            Ok(difference) => difference,
+            Err(error) => {
+                tracing::debug!(%error, "cannot encode the difference of two member lists");
+                return None;
+            }
+        };
         self.last_answer = Some(MembersMessage::List { id: wanted, base, difference });
         self.last_answer.clone()
     }
@@ -192,6 +210,7 @@ impl Gate {
     pub fn repeat_inventory(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             let last_sent = std::mem::take(&mut connection.transfer.last_sent);
+            // An empty inventory is never sent, so there is nothing to repeat.
             if last_sent != Inventory::default() {
                 self.updates.request();
             }
@@ -345,18 +364,18 @@ impl Gate {
         let is_revoked =
             connection.applicant.is_some() && is_revoked_by_trusted_key(&self.lists, connection.name);
         let received = match decode_announced(list, base_bytes.unwrap_or_default(), difference) {
-            Ok(_) if is_revoked => Err(ListError::Invalid),
-            Ok(signed) => self.lists.receive(signed),
+            Ok(_) if is_revoked => Err(AnswerError::RevokedSender),
+            Ok(signed) => self.lists.receive(signed).map_err(AnswerError::Refused),
             Err(error) => Err(error),
         };
 
         match received {
-            Ok(true) => self.note_changed_lists(),
-            Ok(false) => self.exchange.note_known(list),
+            Ok(Received::New) => self.note_changed_lists(),
+            Ok(Received::Known) => self.exchange.note_known(list),
             Err(error) => {
                 tracing::debug!(peer = %connection.name, %error, "ignoring a member list");
                 // A list that exceeds the number of forks may be welcome after the next merge.
-                if error != ListError::TooMany {
+                if !matches!(error, AnswerError::Refused(ListError::TooMany)) {
                     transfer.rejected.insert(list);
                 }
             }
@@ -370,13 +389,13 @@ impl Gate {
     }
 }
 
-/// Decodes the list that a neighbour has sent as `announced`. A malformed list and another one are treated
-/// alike, because no honest neighbour sends either.
-fn decode_announced(announced: ContentId, base: &[u8], difference: &[u8]) -> Result<SignedList, ListError> {
-    match decode_list(base, difference) {
-        Ok(signed) if ContentId::from(&signed) == announced => Ok(signed),
-        Ok(_) | Err(_) => Err(ListError::Invalid),
+/// Decodes the list that a neighbour has sent as `announced`.
+fn decode_announced(announced: ContentId, base: &[u8], difference: &[u8]) -> Result<SignedList, AnswerError> {
+    let signed = decode_list(base, difference)?;
+    if ContentId::from(&signed) != announced {
+        return Err(AnswerError::OtherList);
     }
+    Ok(signed)
 }
 
 /// Returns whether the list of the trusted admin key revokes a peer, which may be a former admin node that

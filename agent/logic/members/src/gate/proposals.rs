@@ -1,7 +1,8 @@
 //! Carries out the operator's commands in two steps, so that a command has no effect unless it is stored.
 //!
-//! [`Gate::propose`] applies a command to a copy of the lists. The caller stores that *proposal*, and then puts
-//! it in force with [`Gate::conclude`]. No other change is signed between the two.
+//! [`Gate::propose`] applies a command to a copy of the lists. The caller stores that *proposal*, and then
+//! puts it in force with [`Gate::commit_proposal`], or drops it with [`Gate::end_proposal`]. No other change
+//! is signed in between.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,12 +12,12 @@ use weave_proto::peer::members::Change;
 
 use super::{Gate, MembersCommand, Proposal};
 use crate::admin::Admin;
-use crate::error::ChangeError;
+use crate::error::{ChangeError, ListError};
 use crate::lists::{Lists, policy_hash};
 
 impl Gate {
-    /// Returns the state after a command. `signer` replaces this node's admin key. Other changes wait for
-    /// [`Self::conclude`].
+    /// Returns the state after a command. A `signer` replaces this node's admin key. Until the proposal ends,
+    /// other changes fail with [`ChangeError::Busy`].
     ///
     /// # Errors
     /// As [`Self::change`], or if the policies are invalid.
@@ -26,6 +27,7 @@ impl Gate {
         signer: Option<Arc<dyn Signer>>,
         now: Instant,
     ) -> Result<Proposal, ChangeError> {
+        // A disabled gate never has a list, so its mesh is never locked.
         if !self.is_enabled {
             return Err(ChangeError::NotLocked);
         }
@@ -66,20 +68,28 @@ impl Gate {
         Ok(())
     }
 
-    /// Puts the stored proposal in force. `None` drops the proposal, if there is one.
-    pub fn conclude(&mut self, stored: Option<Proposal>) {
+    /// Ends the open proposal, if there is one, without putting it in force.
+    pub fn end_proposal(&mut self) {
         if self.admin.has_proposal {
             self.admin.has_proposal = false;
-            // After a failed write, this also makes the status report the disk.
+            // Store the lists in force again. If the disk has failed, that write shows the fault in the
+            // status.
             self.note_changed_lists();
         }
+    }
 
-        let Some(Proposal { lists, policies, admin }) = stored else { return };
+    /// Puts a proposal in force that the caller has stored.
+    pub fn commit_proposal(&mut self, Proposal { lists, policies, admin }: Proposal) {
+        self.end_proposal();
         self.admin.identity = admin;
         let earlier = std::mem::replace(&mut self.lists, Lists::new(Arc::clone(&self.me.signer), lists));
+        // A list may have arrived while the proposal was being stored.
         for signed in earlier.signed() {
-            // A list may have arrived meanwhile. Those of a former admin key are refused.
-            let _ = self.lists.receive(signed.clone());
+            match self.lists.receive(signed.clone()) {
+                // If the command has replaced the admin key, the lists of the former one no longer count.
+                Ok(_) | Err(ListError::OtherAdminKey(_)) => {}
+                Err(error) => tracing::warn!(%error, "dropping a member list that arrived during a change"),
+            }
         }
         if let Some(bundle) = policies {
             self.store_policies(policy_hash(&bundle), bundle);

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+/// When [`Gate::update`](super::Gate::update) must run: at once, at a time, or both.
 #[derive(Debug)]
 pub(super) struct UpdateSchedule {
     is_requested: bool,
@@ -33,12 +34,13 @@ impl UpdateSchedule {
         self.is_requested |= self.timer.is_some_and(|at| at <= now);
     }
 
-    /// Returns whether an update is requested. If so, clears the schedule, which that update fills again.
-    pub(super) const fn begin_update(&mut self) -> bool {
-        if !self.is_requested {
-            return false;
-        }
-        *self = Self { is_requested: false, timer: None };
-        true
+    pub(super) const fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    /// Drops the request and the timer at the start of an update. That update sets again what it still needs.
+    pub(super) const fn clear(&mut self) {
+        self.is_requested = false;
+        self.timer = None;
     }
 }

@@ -1,7 +1,7 @@
 //! Tests the lists of an admin node and of its restored backup, which write without knowledge of each other.
 
 use super::*;
-use crate::MAX_LISTS;
+use crate::{MAX_LISTS, Received};
 
 /// Exchanges the lists, and lets `admin` sign their merge.
 fn reunite(admin: &mut Node, restored: &mut Node) {
@@ -109,12 +109,12 @@ fn excess_fork_is_accepted_after_the_others_are_merged() {
     };
     let mut admin = backup.clone();
     for start in (1..).take(MAX_LISTS) {
-        assert_eq!(admin.lists.receive(fork(start)), Ok(true));
+        assert_eq!(admin.lists.receive(fork(start)), Ok(Received::New));
     }
     assert_eq!(admin.lists.receive(fork(0)), Err(ListError::TooMany));
 
     admin.change(Change::Refresh).unwrap();
 
-    assert_eq!(admin.lists.receive(fork(0)), Ok(true));
+    assert_eq!(admin.lists.receive(fork(0)), Ok(Received::New));
     assert_eq!(admin.list().invitations.len(), MAX_LISTS + 1);
 }

@@ -7,7 +7,7 @@ use proptest::sample::Index;
 use weave_proto::peer::members::Member;
 
 use super::*;
-use crate::MAX_LISTS;
+use crate::{MAX_LISTS, Received};
 
 const ADMINS: usize = 3;
 
@@ -137,8 +137,8 @@ proptest! {
         let mut signed_merge = forwards.clone();
         signed_merge.change(Change::TakeOver).unwrap();
         for signed in backups.iter().flat_map(|node| node.lists.signed()) {
-            prop_assert_eq!(forwards.lists.receive(signed.clone()), Ok(false));
-            prop_assert_eq!(signed_merge.lists.receive(signed.clone()), Ok(false));
+            prop_assert_eq!(forwards.lists.receive(signed.clone()), Ok(Received::Known));
+            prop_assert_eq!(signed_merge.lists.receive(signed.clone()), Ok(Received::Known));
         }
     }
 

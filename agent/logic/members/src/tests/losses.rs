@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use weave_proto::peer::members::PolicyHash;
 
 use super::*;
-use crate::differences::value;
+use crate::differences::value_or_empty;
 
 impl Node {
     fn command(&mut self, change: &Change) {
@@ -22,7 +22,7 @@ impl Node {
     }
 
     fn setting(&self, key: &str) -> &str {
-        value(&self.list().settings.value, key)
+        value_or_empty(&self.list().settings.value, key)
     }
 
     fn losses(&self) -> Vec<String> {

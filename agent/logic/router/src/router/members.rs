@@ -123,7 +123,10 @@ impl Router {
 
     /// Puts the stored proposal in force. `None` drops the proposal.
     pub fn conclude_members(&mut self, stored: Option<Proposal>, now: Instant) {
-        self.gate.conclude(stored);
+        match stored {
+            Some(proposal) => self.gate.commit_proposal(proposal),
+            None => self.gate.end_proposal(),
+        }
         self.run_until_idle(now);
     }
 

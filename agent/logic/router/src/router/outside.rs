@@ -160,11 +160,14 @@ impl Router {
             return false;
         }
 
-        let is_merged = self.ipam.handle_copy(ring.clone(), now);
-        if is_merged {
+        let merged = self.ipam.handle_copy(ring.clone(), now);
+        if let Some(error) = &merged.rejection {
+            tracing::debug!(%error, "ignoring a part of the roster's ring");
+        }
+        if merged.is_applied {
             self.outside.merged = Some(digest);
         }
-        is_merged
+        merged.is_applied
     }
 
     /// Notes whether a peer, or this one, says that it is outside.
