@@ -1,11 +1,14 @@
 //! Replaces and removes files in one step that survives a crash.
 //!
-//! Other programs read some of the files while the agent or the CNI shim writes them: container runtimes, or an agent
-//! that has just started. So a new file is created under a temporary name in the same directory, and then renamed.
-//! A reader finds the old file or the new one, never a part.
+//! Other programs read some of the files while the agent or the CNI shim writes them: container runtimes, or
+//! an agent that has just started. So a new file is created under a temporary name in the same directory, and
+//! then renamed. A reader finds the old file or the new one, never a part.
 //!
-//! After a power failure the same holds: the content is on the disk before the rename, and the rename before the
-//! function returns. The exception is [`replace_without_sync`].
+//! After a power failure the same holds: the content is on the disk before the rename, and the rename before
+//! the function returns. The exception is [`replace_without_sync`].
+//!
+//! Syncing the directory is the last step. If only that fails, the function returns an error although readers
+//! already see the change.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -15,7 +18,7 @@ use std::path::Path;
 
 use tempfile::{Builder, NamedTempFile};
 
-/// How the name of a file begins while it is written. A crash can leave such a file behind.
+/// How the name of a regular file begins while it is written. A crash can leave such a file behind.
 pub const TEMPORARY_PREFIX: &str = ".weave-tmp";
 
 /// Only the owner may use a socket, or a file that is still being written.
@@ -24,7 +27,7 @@ const PRIVATE_MODE: u32 = 0o600;
 /// Writes a file, or replaces it. Its permissions are `mode`, regardless of the umask.
 ///
 /// # Errors
-/// Returns an error if the directory does not exist or cannot be written to. Then the old file is unchanged.
+/// Returns an error if the directory does not exist, or cannot be written to or synced.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     replace_with(path, mode, |file| file.write_all(content))
 }
@@ -32,7 +35,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 /// Like [`replace`], for content that is too large to keep in memory. `write` writes it to the new file.
 ///
 /// # Errors
-/// Returns an error if `write` fails or the directory cannot be written to. Then the old file is unchanged.
+/// Returns an error if `write` fails, which leaves the old file unchanged. Otherwise as [`replace`].
 pub fn replace_with(
     path: &Path,
     mode: u32,
@@ -58,7 +61,8 @@ fn write_temporary(
     mode: u32,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<NamedTempFile> {
-    // `tempfile_in` would put the random name into its error, so that each attempt would look like a new problem.
+    // `tempfile_in` would put the random name into its error. Each attempt would then look like a new
+    // problem.
     let create =
         |temporary: &Path| File::options().write(true).create_new(true).mode(PRIVATE_MODE).open(temporary);
     let mut file = Builder::new().prefix(TEMPORARY_PREFIX).make_in(directory(path), create)?;
@@ -76,7 +80,10 @@ pub fn replace_with_link(path: &Path, target: &Path) -> io::Result<()> {
     persist(Builder::new().make_in(directory(path), create)?, path)
 }
 
-/// Listens on a unix socket that only the user of this process can open. Replaces the socket of an earlier process.
+/// Listens on a unix socket at `path`, and replaces the socket of an earlier process.
+///
+/// The socket is restricted to the user of this process before it appears at `path`. Until then it has a
+/// random name, and the permissions that the umask allows.
 ///
 /// # Errors
 /// Returns an error if the directory does not exist or cannot be written to.
@@ -92,7 +99,7 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
 /// Returns an error if the file does not exist, or the directory cannot be written to.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    File::open(directory(to))?.sync_all()
+    sync_directory_of(to)
 }
 
 /// Removes a file. Returns without an error if it does not exist.
@@ -101,7 +108,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// Returns an error if the directory cannot be written to.
 pub fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Ok(()) => File::open(directory(path))?.sync_all(),
+        Ok(()) => sync_directory_of(path),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
@@ -110,10 +117,15 @@ pub fn remove(path: &Path) -> io::Result<()> {
 /// Renames a temporary file to `path` and waits for the disk. Returns its open file or socket.
 fn persist<T>(temporary: NamedTempFile<T>, path: &Path) -> io::Result<T> {
     let object = temporary.persist(path)?;
-    File::open(directory(path))?.sync_all()?;
+    sync_directory_of(path)?;
     Ok(object)
 }
 
+fn sync_directory_of(path: &Path) -> io::Result<()> {
+    File::open(directory(path))?.sync_all()
+}
+
+/// Returns the directory that contains `path`. The parent of a bare file name is empty, and cannot be opened.
 fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }

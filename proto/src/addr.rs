@@ -48,10 +48,15 @@ pub fn position(addr: IpAddr) -> u128 {
 /// Returns the address with this number in the family of `like`. Higher bits are cut off.
 pub fn address_at(position: u128, like: IpAddr) -> IpAddr {
     match like {
-        #[expect(clippy::cast_possible_truncation, reason = "the number of an IPv4 address is below 2^32")]
+        #[expect(clippy::cast_possible_truncation, reason = "the higher bits are meant to be cut off")]
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::from(position as u32)),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from(position)),
     }
+}
+
+/// Returns the number whose lowest `host_bits` bits are set.
+fn host_mask(host_bits: u8) -> u128 {
+    !u128::MAX.unbounded_shl(host_bits.into())
 }
 
 #[expect(missing_docs, reason = "the names explain the other methods")]
@@ -72,7 +77,7 @@ impl Cidr {
     /// address.
     pub fn containing(addr: IpAddr, prefix: u8) -> Option<Self> {
         let host_bits = family_bits(addr).checked_sub(prefix)?;
-        let cleared = if host_bits == 128 { 0 } else { (position(addr) >> host_bits) << host_bits };
+        let cleared = position(addr) & !host_mask(host_bits);
         Some(Self { first: address_at(cleared, addr), prefix })
     }
 
@@ -92,11 +97,10 @@ impl Cidr {
 
     pub fn last(self) -> IpAddr {
         let host_bits = family_bits(self.first) - self.prefix;
-        let host_mask = u128::MAX.checked_shr(128 - u32::from(host_bits)).unwrap_or(0);
-        address_at(position(self.first) | host_mask, self.first)
+        address_at(position(self.first) | host_mask(host_bits), self.first)
     }
 
-    /// Returns the number of addresses. For `::/0` it is one too low.
+    /// Returns the number of addresses. It saturates at `u128::MAX` for `::/0`.
     pub const fn len(self) -> u128 {
         match 1_u128.checked_shl((family_bits(self.first) - self.prefix) as u32) {
             Some(len) => len,
@@ -109,8 +113,9 @@ impl Cidr {
         false
     }
 
+    /// Returns whether the block contains `addr`. An address of the other family is never in it.
     pub fn contains(self, addr: IpAddr) -> bool {
-        Self::containing(addr, self.prefix.min(family_bits(addr))) == Some(self)
+        Self::containing(addr, self.prefix) == Some(self)
     }
 
     /// Returns whether the blocks have an address in common. One of them then contains the other.
@@ -204,7 +209,7 @@ impl AddressRange {
         self.last
     }
 
-    /// Returns the number of addresses. For all of IPv6 it is one too low.
+    /// Returns the number of addresses. It saturates at `u128::MAX` for all of IPv6.
     pub fn len(self) -> u128 {
         (position(self.last) - position(self.first)).saturating_add(1)
     }

@@ -48,7 +48,7 @@ pub use self::difference::Encoder;
 pub use self::framer::Framer;
 pub use self::kind::Kind;
 pub use self::member_lists::{decode_list, encode_list, list_difference};
-pub use self::routed::{decode_routed, encode_routed};
+pub use self::routed::{RoutedError, decode_routed, encode_routed};
 pub use self::signed_texts::{
     advertisement_text, listing_text, member_list_text, member_request_text, pods_text, policies_text,
 };
@@ -70,7 +70,8 @@ pub const MAX_REFUSAL_TEXT: usize = 1000;
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// The largest payload of all kinds. It also limits what bincode reads.
+/// The largest payload of all kinds: the allocator's state of 4 MiB inside a [`Message::Directed`]. It also
+/// limits what bincode reads.
 const MAX_PAYLOAD: usize = 4 * MIB + KIB;
 
 /// The reason why a message cannot be encoded. It is always a fault of this program.
@@ -85,7 +86,7 @@ pub enum EncodeError {
     Unencodable { kind: Kind, reason: String },
 }
 
-/// The reason why bytes cannot be decoded. It is always a fault of the sender.
+/// The reason why bytes cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum DecodeError {
@@ -117,12 +118,13 @@ struct Header {
 
 impl Header {
     fn from_bytes([l0, l1, l2, l3, k0, k1]: [u8; HEADER_LEN]) -> Self {
-        let len = usize::try_from(u32::from_be_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
+        let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         Self { len, kind: u16::from_be_bytes([k0, k1]) }
     }
 
+    /// Encodes the header. The caller has checked `len` against the maximum of the kind, so it fits 32 bits.
     fn to_bytes(self) -> [u8; HEADER_LEN] {
-        let [l0, l1, l2, l3] = u32::try_from(self.len).unwrap_or(u32::MAX).to_be_bytes();
+        let [l0, l1, l2, l3] = (self.len as u32).to_be_bytes();
         let [k0, k1] = self.kind.to_be_bytes();
         [l0, l1, l2, l3, k0, k1]
     }
@@ -140,7 +142,7 @@ pub fn negotiate(
     if lowest <= highest { Some(highest) } else { None }
 }
 
-/// Encodes `message` as one frame in the layout of `version`.
+/// Encodes `message` as one frame. All supported versions have the same layout, so `version` is only checked.
 fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
     let kind = Kind::of(message);
     if !kind.is_frozen() && !is_supported(version) {
@@ -165,7 +167,8 @@ fn encode_frame(message: &Message, version: WireVersion) -> Result<Vec<u8>, Enco
 /// Decodes a whole payload of this kind in the layout of `version`.
 ///
 /// # Errors
-/// Returns an error unless the payload is exactly one message within its limits.
+/// Returns an error if the version is not supported, or the payload is not exactly one message within its
+/// limits.
 pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Message, DecodeError> {
     if !kind.is_frozen() && !is_supported(version) {
         return Err(DecodeError::Version(version.0));
@@ -177,7 +180,7 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
     }
 
     let message = kind::read_payload(kind, payload)?;
-    limits::check_counts(&message)?;
+    limits::validate(&message)?;
     Ok(message)
 }
 

@@ -95,9 +95,10 @@ impl From<&LabelledContainer> for ContainerIdentity {
     }
 }
 
-/// Returns `JOB-GROUP`, or `JOB` if both are equal, as a label of DNS.
+/// Returns `JOB-GROUP`, or `JOB` if both are equal, as a label of DNS: shortened, in lower case, and with a
+/// hyphen for each character that is no ASCII letter or digit.
 pub fn nomad_workload(job: &str, group: &str) -> String {
-    /// A label of DNS has 63 characters. The name of an allocation appends nine.
+    /// A label of DNS has 63 characters. The name of one replica appends a hyphen and eight of its ID.
     const MAX_LEN: usize = 54;
     let text = if job == group { job.to_owned() } else { format!("{job}-{group}") };
     text.chars().take(MAX_LEN).map(to_dns_character).collect()
@@ -123,9 +124,11 @@ pub enum Identified<'a> {
 #[derive(Debug, Clone, Eq)]
 struct ListedContainer {
     listing: Arc<Listing<NodeLabels>>,
+    /// The container's position in the listing.
     index: usize,
 }
 
+/// Compares only the container and its peer. A new version of the listing alone is no change.
 impl PartialEq for ListedContainer {
     fn eq(&self, other: &Self) -> bool {
         self.listing.owner == other.listing.owner && self.get() == other.get()
@@ -138,12 +141,13 @@ impl ListedContainer {
     }
 }
 
-/// The identities of all containers of the mesh, by address. The default knows none, and expects none.
+/// The identities of all containers of the mesh, by address. The default answers [`Identified::Unknown`] for
+/// every address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IdentityTable {
     /// True until the agent has read its containers for the first time.
     pub is_starting: bool,
-    /// The IPv6 addresses of containers, if they have any.
+    /// The range that maps the IPv6 address of a container to its IPv4 address. `None` without IPv6.
     pub ipv6: Option<Ipv6Range>,
     /// The containers of this node by their IPv4 addresses. `None` while the identity is pending.
     pub local: BTreeMap<IpAddr, Option<LabelledContainer>>,

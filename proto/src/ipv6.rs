@@ -38,23 +38,27 @@ pub const IPV6_MIN_MTU: u32 = 1280;
 /// The operator's choice of a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ipv6Prefix {
-    /// A unique local prefix (RFC 4193) whose 40 random bits come from the mesh's universe.
+    /// A unique local prefix (RFC 4193) whose 40 random bits come from the mesh's [`UniverseId`].
     Auto,
     /// The first 96 bits of this address.
     Given(Ipv6Addr),
 }
 
 impl Ipv6Prefix {
-    /// Returns the IPv6 addresses for an IPv4 range. `None` for [`Self::Auto`] before the first split, when
-    /// there is no universe.
-    pub fn range(self, ipv4: Cidr, mesh: Option<UniverseId>) -> Option<Ipv6Range> {
+    /// Returns the IPv6 addresses for an IPv4 range.
+    ///
+    /// Returns `None` if `ipv4` is of the other family, or for [`Self::Auto`] without a `universe`. A mesh
+    /// has no universe until its peers have first divided the range.
+    pub fn range(self, ipv4: Cidr, universe: Option<UniverseId>) -> Option<Ipv6Range> {
         let prefix = match self {
-            Self::Auto => UNIQUE_LOCAL | u128::from(mesh?.0 & GLOBAL_ID_MASK) << GLOBAL_ID_SHIFT,
+            Self::Auto => {
+                let UniverseId(id) = universe?;
+                UNIQUE_LOCAL | (u128::from(id & GLOBAL_ID_MASK) << GLOBAL_ID_SHIFT)
+            }
             Self::Given(first) => first.to_bits(),
         };
         let first = embed(prefix, ipv4.first())?;
-        let range = Cidr::new(first.into(), PREFIX_BITS + ipv4.prefix()).ok()?;
-        Some(Ipv6Range(range))
+        Cidr::containing(first.into(), PREFIX_BITS + ipv4.prefix()).map(Ipv6Range)
     }
 }
 
@@ -82,7 +86,9 @@ impl FromStr for Ipv6Prefix {
         let prefix = match text.parse::<Cidr>() {
             Ok(prefix) => prefix,
             Err(error @ CidrError::HostBits { .. }) => return Err(Ipv6PrefixError::HostBits(error)),
-            Err(_) => return Err(Ipv6PrefixError::Malformed),
+            Err(CidrError::Malformed(_) | CidrError::PrefixTooLong { .. }) => {
+                return Err(Ipv6PrefixError::Malformed);
+            }
         };
 
         let IpAddr::V6(first) = prefix.first() else { return Err(Ipv6PrefixError::Malformed) };
@@ -123,9 +129,11 @@ impl Ipv6Range {
         if self.0.contains(address.into()) { Some(address) } else { None }
     }
 
-    /// Returns the IPv6 addresses that belong to a part of the mesh's IPv4 range.
+    /// Returns the IPv6 addresses that belong to a part of the mesh's IPv4 range. `None` if `ipv4` begins
+    /// outside that range.
     pub fn part(self, ipv4: Cidr) -> Option<Cidr> {
-        Cidr::new(self.address(ipv4.first())?.into(), PREFIX_BITS + ipv4.prefix()).ok()
+        let first = self.address(ipv4.first())?;
+        Cidr::containing(first.into(), PREFIX_BITS + ipv4.prefix())
     }
 
     /// Returns the IPv4 address to which an address of this range belongs. `None` for other addresses.
@@ -144,12 +152,13 @@ pub fn to_ipv4(range: Option<Ipv6Range>, address: IpAddr) -> IpAddr {
 }
 
 /// Returns the link-local address that stands for the node with this IPv4 address in routes. No device has
-/// it.
+/// it. `None` if `ipv4` is of the other family.
 pub fn next_hop(ipv4: IpAddr) -> Option<Ipv6Addr> {
     embed(IPV6_GATEWAY.to_bits(), ipv4)
 }
 
-/// Returns the first 96 bits of `prefix`, followed by an IPv4 address.
+/// Returns the first 96 bits of `prefix`, followed by an IPv4 address. `None` if `ipv4` is of the other
+/// family.
 fn embed(prefix: u128, ipv4: IpAddr) -> Option<Ipv6Addr> {
     let IpAddr::V4(ipv4) = ipv4 else { return None };
     let network = prefix & !u128::from(u32::MAX);
@@ -165,7 +174,11 @@ impl TryFrom<Cidr> for Ipv6Range {
     type Error = Ipv6RangeError;
 
     fn try_from(range: Cidr) -> Result<Self, Self::Error> {
-        if range.prefix() >= PREFIX_BITS { Ok(Self(range)) } else { Err(Ipv6RangeError) }
+        if range.first().is_ipv6() && range.prefix() >= PREFIX_BITS {
+            Ok(Self(range))
+        } else {
+            Err(Ipv6RangeError)
+        }
     }
 }
 

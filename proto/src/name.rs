@@ -23,8 +23,7 @@ pub(crate) const fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
     mac
 }
 
-/// A peer's raw Ed25519 public key. It identifies the peer: names and addresses of different peers may be
-/// equal.
+/// A peer's raw Ed25519 public key. Only the key is unique: names and addresses of two peers may collide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerKey(pub [u8; 32]);
 
@@ -42,7 +41,7 @@ impl fmt::Display for PeerKey {
 }
 
 /// A peer's short name: 48 bits of its key's hash. It is a locally administered unicast MAC address (IEEE
-/// 802: bit 1 of the first byte is set, bit 0 is cleared), and the MAC address of the peer's VTEP.
+/// 802: bit 1 of the first byte is set, bit 0 is cleared), and the MAC address of the peer's VXLAN device.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PeerName([u8; 6]);
 
@@ -140,8 +139,8 @@ impl<'de> Deserialize<'de> for PeerName {
     }
 }
 
-/// The number of a peer's start, also called its *incarnation*. An advertisement with a larger UID replaces
-/// older ones.
+/// A peer's *incarnation*: a number that increases with each start of its agent. An
+/// [`Advertisement`](crate::peer::Advertisement) with a larger one replaces older ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerUid(pub u64);
 
@@ -151,8 +150,10 @@ impl fmt::Display for PeerUid {
     }
 }
 
-/// Identifies the first split: a hash of the range and its founders. Meshes with different ids have allocated
-/// the same addresses independently, and must never be joined.
+/// Identifies a mesh by its *first split*, in which the founding peers divided the pod CIDR among themselves.
+///
+/// It is a hash of the range and the founders. Meshes with different ids have allocated the same addresses
+/// independently, and must never be joined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UniverseId(pub u64);
 

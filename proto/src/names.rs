@@ -14,11 +14,11 @@ use crate::ports::{DEFAULT_PORT, SLEEVE_PORT};
 pub struct Names {
     /// The bridge. Pods are its ports, and it has the node's own overlay address.
     pub bridge: &'static str,
-    /// The prefix of the bridge's ports.
+    /// The prefix of the names of all devices on the bridge.
     pub port_prefix: &'static str,
-    /// The prefix of the ports that lead to pods. It begins with `port_prefix`.
+    /// The prefix of the devices that lead to pods. It begins with `port_prefix`.
     pub host_interface_prefix: &'static str,
-    /// The port of the bridge from which the agent sends test packets. Its name begins with `port_prefix`.
+    /// The device on the bridge from which the agent sends test packets. Its name begins with `port_prefix`.
     pub probe_port: &'static str,
     /// The CNI plugin.
     pub plugin: &'static str,
@@ -66,9 +66,10 @@ impl Names {
         device.starts_with(self.port_prefix)
     }
 
-    /// Returns the three UDP ports that must be open between nodes: for links, for VXLAN and for the method
-    /// `sleeve`.
+    /// Returns the three UDP ports that must be open between nodes: for links, for VXLAN and for `sleeve`,
+    /// the tunnel in user space.
     pub fn udp_ports(&self) -> RangeInclusive<u16> {
+        // Both sets share `SLEEVE_PORT`. In each, `vxlan_port` is the one port between it and `control_port`.
         self.control_port.min(SLEEVE_PORT)..=self.control_port.max(SLEEVE_PORT)
     }
 

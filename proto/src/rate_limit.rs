@@ -23,14 +23,19 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// Creates a full bucket.
+    ///
+    /// # Panics
+    /// Panics if the rate is zero.
     pub const fn new(limit: RateLimit) -> Self {
+        assert!(limit.per_second > 0, "a token bucket must refill");
         Self { limit, full_at: None }
     }
 
     /// Takes tokens if the bucket has them.
     ///
     /// # Errors
-    /// Returns how long it takes until the bucket has them. Nothing is taken then.
+    /// Returns how long it takes until the bucket has them. Nothing is taken then. A request for more than
+    /// [`RateLimit::burst`] also fails after that wait: use [`Self::overdraw`] for such amounts.
     pub fn take(&mut self, tokens: u32, now: Instant) -> Result<(), Duration> {
         let mut after = *self;
         let wait = after.overdraw(tokens, now);

@@ -3,6 +3,8 @@
 //! The state grows with the mesh, but one change touches few of its bytes. A difference is a list of pieces:
 //! new bytes, followed by a part of the last payload. The receiver rebuilds the whole payload, so the
 //! allocator sees only whole states.
+//!
+//! [`between`] and [`apply`] work on any bytes. Member lists use them, too.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,9 @@ const BLOCK: usize = 16;
 /// The width of a block's hash. It is enough to index the blocks of the longest payload.
 const HASH_BITS: u32 = 24;
 
+/// 2^128 divided by the golden ratio: the multiplier of Fibonacci hashing.
+const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+
 /// New bytes, followed by a part of the last payload.
 #[derive(Debug, Serialize, Deserialize)]
 struct Piece {
@@ -34,7 +39,7 @@ struct Piece {
 #[derive(Debug)]
 pub struct Encoder {
     version: WireVersion,
-    /// The payload of the last state.
+    /// The payload of the last state. If it is empty, no difference is shorter than the whole next state.
     last: Vec<u8>,
 }
 
@@ -52,13 +57,11 @@ impl Encoder {
         let frames = encode(message, self.version)?;
         let Message::Ipam(_) = message else { return Ok(frames) };
 
-        let payload = &frames[HEADER_LEN..];
-        let single_frame = Header { len: payload.len(), kind: Kind::Ipam.number() };
-        if frames[..HEADER_LEN] != single_frame.to_bytes() {
+        let Some(payload) = sole_payload(&frames) else {
             // The state was divided into several frames, so the receiver has no whole payload to start from.
             self.last = Vec::new();
             return Ok(frames);
-        }
+        };
 
         let difference = between(Kind::Ipam, &self.last, payload)?;
         self.last = payload.to_vec();
@@ -70,7 +73,13 @@ impl Encoder {
     }
 }
 
-/// Returns the difference from which [`apply`] rebuilds `new`.
+/// Returns the payload if `frames` is exactly one frame.
+fn sole_payload(frames: &[u8]) -> Option<&[u8]> {
+    let (header, rest) = frames.split_first_chunk::<HEADER_LEN>()?;
+    if Header::from_bytes(*header).len == rest.len() { Some(rest) } else { None }
+}
+
+/// Returns the difference from which [`apply`] rebuilds `new`. Errors name the message as `kind`.
 pub(super) fn between(kind: Kind, old: &[u8], new: &[u8]) -> Result<Vec<u8>, EncodeError> {
     let mut difference = Vec::new();
     append(&mut difference, kind, &pieces(old, new))?;
@@ -83,11 +92,12 @@ pub(super) fn between(kind: Kind, old: &[u8], new: &[u8]) -> Result<Vec<u8>, Enc
 /// block.
 fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
     // The position of a block by its hash. Of two blocks with one hash, the later one is found. The table is
-    // at most half full.
+    // at most half full. An unused slot points to position 0, which is harmless: each candidate is compared.
     let mut blocks = vec![0; (2 * old.len() / BLOCK).next_power_of_two()];
     let mask = blocks.len() - 1;
-    for (at, block) in old.as_chunks::<BLOCK>().0.iter().enumerate() {
-        blocks[hash(block) & mask] = at * BLOCK;
+    let (whole_blocks, _remainder) = old.as_chunks::<BLOCK>();
+    for (index, block) in whole_blocks.iter().enumerate() {
+        blocks[hash(block) & mask] = index * BLOCK;
     }
 
     // The pieces describe `new` up to `done`. The search for a block of `old` has come to `at`.
@@ -123,13 +133,13 @@ fn common_suffix_len(left: &[u8], right: &[u8]) -> usize {
     left.iter().rev().zip(right.iter().rev()).take_while(|(left, right)| left == right).count()
 }
 
-/// Multiplies by 2^128 divided by the golden ratio, and returns the highest bits (Fibonacci hashing).
+/// Returns a Fibonacci hash of [`HASH_BITS`] bits.
 fn hash(block: &[u8; BLOCK]) -> usize {
-    let mixed = u128::from_le_bytes(*block).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+    let mixed = u128::from_le_bytes(*block).wrapping_mul(HASH_MULTIPLIER);
     (mixed >> (u128::BITS - HASH_BITS)) as usize
 }
 
-/// Returns the payload that `difference` makes of the `last` one.
+/// Rebuilds a payload from the `last` one and a `difference`. The result must fit the maximum of `kind`.
 pub(super) fn apply(kind: Kind, last: &[u8], difference: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut payload = Vec::with_capacity(last.len() + difference.len());
     for Piece { new, from, len } in decode_exactly::<Vec<Piece>>(kind, difference)? {
@@ -137,10 +147,10 @@ pub(super) fn apply(kind: Kind, last: &[u8], difference: &[u8]) -> Result<Vec<u8
             let reason = "its difference names bytes that the last one did not have".to_owned();
             return Err(DecodeError::Malformed { kind, reason });
         };
-        let len = payload.len() + new.len() + old.len();
+        let rebuilt_len = payload.len() + new.len() + old.len();
         let max = kind.max_payload();
-        if len > max {
-            return Err(DecodeError::TooLong { kind: KIND, len, max });
+        if rebuilt_len > max {
+            return Err(DecodeError::TooLong { kind: KIND, len: rebuilt_len, max });
         }
         payload.extend_from_slice(&new);
         payload.extend_from_slice(old);

@@ -1,6 +1,6 @@
 //! Divides the byte stream of a link into messages.
 //!
-//! Frames of unknown kinds are skipped without being stored. The state of the address allocator may arrive as
+//! Frames of unknown kinds are discarded as their bytes arrive. The address allocator's state may arrive as
 //! a [`difference`] from the last one, so the framer keeps that state and rebuilds the new one.
 
 use super::{DecodeError, HEADER_LEN, Header, KIB, Kind, MAX_UNKNOWN_PAYLOAD, decode, difference};
@@ -111,11 +111,11 @@ impl Framer {
     /// Returns an error if the stream has an invalid or forbidden frame.
     pub fn poll(&mut self) -> Result<Option<Message>, DecodeError> {
         self.discard_skipped();
-        while let Some(Header { len, kind }) = self.next_header() {
-            let content = FrameContent::from_number(kind);
+        while let Some(Header { len, kind: number }) = self.next_header() {
+            let content = FrameContent::from_number(number);
             let max = content.max_payload();
             if len > max {
-                return Err(DecodeError::TooLong { kind, len, max });
+                return Err(DecodeError::TooLong { kind: number, len, max });
             }
             let kind = match content {
                 FrameContent::Message(kind) => kind,
@@ -130,13 +130,18 @@ impl Framer {
             let version = self.version_for(kind)?;
 
             let start = self.consumed + HEADER_LEN;
-            let Some(mut payload) = self.buffer.get(start..start + len) else { return Ok(None) };
-            if content == FrameContent::Difference {
-                self.last_state = difference::apply(kind, &self.last_state, payload)?;
-                payload = &self.last_state;
-            } else if kind == Kind::Ipam {
-                self.last_state = payload.to_vec();
-            }
+            let Some(received) = self.buffer.get(start..start + len) else { return Ok(None) };
+            let payload = match content {
+                FrameContent::Difference => {
+                    self.last_state = difference::apply(kind, &self.last_state, received)?;
+                    self.last_state.as_slice()
+                }
+                FrameContent::Message(Kind::Ipam) => {
+                    self.last_state = received.to_vec();
+                    received
+                }
+                FrameContent::Message(_) | FrameContent::Unknown => received,
+            };
             let message = decode(kind, version, payload)?;
 
             self.frame_len = HEADER_LEN + len;
@@ -152,6 +157,7 @@ impl Framer {
         let (_, highest) = SUPPORTED_VERSIONS;
         match self.version {
             Some(version) => Ok(version),
+            // A frozen kind has the same layout in every version, so any will do.
             None if kind.is_frozen() => Ok(highest),
             None => Err(DecodeError::BeforeHello(kind)),
         }

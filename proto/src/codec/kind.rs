@@ -1,14 +1,18 @@
 //! The table of the kinds of messages: the number of each on the wire, its name, and its longest payload.
 //!
-//! A comment above a row gives the sizes from which that limit follows. "The most" means as many as a message
-//! may contain.
+//! A comment above a row gives the sizes from which that limit follows. A limit of the form `MAX_… + n`
+//! allows `n` bytes for the fields around the message's one long field.
 
 use super::{DecodeError, EncodeError, KIB, MAX_PAYLOAD, MAX_REFUSAL_TEXT, MIB, append, decode_exactly};
 use crate::peer::Message;
 use crate::peer::query::MAX_PART;
 use crate::peer::tunnel::{MAX_FLIGHT, MAX_ROUTED_BODY};
 
-/// Defines [`Kind`]. A row has the variant of [`Message`], the number, the name and the longest payload.
+/// The longest payload of a message that has only a few numbers or addresses, in bytes.
+const SMALL: usize = 64;
+
+/// Defines [`Kind`], and the functions `append_payload` and `read_payload`, which dispatch on it. A row has
+/// the variant of [`Message`], the number, the name and the longest payload.
 macro_rules! kinds {
     ($($kind:ident = $number:literal, $name:literal, $max_payload:expr;)+) => {
         /// The type of a payload.
@@ -61,38 +65,41 @@ kinds! {
     Digest = 4, "digest", MIB;
     // 6 bytes per peer, for as many peers as a digest can contain.
     AdvertisementRequest = 5, "want", 256 * KIB;
-    // The most donations take 2.1 MiB (135 bytes each). 1,100 removals with all signatures fit into the rest.
+    // `MAX_DONATIONS` of 135 bytes take 2.1 MiB. 1,100 removals with all signatures fit into the rest.
     Ipam = 6, "ipam", 4 * MIB;
     // The answer to a request for addresses contains the giver's whole `Ipam` state.
     Directed = 7, "directed", MAX_PAYLOAD;
-    Terms = 8, "terms", 64;
-    Offer = 10, "offer", 64;
+    Terms = 8, "terms", SMALL;
+    Offer = 10, "offer", SMALL;
     Routed = 11, "routed", MAX_ROUTED_BODY + 32;
     Handshake = 12, "handshake", MAX_FLIGHT + 32;
-    VxlanSource = 13, "vxlan_source", 64;
+    VxlanSource = 13, "vxlan_source", SMALL;
     Query = 15, "query", MAX_PART + 64;
     // Up to 24 bytes per peer.
     News = 16, "news", 256 * KIB;
-    Summary = 17, "summary", 64;
+    Summary = 17, "summary", SMALL;
     // The number 18 is a difference between two payloads of `Ipam`.
     // One advertisement with 1,024 links takes up to 29 KiB.
     Topology = 19, "topology", MIB;
-    // The most pods with the longest names take 16 KiB, the most receivers 6 KiB.
+    // `MAX_PODS` with the longest names take 16 KiB, `MAX_RECEIVERS` 6 KiB.
     PodAddresses = 20, "pod_addresses", 24 * KIB;
+    // As many donations as in `Ipam`.
     Donations = 21, "donations", 4 * MIB;
-    Ipv6Range = 25, "ipv6_range", 64;
-    // The most names take 632 KiB if all are as long as possible.
+    // The numbers 22 to 24 and 28 are not in use.
+    Ipv6Range = 25, "ipv6_range", SMALL;
+    // `MAX_NAMES` take 632 KiB if all are as long as possible.
     Directory = 26, "directory", MIB;
-    // The most containers take 2.4 MiB if all have the most labels.
+    // `MAX_CONTAINERS` take 2.4 MiB if each has `MAX_LABEL_BYTES`.
     Labels = 27, "labels", 4 * MIB;
-    Introduction = 29, "introduction", 64;
-    RosterCheck = 30, "roster_check", 64;
-    // A listing takes less than 300 bytes. News take up to 24 bytes per peer.
+    Introduction = 29, "introduction", SMALL;
+    RosterCheck = 30, "roster_check", SMALL;
+    // A listing takes less than 300 bytes, but `DirectoryMessage::News` up to 24 bytes per peer.
     Settings = 31, "settings", 256 * KIB;
-    // The most members with the longest nicknames take 3.3 MiB.
+    // `MAX_LISTED_PEERS` with the longest nicknames take 3.3 MiB.
     Members = 32, "members", 4 * MIB;
+    // Two keys, a signature and a nickname of 253 bytes take less than 400.
     Admission = 33, "admission", KIB;
-    Reachability = 34, "reachability", 64;
+    Reachability = 34, "reachability", SMALL;
 }
 
 impl Kind {

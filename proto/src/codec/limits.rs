@@ -1,5 +1,5 @@
-//! Checks the lengths of the lists in a decoded message, and the names in it. `decode` calls this for every
-//! received message.
+//! Validates what the types of a decoded message cannot express: the lengths of its lists, and the syntax of
+//! its names and paths. [`decode`](super::decode) calls this for every received message.
 
 use super::{DecodeError, Kind};
 use crate::peer::checkpoint::{Base, Checkpoint, CheckpointState, MAX_ENTRIES, MAX_EVIDENCE, MAX_SIGNATURES};
@@ -15,8 +15,9 @@ use crate::peer::{
     PodAddress, PodAnnouncement, QueryStep, SpaceMessage,
 };
 
-/// Returns an error if a list of the message is longer than its maximum, or a pod's name is invalid.
-pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
+/// Returns an error if a list of the message is longer than its maximum, or if a pod's name, a listing or a
+/// policy bundle is invalid.
+pub(super) fn validate(message: &Message) -> Result<(), DecodeError> {
     match message {
         Message::Topology(advertisements) => check_advertisements(advertisements),
         Message::Ipam(state) => check_state(Kind::Ipam, state),
@@ -43,6 +44,7 @@ pub(super) fn check_counts(message: &Message) -> Result<(), DecodeError> {
             let reason = "its policies exceed a limit, or have an invalid path".to_owned();
             Err(DecodeError::Malformed { kind: Kind::Members, reason })
         }
+        // Only the maximum payload of their kind limits the remaining messages.
         Message::Handshake(_)
         | Message::Terms(_)
         | Message::Introduction(_)
@@ -108,25 +110,26 @@ fn check_state(kind: Kind, state: &IpamState) -> Result<(), DecodeError> {
     match &state.phase {
         IpamPhase::Electing(candidacies) => at_most(kind, "candidacies", candidacies.len(), MAX_VOTERS),
         IpamPhase::Founded(founded) => check_universe(kind, founded),
-        IpamPhase::Checkpointed(state) => check_checkpoints(kind, state),
+        IpamPhase::Checkpointed(state) => check_checkpointed_phase(kind, state),
     }
 }
 
 fn check_universe(kind: Kind, founded: &UniverseState) -> Result<(), DecodeError> {
     at_most(kind, "donations", founded.donations.len(), MAX_DONATIONS)?;
     // The number of removals is limited only by the length of a frame.
-    let most = founded.removals.values().map(signature_count).max().unwrap_or(0);
+    let most = founded.removals.values().map(acknowledgement_count).max().unwrap_or(0);
     at_most(kind, "signatures of one removal", most, MAX_ACKNOWLEDGEMENTS)
 }
 
-fn signature_count(removal: &Removal) -> usize {
+fn acknowledgement_count(removal: &Removal) -> usize {
     match removal {
         Removal::Decided(decision) => decision.acknowledged.len(),
+        // Only a decision is acknowledged.
         Removal::Pending(_) => 0,
     }
 }
 
-fn check_checkpoints(kind: Kind, state: &CheckpointState) -> Result<(), DecodeError> {
+fn check_checkpointed_phase(kind: Kind, state: &CheckpointState) -> Result<(), DecodeError> {
     check_universe(kind, &state.universe)?;
     match &state.base {
         Base::FirstSplit => {}

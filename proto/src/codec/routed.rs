@@ -1,6 +1,6 @@
 //! Encodes and decodes the frame inside a [`Message::Routed`].
 
-use super::{EncodeError, decode_frame, encode_frame};
+use super::{DecodeError, EncodeError, Kind, decode_frame, encode_frame};
 use crate::peer::{Message, RoutedBody, WireVersion};
 
 /// The version of the frame. Peers without a link have exchanged no hello, so they cannot agree on another.
@@ -21,19 +21,33 @@ pub fn encode_routed(body: RoutedBody) -> Result<Vec<u8>, EncodeError> {
     encode_frame(&message, VERSION)
 }
 
-/// Decodes the body of a [`Message::Routed`]. Returns `None` if it is malformed or of another kind.
+/// Decodes the body of a [`Message::Routed`].
 ///
-/// Neither is an error of the link on which the frame arrived: peers forward a body without reading it, and
-/// its sender may run a later version.
-pub fn decode_routed(frame: &[u8]) -> Option<RoutedBody> {
-    match decode_frame(VERSION, frame) {
-        Ok(Some(Message::Handshake(handshake))) => Some(RoutedBody::Handshake(handshake)),
-        Ok(Some(Message::Introduction(introduction))) => Some(RoutedBody::Introduction(introduction)),
-        Ok(Some(Message::RosterCheck(check))) => Some(RoutedBody::RosterCheck(check)),
-        Ok(Some(Message::Admission(message))) => Some(RoutedBody::Admission(message)),
-        Ok(Some(Message::Reachability(message))) => Some(RoutedBody::Reachability(message)),
-        Ok(_) | Err(_) => None,
+/// # Errors
+/// Returns an error if the frame is malformed or of another kind. Neither is a fault of the link on which it
+/// arrived: peers forward a body without reading it, and its sender may run a later version.
+pub fn decode_routed(frame: &[u8]) -> Result<RoutedBody, RoutedError> {
+    match decode_frame(VERSION, frame)? {
+        Some(Message::Handshake(handshake)) => Ok(RoutedBody::Handshake(handshake)),
+        Some(Message::Introduction(introduction)) => Ok(RoutedBody::Introduction(introduction)),
+        Some(Message::Reachability(message)) => Ok(RoutedBody::Reachability(message)),
+        Some(Message::RosterCheck(check)) => Ok(RoutedBody::RosterCheck(check)),
+        Some(Message::Admission(message)) => Ok(RoutedBody::Admission(message)),
+        Some(other) => Err(RoutedError::NotRoutable(Kind::of(&other))),
+        None => Err(RoutedError::UnknownKind),
     }
+}
+
+/// The reason why a frame is not a [`RoutedBody`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of each error explains it")]
+pub enum RoutedError {
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("{} messages cannot be routed", .0.name())]
+    NotRoutable(Kind),
+    #[error("the kind of the message is unknown")]
+    UnknownKind,
 }
 
 #[cfg(test)]
@@ -47,8 +61,11 @@ mod tests {
         let frame = encode_frame(&Message::Handshake(handshake.clone()), WireVersion(1)).unwrap();
         let body = RoutedBody::Handshake(handshake);
         assert_eq!(encode_routed(body.clone()).unwrap(), frame);
-        assert_eq!(decode_routed(&frame), Some(body));
-        assert_eq!(decode_routed(&[&frame[..7], &[9; 40]].concat()), None);
-        assert_eq!(decode_routed(&encode_frame(&Message::News(Vec::new()), VERSION).unwrap()), None);
+        assert_eq!(decode_routed(&frame), Ok(body));
+
+        let wrong_length = [&frame[..7], &[9; 40]].concat();
+        assert_eq!(decode_routed(&wrong_length), Err(RoutedError::Decode(DecodeError::NoFrame)));
+        let news = encode_frame(&Message::News(Vec::new()), VERSION).unwrap();
+        assert_eq!(decode_routed(&news), Err(RoutedError::NotRoutable(Kind::News)));
     }
 }

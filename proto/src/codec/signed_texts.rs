@@ -1,7 +1,8 @@
 //! Builds the bytes (the *text*) that are signed for an advertisement, new pods, a listing, a member list,
-//! and a request to change it.
+//! and a request to change it. The text of a policy bundle is hashed, and the member list has that hash.
 //!
-//! Each text begins with its purpose, so that a signature of one kind is not valid for another.
+//! Each text begins with its purpose, so that a signature of one kind is not valid for another. The
+//! purposes and the order of the fields are part of the wire format: a change invalidates all signatures.
 
 use std::net::SocketAddr;
 

@@ -23,14 +23,23 @@ use crate::peer::{IpamState, IpamUnicast, Message, SpaceMessage, WireVersion};
 /// Returns an error if the version is not supported, or if the message exceeds its maximum and cannot be
 /// divided.
 pub fn encode(message: &Message, version: WireVersion) -> Result<Vec<u8>, EncodeError> {
-    let frame = encode_frame(message, version);
-    let has_too_many =
-        matches!(message, Message::Topology(advertisements) if advertisements.len() > MAX_ADVERTISEMENTS);
-    if !has_too_many && !matches!(frame, Err(EncodeError::TooLong { .. })) {
-        return frame;
+    // The receiver limits the number of advertisements in a frame, and not only their bytes.
+    if let Message::Topology(advertisements) = message
+        && advertisements.len() > MAX_ADVERTISEMENTS
+        && let Some(halves) = halves(message)
+    {
+        return encode_halves(halves, version);
     }
 
-    let Some((first, second)) = halves(message) else { return frame };
+    match encode_frame(message, version) {
+        Err(too_long @ EncodeError::TooLong { .. }) => {
+            encode_halves(halves(message).ok_or(too_long)?, version)
+        }
+        result => result,
+    }
+}
+
+fn encode_halves((first, second): (Message, Message), version: WireVersion) -> Result<Vec<u8>, EncodeError> {
     let mut frames = encode(&first, version)?;
     frames.extend(encode(&second, version)?);
     Ok(frames)

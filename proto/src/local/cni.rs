@@ -85,8 +85,10 @@ pub struct Request {
     pub call: Call,
 }
 
-/// The calls of the plugin `weave-net` (the first five), of `weave-ipam` (the next four), and of
-/// `weave attach`.
+/// What a client asks the agent to do.
+///
+/// The plugin `weave-net` sends the calls that are named after CNI verbs. For ADD, DEL, CHECK and GC,
+/// `weave-ipam` sends `Allocate`, `Release`, `Verify` and `Prune` instead. `weave attach` sends `Describe`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case")]
 pub enum Call {
@@ -102,11 +104,11 @@ pub enum Call {
     Status,
     /// Allocates an address for the interface of another plugin. No descriptors.
     Allocate(Allocate),
-    /// Frees such an address. No descriptors.
+    /// Frees an address from [`Self::Allocate`]. No descriptors.
     Release(Release),
-    /// Returns whether such an address is still allocated. No descriptors.
+    /// Returns whether an address from [`Self::Allocate`] is still allocated. No descriptors.
     Verify(Verify),
-    /// Frees such addresses that no container uses. No descriptors.
+    /// Frees the addresses from [`Self::Allocate`] that no container uses. No descriptors.
     Prune(Gc),
     /// Replaces the name and the labels of an attached container. No descriptors.
     Describe(Describe),
@@ -126,7 +128,7 @@ pub struct Describe {
 pub struct ContainerDescription {
     /// `None` if the container has only an ID.
     pub name: Option<String>,
-    /// The labels as the runtime has them. They may exceed the limits of a listing.
+    /// The labels as the runtime has them. They may exceed the limits in [`crate::peer::labels`].
     pub labels: ContainerLabels,
 }
 
@@ -217,11 +219,14 @@ pub struct Check {
 
 /// The part of a prevResult that describes this attachment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct ExpectedAttachment {
+    /// The node's ends of weave's veth pairs.
     pub host: Vec<Device>,
+    /// The pod's end. `None` if the prevResult does not list it.
     pub pod: Option<Device>,
+    /// The addresses of the pod's end.
     pub addresses: Vec<Address>,
+    /// The routes in the pod.
     pub routes: Vec<Route>,
 }
 
@@ -281,7 +286,7 @@ pub enum Answer {
     Allocated(Allocated),
     /// Any other call succeeded.
     Done,
-    /// The call failed, or the answer is no.
+    /// The call failed. This is also the negative answer to `Status`, `Check` and `Verify`.
     Refused(CniError),
 }
 
@@ -290,7 +295,9 @@ pub enum Answer {
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct AddResult {
     pub bridge: Device,
+    /// The node's end of the veth pair.
     pub host: Device,
+    /// The pod's end of the veth pair.
     pub pod: Device,
     pub addresses: Vec<Address>,
     /// The pod's routes, except those to the gateways.

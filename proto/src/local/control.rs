@@ -1,4 +1,7 @@
-//! The protocol between the command line tool and the agent: one JSON line in each direction per connection.
+//! The protocol between the command line tool and the agent.
+//!
+//! A connection carries one request and its answer, each as a JSON line. Only the answer to
+//! [`Request::Query`] has several lines.
 //!
 //! ```text
 //!   weave connect 10.0.0.7      {"command":"connect","peers":["10.0.0.7"],"replace":false}
@@ -35,12 +38,13 @@ pub const MAX_ANSWER: usize = 64 * 1024 * 1024;
 const QUERY_MARGIN: Duration = Duration::from_secs(10);
 
 /// A request to the agent.
+// Variants without fields have braces, because serde does not apply `deny_unknown_fields` to unit variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Request {
     /// Returns the status document.
     Status {},
-    /// Adds targets.
+    /// Adds *targets*: addresses that the agent dials to find peers.
     Connect {
         /// Targets as `host` or `host:port`.
         peers: Vec<String>,
@@ -141,7 +145,7 @@ pub struct PeerQuery {
     pub query: Query,
     /// The longest time for each peer, in seconds.
     pub timeout: u32,
-    /// The number of peers that are asked at the same time.
+    /// The number of peers that are asked at the same time. [`Self::time_limit`] counts zero as one.
     pub parallel: u32,
 }
 
@@ -174,11 +178,11 @@ pub enum Answer {
     Groups(Vec<GroupStatus>),
     /// How far the migration is.
     Migration(MigrationStatus),
-    /// A peer has answered a query, or not.
+    /// One peer's result of a [`Request::Query`].
     Peer(PeerAnswer),
     /// The request succeeded.
     Done(Done),
-    /// The request failed, and nothing was changed.
+    /// The request failed. After [`FailureCode::TimedOut`], it may still take effect.
     Failed(Failure),
 }
 
@@ -190,7 +194,7 @@ pub struct ServiceAddress {
     /// Its cluster IP of IPv6, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<IpAddr>,
-    /// Its TCP and UDP ports.
+    /// Its TCP and UDP ports, each as the packet that would test it.
     pub ports: Vec<PacketContent>,
 }
 

@@ -1,4 +1,7 @@
 //! The operator's requests about a locked mesh, and their answers.
+//!
+//! A *locked* mesh admits only the peers on its [member list](crate::peer::members). One node, the *admin
+//! node*, changes that list and signs it with the *admin key*. A new node joins with an *invitation*.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +14,7 @@ use crate::{Nickname, PeerKey, PeerName};
 
 /// A request about the member list or the admin key. The answer is [`MembersAnswer::Changed`], unless a
 /// variant names another.
+// Variants without fields have braces, because serde does not apply `deny_unknown_fields` to unit variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum MembersRequest {
@@ -31,7 +35,7 @@ pub enum MembersRequest {
         uses: u32,
         /// Addresses of this node as `host` or `host:port`. If empty, the agent finds them.
         addresses: Vec<String>,
-        /// `None` if its nodes should always be on.
+        /// How the absence of its nodes is treated. With `None`, it is reported as a problem.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mark: Option<AbsenceMark>,
     },
@@ -68,7 +72,7 @@ pub enum MembersRequest {
         /// The content of a whole backup.
         backup: SecretText,
     },
-    /// Returns [`MembersAnswer::Key`].
+    /// Returns a backup with the private admin key, as [`MembersAnswer::Key`].
     Backup {},
     /// Makes this node the admin node.
     TakeOver {
@@ -88,7 +92,7 @@ pub enum MembersRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AbsenceMark {
-    /// The nodes stay members.
+    /// The nodes are often switched off, and stay members however long they are absent.
     OftenOff,
     /// The admin node revokes each node after an absence of this many seconds.
     Temporary(u32),
@@ -140,7 +144,7 @@ pub struct LockCandidate {
     pub key: Option<PeerKey>,
     /// Whether links lead to it now.
     pub reachable: bool,
-    /// Whether its agent knows member lists.
+    /// Whether the version of its agent supports member lists.
     pub supported: bool,
 }
 

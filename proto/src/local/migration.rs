@@ -79,6 +79,7 @@ impl FromStr for OldNetwork {
 
         let range = given_range.unwrap_or_else(|| kind.default_range());
         let range: Cidr = range.trim().parse().map_err(OldNetworkError::InvalidRange)?;
+        // 0.0.0.0/0 would make every address that of an old pod.
         if !range.first().is_ipv4() || range.prefix() == 0 {
             return Err(OldNetworkError::NoIpv4Range);
         }
@@ -121,9 +122,9 @@ pub struct MigratingNode {
     pub is_labelled: bool,
     /// The number of its running pods in the old network.
     pub old_pods: usize,
-    /// The number of those in weave.
+    /// The number of its running pods in weave's range.
     pub new_pods: usize,
-    /// The number of those in neither range.
+    /// The number of its running pods in neither range.
     pub other_pods: usize,
 }
 

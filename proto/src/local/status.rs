@@ -85,7 +85,10 @@ pub struct Status {
 }
 
 impl Status {
-    /// Returns the status of an agent that has just started, as the base of others.
+    /// Returns the status of an agent that has just started, and is not ready.
+    ///
+    /// It is a base for the struct update syntax: `version` is empty and `started_at` is 0 until the caller
+    /// sets them.
     pub fn starting(name: PeerName, nickname: Nickname, uid: PeerUid) -> Self {
         Self {
             version: String::new(),

@@ -12,7 +12,7 @@ use crate::PeerName;
 pub struct ProbePort {
     /// The port on the peer's overlay address.
     pub port: u16,
-    /// 32 hexadecimal digits with which the connection must begin. Others are closed.
+    /// 32 hexadecimal digits with which the connection must begin. The peer closes any other connection.
     pub token: String,
     /// The largest packet that the pods of the peer's node can send, in bytes.
     pub mtu: Option<u32>,
@@ -41,7 +41,7 @@ pub struct CheckReport {
 /// What the firewalls of other programs on a node do to test packets.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FirewallCheck {
-    /// Whether they close all ports of the node that no rule opens, and so the [`ProbePort`].
+    /// Whether the firewalls refuse connections to the node by default. That also blocks the [`ProbePort`].
     pub closes_node: bool,
     /// The packets of pods that they drop.
     pub drops: Vec<FirewallDrop>,

@@ -1,5 +1,8 @@
 //! Checkpoints of the ring, and the vote on the next one.
 //!
+//! The *ring* maps each address of the pod CIDR to the peer that owns it. [`super::ipam`] explains the terms
+//! *universe*, *founder* and *donation*.
+//!
 //! A checkpoint lists who owns which addresses, and replaces the donations and removals before it. The
 //! current ring is a *base*, usually the last checkpoint, plus the donations since then. The *heir* of a
 //! removed peer is the peer that gets its addresses.
@@ -72,7 +75,7 @@ pub struct Checkpoint {
     /// The first address of each range with its owner, in ascending order. A range ends where the next
     /// begins.
     pub entries: Vec<(IpAddr, PeerName)>,
-    /// The last removed peers with their heirs, the latest first.
+    /// The last removals as `(removed peer, heir)`, the latest first.
     pub removed: Vec<(PeerName, PeerName)>,
 }
 

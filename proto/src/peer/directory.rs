@@ -23,7 +23,7 @@ pub const MAX_GROUPS: usize = 1024;
 pub const MAX_NAME_LEN: usize = 127;
 /// The longest label of a name in bytes (RFC 1035).
 const MAX_LABEL_LEN: usize = 63;
-/// How many bytes of a container's ID an entry has.
+/// The longest prefix of a container's ID in an entry, in bytes: the short ID that Docker and podman show.
 pub const CONTAINER_LEN: usize = 12;
 
 /// What the listings of a directory contain.
@@ -57,7 +57,7 @@ pub enum DirectoryMessage<C = Entries> {
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Listing<C = Entries> {
     pub owner: PeerName,
-    /// The number of the peer's start.
+    /// Increases with each start of the peer's agent.
     pub uid: PeerUid,
     /// Counts the peer's listings since that start.
     pub version: GossipVersion,
@@ -127,7 +127,7 @@ impl<C> Listing<C> {
 }
 
 impl Entries {
-    /// Returns the entries with this name.
+    /// Returns the entries with this name. It relies on the order of `names`, which `is_valid` checks.
     pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NameEntry> {
         let first = self.names.partition_point(|entry| entry.name.as_str() < name);
         self.names.iter().skip(first).take_while(move |entry| entry.name == name)

@@ -1,4 +1,7 @@
 //! The messages that open and close a link. Their layout is the same in every wire version.
+//!
+//! A *link* is the control connection between two agents. Both must agree on the pod CIDR (the *range*), and
+//! on its *first split* among the *founders*: see [`super::ipam`].
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +27,7 @@ pub struct Hello {
     pub highest: WireVersion,
     /// The sender's short name. The receiver compares it with the key of the QUIC connection.
     pub name: PeerName,
-    /// The number of the sender's start.
+    /// Increases with each start of the sender's agent.
     pub uid: PeerUid,
     /// The sender's host name.
     pub nickname: Nickname,
@@ -66,8 +69,8 @@ impl From<Denial> for Refusal {
 }
 
 numbered_codes! {
-    /// The codes of refusals. They are also QUIC application error codes. `Other` is a code of a later
-    /// version.
+    /// The codes of refusals. They are also QUIC application error codes. The macro adds the variant `Other`
+    /// for the codes of later versions.
     pub enum RefusalCode {
         /// The agent stops, or its operator has removed the target. This is not an error.
         Goodbye = 0,

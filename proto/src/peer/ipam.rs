@@ -6,7 +6,9 @@
 //! Other peers pass on each [`Donation`] and each opinion on a checkpoint, so its author signs it. The author
 //! stores it before sending it.
 //!
-//! A *universe* is one first split of the range among its founders, with all donations since.
+//! The first peers of a mesh, its *founders*, divide the pod CIDR equally in the *first split*. After that,
+//! an owner passes addresses to another peer by a *donation*. A *universe* is one first split with all
+//! donations since. The *ring* is the resulting map from addresses to their owners.
 //!
 //! *Space* means free addresses. A peer that needs some asks another one with a `SpaceMessage`.
 
@@ -27,13 +29,14 @@ use crate::{Cidr, PeerName};
 /// one message.
 pub const MAX_DONATIONS: usize = 16_384;
 
-/// The most candidacies, and the most undecided removals, in a state.
+/// The most peers that take part in the election of the founders. Each has one [`Candidacy`] in a state.
 pub const MAX_VOTERS: usize = 1024;
 
 /// Everything that a peer knows about the ownership of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamState {
     /// The range that the peers share.
+    // The key in self-describing formats must stay as it is. It does not refer to a `UniverseId`.
     #[serde(rename = "universe")]
     pub range: Cidr,
     /// Whether the range is split, and how.
@@ -79,7 +82,7 @@ pub enum SpaceMessage {
     Granted {
         /// That of the request.
         token: u64,
-        /// The giver's state, which has the donation.
+        /// The giver's state, which has the donation if there is one.
         state: Box<IpamState>,
     },
     /// The reply without a donation.

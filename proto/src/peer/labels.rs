@@ -15,15 +15,15 @@ pub const NAMESPACE_LABEL: &str = "works.weave.namespace";
 
 /// The most containers in a listing. A bridge has fewer ports.
 pub const MAX_CONTAINERS: usize = 1024;
-/// The most extra addresses in a listing. So many addresses can move between the nodes of a mesh.
+/// The most [`NodeLabels::extra_addresses`] in a listing.
 pub const MAX_EXTRA_ADDRESSES: usize = 1024;
 /// The most labels of a container. Images have up to about 25.
 pub const MAX_LABELS: usize = 64;
 /// The most bytes in all keys and values of a container's labels. With it, the longest listing fits into a
 /// frame.
 pub const MAX_LABEL_BYTES: usize = 2048;
-/// The longest key of a label in bytes, as in Kubernetes.
-const MAX_KEY_LEN: usize = 317;
+/// The longest key of a label in bytes, as in Kubernetes: a DNS name as prefix, a slash, and a name.
+const MAX_KEY_LEN: usize = 253 + 1 + 63;
 /// The longest value of a label, and the longest namespace, in bytes, as in Kubernetes.
 pub const MAX_VALUE_LEN: usize = 63;
 
@@ -113,7 +113,7 @@ pub enum LabelError {
     #[error("write KEY=VALUE")]
     NoEqualsSign,
     /// The key is empty, or the key or the value is too long.
-    #[error("write a key of 1 to 317 bytes, and a value of at most 63 bytes")]
+    #[error("write a key of 1 to {MAX_KEY_LEN} bytes, and a value of at most {MAX_VALUE_LEN} bytes")]
     Length,
     /// The label names an invalid namespace.
     #[error("write a namespace of small letters, digits and hyphens")]
@@ -123,7 +123,8 @@ pub enum LabelError {
 /// Parses a label that the operator has written as `KEY=VALUE`.
 ///
 /// # Errors
-/// Returns how to write the label, if it is invalid.
+/// Returns an error if `=` or the key is missing, a part is too long, or the label names an invalid
+/// namespace.
 pub fn parse_label(text: &str) -> Result<(String, String), LabelError> {
     let (key, value) = text.split_once('=').ok_or(LabelError::NoEqualsSign)?;
     let key = key.trim();

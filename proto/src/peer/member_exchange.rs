@@ -17,6 +17,7 @@ pub struct ContentId(pub u64);
 
 impl From<&SignedList> for ContentId {
     fn from(signed: &SignedList) -> Self {
+        // The signature depends on the whole list, so the list need not be encoded to hash it.
         let signature = signed.signature.with_key(signed.list.admin_key);
         Self(fnv1a(signature.r.into_iter().chain(signature.s)))
     }
@@ -37,7 +38,8 @@ pub struct Inventory {
     pub policies: Option<ContentId>,
 }
 
-/// A message on one connection. Unlike all others, it is also read if the sender is no member.
+/// A message between two directly connected agents. Unlike other kinds of [`Message`](super::Message), it is
+/// also accepted from a peer that is not a member, so that the peer can apply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum MembersMessage {
@@ -46,13 +48,13 @@ pub enum MembersMessage {
     /// Requests the list `wanted`, if possible as its difference from `base`.
     ListRequest { wanted: ContentId, base: Option<ContentId> },
     /// The requested list, for [`decode_list`](crate::codec::decode_list). Without a `base`, the difference
-    /// is from no bytes.
+    /// contains the whole list.
     List { id: ContentId, base: Option<ContentId>, difference: Vec<u8> },
     /// Requests the receiver's policy bundle.
     PoliciesRequest,
     /// The sender's policy bundle.
     Policies(PolicyBundle),
-    /// Asks the receiver to have the sender's key admitted.
+    /// Applies for membership: asks the receiver to pass the request to the admin node.
     Apply(MemberRequest),
 }
 

@@ -1,5 +1,9 @@
 //! The member list of a locked mesh, and the requests that change it (docs/adr/0032).
 //!
+//! A *locked* mesh admits only the peers on this list. The *admin node* changes the list, and signs it with
+//! the *admin key*. Each run of that node's agent is a *writer*. A member's *successor* is the same node with
+//! a new key. A peer is *in the ring* while it owns addresses.
+//!
 //! The crate `weave-members` verifies, merges and changes lists. All times are seconds since 1970 on the
 //! admin node's clock.
 
@@ -20,7 +24,7 @@ use crate::{Nickname, PeerKey, PeerName};
 
 /// The most members and revoked peers of a list together. With the longest nicknames, they take 3.3 MiB.
 pub const MAX_LISTED_PEERS: usize = 2 * MAX_PEERS;
-/// The most open invitations. A script can create one for each machine of a large delivery.
+/// The most open invitations. A script can create one for each of many new machines.
 pub const MAX_INVITATIONS: usize = 1024;
 /// The most ended invitations in a list, and the most revoked peers that have left the ring. They explain
 /// refusals.
@@ -75,7 +79,7 @@ impl SeenStamps {
         self.writers.iter().map(|(&writer, &number)| Stamp { number, writer })
     }
 
-    /// Returns the highest stamp.
+    /// Returns the highest stamp. The `floor` belongs to no writer, and counts as a stamp of the writer 0.
     pub fn latest(&self) -> Stamp {
         self.stamps().fold(Stamp { number: self.floor, writer: 0 }, Stamp::max)
     }
@@ -96,6 +100,7 @@ pub struct InvitationId(pub u32);
 impl InvitationId {
     /// Returns the ID of the invitation with this public key.
     pub fn from_key(key: &PeerKey) -> Self {
+        // The ID is the lower half of the hash.
         Self(mix(fnv1a(key.0)) as u32)
     }
 }
@@ -199,7 +204,8 @@ pub struct RevokedPeer {
 pub struct MemberList {
     /// The public key that signs the list. It also identifies the mesh.
     pub admin_key: PeerKey,
-    /// If this has the stamp of an entry, and the list lacks the entry, then the entry was removed.
+    /// The changes that this list includes. In a merge, an entry that only the other list has counts as
+    /// removed if its stamp is among them, and as new otherwise.
     pub seen: SeenStamps,
     /// The node that changes the list.
     pub admin_node: Stamped<PeerName>,

@@ -9,8 +9,8 @@
 //!      | <---- Summary, Digest -------> |     sometimes, to find lost messages
 //! ```
 //!
-//! All messages except [`IpamUnicast`], [`FrameUnicast`], [`PodAnnouncement`] and [`QueryUnicast`] contain
-//! *state*, which may be lost, repeated and reordered.
+//! Messages that carry *state*, such as advertisements and listings, may be lost, repeated and reordered.
+//! [`Unicast`]s and [`PodAnnouncement`]s name their receivers, and are forwarded only to those.
 
 pub mod check;
 pub mod checkpoint;
@@ -55,8 +55,8 @@ pub const MAX_PEERS: usize = 5_000;
 /// other.
 pub const MAX_OTHERS_IN_SMALL_MESH: usize = 32;
 
-/// Returns whether a mesh is *large* for a peer that counts so many `others`. Then it has few links, and
-/// changes travel in batches.
+/// Returns whether a mesh with this number of other peers is *large*. In a large mesh, a peer links with only
+/// a few others, and changes travel in batches.
 pub const fn is_large_mesh(others: usize) -> bool {
     others > MAX_OTHERS_IN_SMALL_MESH
 }
@@ -104,8 +104,8 @@ pub enum Message {
     News(Vec<VersionStamp>),
     /// What the sender knows, in two numbers. A receiver that knows something else replies with a [`Digest`].
     Summary(Summary),
-    /// The sender's ring has new donations. The list also has all others that their givers and takers have
-    /// made since the checkpoint.
+    /// New transfers of addresses between peers. The list also has the earlier donations that the involved
+    /// peers have made since the last [`checkpoint`].
     Donations(Vec<ipam::Donation>),
     /// The names and multicast groups of peers.
     Directory(DirectoryMessage),

@@ -1,7 +1,7 @@
 //! The parts of the allocator's state: the vote on the first split, the donations of addresses, and the
 //! removals of peers.
 //!
-//! [`super::ipam`] has the messages that carry them, and exports them.
+//! [`super::ipam`] has the messages that carry them, exports them, and explains *universe* and *ring*.
 //!
 //! The *election* chooses the founders in two steps. First the peers, called *candidates*, agree on who
 //! votes: the *electorate*. A candidate *locks* on the electorate that it supports. When all members have
@@ -69,9 +69,9 @@ pub struct Donation {
 /// A Paxos ballot. Ballots are ordered by round, then by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Increases with each attempt.
+    /// Increases each time that a proposer starts over.
     pub round: u64,
-    /// The peer that made the attempt.
+    /// The peer that started this ballot.
     pub proposer: PeerName,
 }
 

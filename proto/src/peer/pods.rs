@@ -17,7 +17,7 @@ pub const MAX_PODS: usize = 32;
 /// The most receivers of a [`PodAnnouncement`]. A larger mesh gets several.
 pub const MAX_RECEIVERS: usize = 1024;
 
-/// The longest name of a pod or namespace in bytes, as in Kubernetes.
+/// The longest name of a pod in bytes, as in Kubernetes. Namespaces are checked against the same limit.
 pub const MAX_POD_NAME: usize = 253;
 
 /// A pod and its address.
@@ -30,7 +30,7 @@ pub struct PodAddress {
 }
 
 impl PodAddress {
-    /// Returns whether both names consist of the characters that Kubernetes allows, and are not too long.
+    /// Returns whether both names consist of 1 to [`MAX_POD_NAME`] lower-case letters, digits, `-` and `.`.
     pub fn has_valid_names(&self) -> bool {
         is_valid_name(&self.namespace) && is_valid_name(&self.name)
     }

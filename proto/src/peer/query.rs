@@ -77,12 +77,15 @@ pub enum QueryStep {
 
 impl QueryStep {
     /// Returns the message for a failure.
+    #[expect(clippy::expect_used, reason = "a failure is two strings, which JSON can always represent")]
     pub fn failed(failure: &Failure) -> Self {
-        // A failure consists of texts, so it can always be written.
-        Self::Failed(serde_json::to_string(failure).unwrap_or_default())
+        Self::Failed(serde_json::to_string(failure).expect("a failure can be encoded"))
     }
 
-    /// Returns the failure in a received text.
+    /// Returns the failure in the text of a [`Self::Failed`].
+    ///
+    /// A text in any other format becomes the message of a [`FailureCode::Other`]. The query has failed
+    /// either way, and the peer's own words help the operator more than a syntax error.
     pub fn parse_failure(text: &str) -> Failure {
         serde_json::from_str(text).unwrap_or_else(|_| Failure::new(FailureCode::Other, text))
     }
@@ -182,18 +185,17 @@ pub enum Query {
 }
 
 impl Query {
-    /// Returns the longest answer that the asking agent accepts, in bytes. A thousand peers may answer at the
-    /// same time.
+    /// Returns the longest answer that the asking agent accepts, in bytes. The limits are tighter than
+    /// [`MAX_ANSWER`], because the agent may hold the answers of a thousand peers at the same time.
     pub const fn max_answer(&self) -> usize {
         match self {
             Self::Status { .. } | Self::Unknown => 4 * MIB,
-            // The agent keeps 256 KiB. JSON needs up to two bytes for one.
+            // The agent keeps 256 KiB of its log, and escaping for JSON can double that.
             Self::Log {} => MIB,
-            // A log takes at most 5 MiB of memory, and less as JSON.
+            // The flow log takes at most 5 MiB of memory, and less as JSON.
             Self::Flows(_) => 6 * MIB,
             // The labels of a holder take up to 4 KiB.
             Self::Holders { .. } => MIB,
-            Self::Clock {} | Self::Version {} => KIB,
             // The reason why a node cannot apply its policies can have many lines.
             Self::Rollout {} | Self::Settings {} => 64 * KIB,
             // A finding takes up to 230 bytes.
@@ -202,9 +204,15 @@ impl Query {
             Self::Find { .. } => 128 * KIB,
             // The longest other answer in Base64, with a key and a signature.
             Self::Signed(_) => 8 * MIB + KIB,
-            Self::Secrets {} => KIB,
+            // The report names up to two rules, each with its table and chain.
             Self::Watch { .. } => 16 * KIB,
-            Self::Probe { .. } | Self::Send(_) | Self::Handover { .. } => KIB,
+            // These answers have only a few short fields.
+            Self::Clock {}
+            | Self::Version {}
+            | Self::Secrets {}
+            | Self::Probe { .. }
+            | Self::Send(_)
+            | Self::Handover { .. } => KIB,
         }
     }
 }

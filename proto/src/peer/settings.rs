@@ -14,21 +14,21 @@ pub const DEFAULT_DOMAIN: &str = "weave.local";
 /// A setting whose value other peers can find out from a peer's advertisement and listings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdvertisedSetting {
-    /// Whether the listing of names has groups.
+    /// Whether multicast is on: see [`Entries::groups`](super::directory::Entries::groups).
     Multicast,
     /// See [`ListedSettings::dns_domain`].
     DnsDomain,
     /// See [`ListedSettings::ipv6_range`].
     Ipv6Range,
-    /// The hash of the policies in the listing of labels.
+    /// See [`NodeLabels::policies`](super::labels::NodeLabels::policies).
     Policies,
 }
 
 /// The listing of a peer. It is empty for a peer with the default settings, so most meshes send none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedSettings {
-    /// `None` if the peer has no DNS server, or has
-    /// [`Features::DEFAULT_DOMAIN`](super::Features::DEFAULT_DOMAIN).
+    /// The peer's DNS domain, if it serves another than [`DEFAULT_DOMAIN`]. A peer that serves the default
+    /// one advertises [`Features::DEFAULT_DOMAIN`](super::Features::DEFAULT_DOMAIN) instead.
     pub dns_domain: Option<String>,
     /// The IPv6 addresses of pods. `None` without a prefix.
     pub ipv6_range: Option<Ipv6Range>,
@@ -38,6 +38,7 @@ impl Content for ListedSettings {
     const PURPOSE: &str = "weave settings";
 
     fn count(&self) -> usize {
+        // The settings have no list that could grow, so they count as one entry.
         1
     }
 

@@ -42,7 +42,7 @@ impl From<Signature> for BareSignature {
 /// The signature of an [`Advertisement`](super::Advertisement).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvertisementSignature {
-    /// The address from which the peer connects, before any NAT.
+    /// The address from which the peer connects, before any NAT. It is signed with the advertisement.
     pub local: Option<SocketAddr>,
     /// Signs [`advertisement_text`](crate::codec::advertisement_text).
     pub value: BareSignature,
@@ -51,7 +51,7 @@ pub struct AdvertisementSignature {
 /// Orders the announcements of one peer. A later announcement has a greater number, also after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AnnouncementNumber {
-    /// The number of the sender's start.
+    /// Increases with each start of the sender's agent.
     pub uid: PeerUid,
     /// Counts the announcements since that start, from 1.
     pub count: u64,

@@ -20,7 +20,10 @@ pub const MAX_ADVERTISED_LINKS: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GossipVersion(pub u64);
 
-/// What a peer's data plane supports, as a set of bits. Unknown bits are kept.
+/// A peer's flags: the transports and messages that it supports, some settings, and how it can be reached.
+///
+/// Both a [`Hello`](super::Hello) and an [`Advertisement`] carry them. Unknown bits are kept. Bit 10 is
+/// unused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Features(pub u32);
 
@@ -43,9 +46,9 @@ impl Features {
     /// Reads [`News`](super::Message::News), [`Summary`](super::Summary),
     /// [`Donations`](super::Message::Donations), signatures, and differences of the allocator's state.
     pub const NEWS: Self = Self(1 << 7);
-    /// In a large mesh, needs no link with other peers that have this feature, while VXLAN works between the
-    /// two. If one of them has [`Self::ENCRYPT`], `sleeve` must work instead. A peer with both features
-    /// exempts no peer from encryption.
+    /// In a [large mesh](super::is_large_mesh), two peers with this flag need no link while packets pass
+    /// directly between them. That is by [`Self::SLEEVE`] if either has [`Self::ENCRYPT`], and otherwise by
+    /// [`Self::FASTDP`]. Together with `ENCRYPT`, the flag also means that no peer is exempt from encryption.
     pub const SPARSE: Self = Self(1 << 8);
     /// Keeps the [`directory`](super::directory), and passes it on.
     pub const DIRECTORY: Self = Self(1 << 9);
@@ -112,7 +115,7 @@ pub struct Advertisement {
     pub overlay: Option<IpAddr>,
     /// Number of addresses that it could give away, roughly. It is only a hint.
     pub free: u64,
-    /// What its data plane supports.
+    /// What it supports, and how it can be reached.
     pub features: Features,
     /// Its established links, ordered by name. At most [`MAX_ADVERTISED_LINKS`].
     pub links: Vec<AdvertisedLink>,
@@ -159,7 +162,8 @@ pub struct VersionStamp {
 }
 
 impl VersionStamp {
-    /// Returns FNV-1a with 64 bits of the name, and of both numbers in little endian.
+    /// Returns the 64-bit FNV-1a hash of all fields. Peers compare sums of these hashes in a
+    /// [`Summary`](super::Summary), so the function is part of the wire format.
     pub fn hash(&self) -> u64 {
         let uid = self.uid.0.to_le_bytes();
         let version = self.version.0.to_le_bytes();

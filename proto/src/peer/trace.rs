@@ -87,7 +87,8 @@ pub struct FirewallReport {
     pub destination: Option<SocketAddr>,
 }
 
-/// What happened to a packet on one node. If it was sent several times, the greatest outcome counts.
+/// What happened to a packet on one node. The order of the variants matters: if the packet was sent several
+/// times, the outcome that is declared last is reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PacketOutcome {

@@ -1,5 +1,6 @@
 //! The messages with which two data planes prepare the exchange of packets.
 //!
+//! A *link* is the control connection between two agents. A *record* is an encrypted packet in their tunnel.
 //! A *suite* is a cipher for records, such as AES-128-GCM. A *flight* is the TLS handshake data that one side
 //! sends before it waits for the other.
 //!
@@ -72,8 +73,8 @@ pub struct MeshHandshake {
 /// A step of a [`MeshHandshake`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandshakeStep {
-    /// Asks the receiver to begin an attempt, because the sender has no keys and must not begin. `attempt` is
-    /// ignored.
+    /// Asks the receiver to begin an attempt. Only one of two peers may begin, and the other sends this when
+    /// it has no keys. [`MeshHandshake::attempt`] is ignored.
     Request,
     /// One flight of the TLS handshake.
     Flight {

@@ -18,7 +18,8 @@ const MAX_LABEL_LEN: usize = 150;
 /// prefix.
 const INTERFACE_HASH_BITS: u32 = 28;
 
-// Salts of the hashes. They differ from all attempts of `AttachmentKey::host_interface`.
+// Salts that make the hashes of one key independent. Their values are arbitrary, but above 255:
+// `AttachmentKey::host_interface` uses its `attempt` as the salt.
 const POD_MAC_SALT: u64 = 0x706f_6400;
 const HOST_MAC_SALT: u64 = 0x686f_7374;
 const LABEL_SALT: u64 = u64::MAX;
@@ -49,7 +50,7 @@ impl AttachmentKey {
         self.container.starts_with("weave:")
     }
 
-    /// Returns the key as text without blanks. A long key is replaced by its digest.
+    /// Returns `CONTAINER/INTERFACE` for file names and interface aliases, or a digest if that is too long.
     pub fn label(&self) -> String {
         let plain = self.to_string();
         if plain.len() <= MAX_LABEL_LEN {
@@ -73,8 +74,8 @@ impl AttachmentKey {
         self.mac(POD_MAC_SALT)
     }
 
-    /// Returns true if `mac` is the address of the pod's interface. podman requests the addresses of the last
-    /// ADD for `podman network reload`.
+    /// Returns whether the text `mac` is [`Self::pod_mac`]. That is the only MAC address that a runtime may
+    /// request, and `podman network reload` does request it.
     pub fn is_own_mac(&self, mac: &str) -> bool {
         mac_from_text(mac) == Some(self.pod_mac())
     }

@@ -19,8 +19,8 @@ pub struct CniError {
 }
 
 numbered_codes! {
-    /// The error codes of the CNI specification, and those of the plugins from 100. `Other` is a code of
-    /// another plugin.
+    /// The error codes of the CNI specification, and weave's own from 100 on. The macro adds the variant
+    /// `Other` for any further number, such as a code of another plugin.
     pub enum ErrorCode {
         /// This version of the specification, or this call in it, is not supported.
         IncompatibleVersion = 1,
@@ -68,6 +68,8 @@ impl CniError {
         self
     }
 }
+
+impl std::error::Error for CniError {}
 
 impl fmt::Display for CniError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

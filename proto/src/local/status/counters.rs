@@ -1,4 +1,7 @@
 //! The counters of tunnels, sessions and peers in the status document.
+//!
+//! A *record* is the unit that a tunnel in user space encrypts (*seals*) and decrypts (*opens*). A *session*
+//! holds the keys for one peer. The field names are keys of the released JSON format.
 
 use std::collections::BTreeMap;
 
@@ -35,12 +38,15 @@ impl TunnelStatus {
     /// The reason for records that a relay cannot forward, because it has no path to their destination.
     pub const RELAY_NO_ROUTE: &str = "relay without a route";
 
-    /// Returns the drops for JSON and metrics. They also have [`Self::RELAY_NO_ROUTE`] under its name in an
-    /// earlier release.
+    /// The released former name of [`Self::RELAY_NO_ROUTE`], which scripts and dashboards may still use.
+    const FORMER_RELAY_NO_ROUTE: &str = "relay without a way";
+
+    /// Returns the drops for JSON and metrics. The count of [`Self::RELAY_NO_ROUTE`] is repeated under its
+    /// former name, so the values must not be summed.
     pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
         let mut drops = self.drops.clone();
         if let Some(&count) = self.drops.get(Self::RELAY_NO_ROUTE) {
-            drops.insert("relay without a way".to_owned(), count);
+            drops.insert(Self::FORMER_RELAY_NO_ROUTE.to_owned(), count);
         }
         drops
     }

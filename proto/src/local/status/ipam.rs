@@ -1,4 +1,8 @@
 //! The address allocator's part of the status document.
+//!
+//! The *ring* records which peer owns which addresses of the pod CIDR. It begins with the *first split* among
+//! the founding peers, and changes when one peer *donates* addresses to another. A
+//! [checkpoint](crate::peer::checkpoint) is a signed snapshot of the ring.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -147,6 +151,7 @@ pub enum RemovalState {
     Waiting(String),
 }
 
+/// The JSON format has one string for a [`RemovalState`]: this word, or else what the removal waits for.
 const ACKNOWLEDGED: &str = "acknowledged";
 
 impl From<String> for RemovalState {

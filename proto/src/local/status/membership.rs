@@ -1,4 +1,7 @@
 //! The member list of a locked mesh, as the status shows it. It has no secret.
+//!
+//! A *locked* mesh admits only the peers on its [member list](crate::peer::members). The *admin node* changes
+//! that list, and signs it with the *admin key*.
 
 use std::collections::BTreeMap;
 

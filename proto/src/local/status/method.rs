@@ -1,4 +1,7 @@
 //! The method that carries packets to a peer, and why the others do not.
+//!
+//! A *method* is a transport for the packets of pods: see [`MethodName`]. A *link* is the control connection
+//! between two agents.
 
 use std::fmt;
 
@@ -8,9 +11,14 @@ use super::counters::SessionStatus;
 use super::obstacle::Obstacle;
 use crate::PeerName;
 
-/// What fits through VXLAN on the smallest path that control connections accept. QUIC needs 1200 bytes of UDP
-/// payload (RFC 9000, section 14).
-const MIN_MTU_FOR_LINKS: u32 = 1178;
+/// The UDP payload that a path must carry for QUIC, in bytes (RFC 9000, section 14).
+const MIN_QUIC_PAYLOAD: u32 = 1200;
+
+/// The bytes of a UDP payload that precede a pod's packet: the headers of VXLAN and of Ethernet.
+const VXLAN_OVERHEAD: u32 = 8 + 14;
+
+/// The MTU of VXLAN on the smallest path that a link can use.
+const MIN_MTU_FOR_LINKS: u32 = MIN_QUIC_PAYLOAD - VXLAN_OVERHEAD;
 
 /// The method that carries the packets to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +63,8 @@ pub struct MethodStatus {
 
 impl MethodStatus {
     /// Returns whether the path carries less than pods send, and too little for a new control connection.
+    ///
+    /// Returns false if `mtu` does not show the path's size: it is a guess, or the method itself limits it.
     pub fn is_too_narrow_for_links(&self, pod_mtu: u32) -> bool {
         let is_narrow = self.mtu.is_some_and(|mtu| mtu < pod_mtu && mtu < MIN_MTU_FOR_LINKS);
         is_narrow && self.name.has_full_mtu() && !self.measuring_mtu

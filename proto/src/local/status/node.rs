@@ -69,7 +69,7 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// Returns the IPv6 address that belongs to an IPv4 address of the overlay. `None` if pods of this node
-    /// have no IPv6.
+    /// have no IPv6, or the address is outside the overlay.
     pub fn ipv6_twin(&self, address: IpAddr) -> Option<IpAddr> {
         self.valid_ipv6_range()?.address(address).map(IpAddr::V6)
     }
@@ -80,6 +80,8 @@ impl NodeStatus {
         crate::ipv6::to_ipv4(self.valid_ipv6_range(), address)
     }
 
+    /// Returns `None` also for a block that cannot embed IPv4 addresses. The JSON format allows any block,
+    /// and the conversion has no other error.
     fn valid_ipv6_range(&self) -> Option<Ipv6Range> {
         Ipv6Range::try_from(self.ipv6_range?).ok()
     }

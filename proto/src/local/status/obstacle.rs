@@ -1,4 +1,7 @@
 //! What keeps two nodes from the fastest path although nothing is broken: NAT, or a network without UDP.
+//!
+//! The status of a later version must stay readable. So each enum reads an unknown value as its least
+//! specific variant (`#[serde(other)]`).
 
 use std::fmt;
 use std::net::SocketAddr;

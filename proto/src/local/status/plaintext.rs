@@ -20,7 +20,7 @@ pub struct PlaintextPeers {
 }
 
 impl PlaintextPeers {
-    /// Creates the list. `None` if it would be empty.
+    /// Counts `all` such peers, and keeps the first names in sorted order. `None` if there is no such peer.
     pub fn new(mut all: Vec<&Nickname>) -> Option<Self> {
         if all.is_empty() {
             return None;
@@ -44,7 +44,10 @@ impl fmt::Display for PlaintextPeers {
         if self.count > names.len() {
             names.push(format!("{} more", self.count - names.len()));
         }
-        let last = names.pop().unwrap_or_default();
-        if names.is_empty() { f.write_str(&last) } else { write!(f, "{} and {last}", names.join(", ")) }
+        match names.as_slice() {
+            [] => Ok(()),
+            [only] => f.write_str(only),
+            [others @ .., last] => write!(f, "{} and {last}", others.join(", ")),
+        }
     }
 }

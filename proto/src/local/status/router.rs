@@ -1,4 +1,8 @@
 //! The part of the status document about peers and the connections to them.
+//!
+//! A *link* is an established control connection. Each peer publishes its links in an
+//! [advertisement](crate::peer::topology). The types mirror the released JSON format, which only gains keys.
+//! So the causes of a failed connection are separate flags next to its state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -194,8 +198,8 @@ pub struct PeerLinkStatus {
     /// The other end.
     pub peer: PeerName,
     /// Its host name, if known.
-    // The agent leaves it empty, because a member can report a million links. It is added when JSON is
-    // printed.
+    // The agent stores `None` to save memory: peers can advertise a million links in all. The name is filled
+    // in when JSON is printed.
     #[serde(default)]
     pub nickname: Option<Nickname>,
     /// The other end's address, as the advertisement's peer sees it.

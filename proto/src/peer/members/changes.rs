@@ -13,9 +13,9 @@ use crate::{Nickname, PeerKey, PeerName};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names explain the fields")]
 pub enum MemberAction {
-    /// Admit this key. The key of an invitation signs.
+    /// Admit this key. The request is signed with the key of an invitation.
     Join { key: PeerKey, nickname: Nickname },
-    /// Replace the signing member's key by this one.
+    /// Replace the signing member's key by this one, its *successor*.
     Succeed { key: PeerKey },
     /// Drop the signing member.
     Leave,
@@ -104,7 +104,7 @@ pub enum Change {
     /// `keep_invitation`.
     Revoke { peers: Vec<PeerName>, keep_invitation: bool },
     /// Forgets all but the last [`MAX_HISTORY`](super::MAX_HISTORY) of the revoked peers that are not
-    /// `in_ring`.
+    /// `in_ring`, which lists the peers that still own addresses.
     ForgetRevoked { in_ring: BTreeSet<PeerName> },
     /// Changes these settings. An empty value removes its key.
     Set(BTreeMap<String, String>),
@@ -114,7 +114,7 @@ pub enum Change {
     TakeOver,
     /// Makes this node the admin node with a new admin key, and cancels all invitations.
     NewKey,
-    /// Does only what each change does: it signs the merge of several lists, and ends expired invitations.
+    /// Signs the merge of the known lists, and ends expired invitations. All other changes include this.
     Refresh,
 }
 

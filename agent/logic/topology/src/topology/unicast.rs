@@ -74,9 +74,12 @@ impl Topology {
 
     /// Decodes a frame that the mesh has brought to this peer, and passes it to its module.
     pub(super) fn on_routed(&mut self, link: LinkId, from: PeerName, frame: &[u8], now: Instant) {
-        let Some(body) = codec::decode_routed(frame) else {
-            tracing::debug!(peer = %from, "ignoring an invalid message through the mesh");
-            return;
+        let body = match codec::decode_routed(frame) {
+            Ok(body) => body,
+            Err(error) => {
+                tracing::debug!(peer = %from, %error, "ignoring an invalid message through the mesh");
+                return;
+            }
         };
         match body {
             RoutedBody::Introduction(introduction) => self.on_introduction(from, introduction.step, now),
