@@ -4,7 +4,7 @@
 //! queue of connections is full, the write, and the read. The kernel's socket timeouts limit all of them.
 
 use std::fmt;
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, IoSlice, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -21,6 +21,8 @@ use rustix::time::{ClockId, clock_gettime};
 use weave_proto::local::cni::{
     Answer, BootTime, Call, CniError, ErrorCode, MAX_LINE, PROTOCOL, Request, SOCKET,
 };
+
+use crate::log::warn;
 
 /// ADD may wait for an address from another peer (10 s), and for a kernel that is busy with other pods.
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +41,8 @@ const MAX_DESCRIPTORS: usize = 2;
 
 /// Bytes per read. Most responses fit into one.
 const READ_SIZE: usize = 4096;
+
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 const NANOSECONDS_PER_SECOND: u64 = 1_000_000_000;
 
@@ -83,9 +87,15 @@ impl fmt::Display for ExchangeError {
     }
 }
 
+impl fmt::Display for AgentUnavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the weave agent does not answer at {}: {}", self.socket.display(), self.reason)
+    }
+}
+
 impl From<AgentUnavailable> for CniError {
-    fn from(AgentUnavailable { socket, reason, code }: AgentUnavailable) -> Self {
-        Self::new(code, format!("the weave agent does not answer at {}: {reason}", socket.display()))
+    fn from(unavailable: AgentUnavailable) -> Self {
+        Self::new(unavailable.code, unavailable.to_string())
             .with_details("is the agent running on this node? see its log, or `weave status`")
     }
 }
@@ -133,7 +143,7 @@ pub fn request(
 }
 
 /// Like [`request`], but turns a refusal by the agent into an error.
-pub fn request_or_refuse(
+pub fn request_accepted(
     run_dir: &Path,
     call: Call,
     descriptors: &[BorrowedFd<'_>],
@@ -146,7 +156,7 @@ pub fn request_or_refuse(
 
 /// Sends a call whose only good answer is [`Answer::Done`].
 pub fn perform(run_dir: &Path, call: Call, descriptors: &[BorrowedFd<'_>]) -> Result<(), CniError> {
-    expect_done(request_or_refuse(run_dir, call, descriptors)?)
+    expect_done(request(run_dir, call, descriptors)?)
 }
 
 /// Returns an error unless the answer is [`Answer::Done`].
@@ -174,7 +184,7 @@ fn exchange(
     let mut line =
         serde_json::to_vec(&Request { protocol: PROTOCOL, call }).map_err(ExchangeError::Encode)?;
     line.push(b'\n');
-    send(&mut stream, &line, descriptors, deadline)?;
+    send(&stream, &line, descriptors, deadline)?;
     let answer = receive(&mut stream, deadline)?;
     serde_json::from_slice(&answer).map_err(ExchangeError::Decode)
 }
@@ -183,6 +193,7 @@ fn dial(socket: &Path, deadline: Deadline) -> Result<UnixStream, ExchangeError> 
     let address = SocketAddrUnix::new(socket).map_err(dial_error)?;
     let fd = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
         .map_err(dial_error)?;
+    // On a unix socket, the send timeout also limits `connect`, which then fails with EAGAIN.
     set_socket_timeout(&fd, Timeout::Send, Some(deadline.remaining()?)).map_err(dial_error)?;
     connect(&fd, &address).map_err(dial_error)?;
     Ok(fd.into())
@@ -193,22 +204,34 @@ fn dial_error(error: Errno) -> ExchangeError {
 }
 
 fn send(
-    stream: &mut UnixStream,
+    stream: &UnixStream,
     line: &[u8],
     descriptors: &[BorrowedFd<'_>],
     deadline: Deadline,
 ) -> Result<(), ExchangeError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        return Err(ExchangeError::TooManyDescriptors(descriptors.len()));
+    if !descriptors.is_empty() {
+        let has_room = control.push(SendAncillaryMessage::ScmRights(descriptors));
+        if !has_room {
+            return Err(ExchangeError::TooManyDescriptors(descriptors.len()));
+        }
     }
 
-    let sent = sendmsg(stream.as_fd(), &[IoSlice::new(line)], &mut control, SendFlags::NOSIGNAL)
-        .map_err(|error| ExchangeError::Send(error.into()))?;
-    // The kernel passes the descriptors with the first byte. A long line may need more writes.
-    stream.set_write_timeout(Some(deadline.remaining()?)).map_err(ExchangeError::Socket)?;
-    stream.write_all(&line[sent..]).map_err(ExchangeError::Send)
+    let mut unsent = line;
+    while !unsent.is_empty() {
+        stream.set_write_timeout(Some(deadline.remaining()?)).map_err(ExchangeError::Socket)?;
+        match sendmsg(stream.as_fd(), &[IoSlice::new(unsent)], &mut control, SendFlags::NOSIGNAL) {
+            Ok(sent) => {
+                unsent = &unsent[sent..];
+                // The kernel has passed the descriptors with the first byte.
+                control.clear();
+            }
+            Err(Errno::INTR) => {}
+            Err(error) => return Err(ExchangeError::Send(error.into())),
+        }
+    }
+    Ok(())
 }
 
 fn receive(stream: &mut UnixStream, deadline: Deadline) -> Result<Vec<u8>, ExchangeError> {
@@ -247,12 +270,20 @@ impl Deadline {
     }
 }
 
-/// Returns the current time since boot.
+/// Returns the current time since boot, by which the agent orders the calls for an attachment.
+///
+/// If the boot id cannot be read, this warns and leaves the id empty. The time then counts as one of another
+/// boot.
 pub fn now() -> BootTime {
-    // Without a boot id, the time counts as one of another boot. So a DEL cannot remove a newer veth pair.
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let boot = match std::fs::read_to_string(BOOT_ID_FILE) {
+        Ok(line) => line.trim().to_owned(),
+        Err(error) => {
+            warn(format_args!("cannot read {BOOT_ID_FILE}: {error}"));
+            String::new()
+        }
+    };
+    // This clock is never negative.
     let time = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanoseconds = seconds * NANOSECONDS_PER_SECOND + u64::try_from(time.tv_nsec).unwrap_or(0);
-    BootTime { boot: boot.trim().to_owned(), nanoseconds }
+    let nanoseconds = time.tv_sec as u64 * NANOSECONDS_PER_SECOND + time.tv_nsec as u64;
+    BootTime { boot, nanoseconds }
 }

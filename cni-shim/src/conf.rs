@@ -8,7 +8,7 @@ mod runtime_config;
 mod section;
 
 use std::io::Read;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,9 @@ pub(crate) use misspellings::warnings;
 use runtime_config::RuntimeConfig;
 use section::Section;
 
+/// A parsed network configuration.
+///
+/// An unsupported value is stored as an error instead of failing the parse, so that DEL can still clean up.
 #[derive(Debug)]
 pub(crate) struct Conf {
     pub(crate) version: Version,
@@ -38,7 +41,7 @@ pub(crate) struct Conf {
     pub(crate) data_dir: PathBuf,
     pub(crate) prev_result: Option<Value>,
     /// For GC: the attachments that containers use.
-    pub(crate) valid: Vec<AttachmentKey>,
+    pub(crate) valid_attachments: Vec<AttachmentKey>,
     /// The error for a setting of the plugin that weave does not support. Only ADD returns it.
     pub(crate) unsupported_setting: Option<CniError>,
     /// The error for a request of the runtime that weave does not support. Only ADD returns it.
@@ -63,21 +66,28 @@ impl Conf {
             (ips, _) => ips.join(","),
         };
 
-        let addresses: Option<Vec<_>> = text.split(',').map(parse_requested_address).collect();
-        let (address, ipv6_address) = match addresses.as_deref() {
-            Some(&[ipv4 @ IpAddr::V4(_)]) => (Some(ipv4), None),
-            Some(&[IpAddr::V6(ipv6)]) => (embedded_ipv4(ipv6), Some(ipv6.into())),
-            Some(&[ipv4, IpAddr::V6(ipv6)] | &[IpAddr::V6(ipv6), ipv4])
-                if embedded_ipv4(ipv6) == Some(ipv4) =>
-            {
-                (Some(ipv4), Some(ipv6.into()))
-            }
-            _ => {
-                let error = invalid(format!("cannot use the requested address {text:?}"));
-                return Err(error.with_details("request one address, such as 10.32.0.9"));
-            }
+        let Some((ipv4, ipv6)) = parse_address_request(&text) else {
+            let error = invalid(format!("cannot use the requested address {text:?}"));
+            return Err(error.with_details("request one address, such as 10.32.0.9"));
         };
-        Ok(Settings { address, ipv6_address, ..self.settings.clone() })
+        Ok(Settings {
+            address: Some(ipv4.into()),
+            ipv6_address: ipv6.map(IpAddr::V6),
+            ..self.settings.clone()
+        })
+    }
+}
+
+/// Parses one address, or a matching IPv4 and IPv6 address with a comma between them.
+fn parse_address_request(text: &str) -> Option<(Ipv4Addr, Option<Ipv6Addr>)> {
+    let addresses: Vec<_> = text.split(',').map(parse_requested_address).collect::<Option<_>>()?;
+    match addresses[..] {
+        [IpAddr::V4(ipv4)] => Some((ipv4, None)),
+        [IpAddr::V6(ipv6)] => Some((embedded_ipv4(ipv6), Some(ipv6))),
+        [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] | [IpAddr::V6(ipv6), IpAddr::V4(ipv4)] => {
+            if embedded_ipv4(ipv6) == ipv4 { Some((ipv4, Some(ipv6))) } else { None }
+        }
+        _ => None,
     }
 }
 
@@ -90,8 +100,9 @@ fn parse_requested_address(text: &str) -> Option<IpAddr> {
 }
 
 /// Returns the IPv4 address with which an IPv6 address ends.
-fn embedded_ipv4(ipv6: Ipv6Addr) -> Option<IpAddr> {
-    ipv6.octets().last_chunk::<4>().copied().map(IpAddr::from)
+fn embedded_ipv4(ipv6: Ipv6Addr) -> Ipv4Addr {
+    let [.., a, b, c, d] = ipv6.octets();
+    Ipv4Addr::new(a, b, c, d)
 }
 
 /// The section `ipam`.
@@ -166,7 +177,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     })?;
     let mut section = Section::new("", object);
 
-    let version = version(&section.take::<String>("cniVersion")?.unwrap_or_default())?;
+    let version = parse_version(&section.take::<String>("cniVersion")?.unwrap_or_default())?;
     let network = network_name(&mut section)?;
     let runtime_config = RuntimeConfig::new(section.take("runtimeConfig")?.unwrap_or_default());
     let (delegate, ipam) = match Ipam::parse(section.take("ipam")?.unwrap_or_default())? {
@@ -174,7 +185,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
         Ipam::Agent(ipam) => (None, ipam),
     };
     let dns = section.take("dns")?;
-    let valid = valid_attachments(&mut section)?;
+    let valid_attachments = valid_attachments(&mut section)?;
 
     Ok(Conf {
         version,
@@ -185,7 +196,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
         dns: runtime_config.dns().or(dns),
         run_dir: absolute("runDir", section.take("runDir")?, RUN_DIR)?,
         data_dir: absolute("dataDir", section.take("dataDir")?, DATA_DIR)?,
-        valid,
+        valid_attachments,
         unsupported_setting: unsupported_setting(&mut section)?,
         unsupported_request: runtime_config.unsupported_request(),
         ips: runtime_config.into_ips()?,
@@ -216,13 +227,13 @@ fn settings(section: &mut Section, ipam: AgentIpam) -> Result<Settings, CniError
         hairpin: section.take("hairpinMode")?,
         mtu: section.take("mtu")?.filter(|&mtu: &u32| mtu != 0),
         subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
-        routes: ipam.routes.map(routes).transpose()?,
+        routes: ipam.routes.map(parse_routes).transpose()?,
         address: None,
         ipv6_address: None,
     })
 }
 
-fn version(text: &str) -> Result<Version, CniError> {
+fn parse_version(text: &str) -> Result<Version, CniError> {
     Version::parse(text).ok_or_else(|| {
         CniError::new(ErrorCode::IncompatibleVersion, "incompatible CNI versions").with_details(format!(
             "config is {text:?}, plugin supports [{}]",
@@ -251,7 +262,7 @@ fn unsupported(key: &str, value: &Value, remedy: &str) -> CniError {
     CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy)
 }
 
-fn routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {
+fn parse_routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {
     raw.into_iter().map(|route| Ok(Route { dst: cidr("ipam.routes", &route.dst)?, gw: route.gw })).collect()
 }
 
@@ -279,6 +290,7 @@ fn invalid(msg: String) -> CniError {
     CniError::new(ErrorCode::InvalidConfig, msg)
 }
 
+/// The section `dns` of a configuration or a result.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Dns {

@@ -3,10 +3,10 @@
 //!
 //! As the CNI specification demands, the plugin is found in CNI_PATH, and gets the shim's environment.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -34,6 +34,7 @@ pub(crate) struct Lease {
     pub(crate) dns: Dns,
 }
 
+/// The document that a plugin prints if it fails.
 #[derive(Deserialize)]
 struct PluginError {
     code: u32,
@@ -75,7 +76,7 @@ impl<'a> Delegate<'a> {
         self.parse_lease(&output).map_err(|error| self.release_after_failure(error))
     }
 
-    /// Calls DEL, CHECK, GC or STATUS.
+    /// Calls a verb whose output the shim does not need.
     pub(crate) fn forward(&self, verb: Verb) -> Result<(), CniError> {
         self.run(verb).map(drop)
     }
@@ -117,7 +118,7 @@ impl<'a> Delegate<'a> {
     /// Runs the plugin, and returns its standard output.
     fn run(&self, verb: Verb) -> Result<Vec<u8>, CniError> {
         let verb = verb.name();
-        let output = self.execute(verb).map_err(|error| {
+        let output = self.spawn_and_wait(verb).map_err(|error| {
             let msg = format!("cannot run the CNI plugin {}: {error}", self.program.display());
             CniError::new(ErrorCode::Io, msg)
         })?;
@@ -125,32 +126,38 @@ impl<'a> Delegate<'a> {
             return Ok(output.stdout);
         }
 
-        Err(match serde_json::from_slice::<PluginError>(&output.stdout) {
-            Ok(error) => CniError {
-                code: ErrorCode::from(error.code),
-                msg: format!("CNI plugin {}: {}", self.name, error.msg),
-                details: error.details,
-            },
-            Err(_) => {
-                let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-                let msg = format!("the CNI plugin {} failed on {verb}: {}", self.name, output.status);
-                CniError::new(ErrorCode::Internal, msg).with_details(text)
-            }
-        })
+        Err(self.failure(verb, &output))
     }
 
-    fn execute(&self, command: &str) -> std::io::Result<std::process::Output> {
+    /// Returns the error that a failed plugin has printed. If its output is anything else, as after a crash,
+    /// the error has the exit status and that output.
+    fn failure(&self, verb: &str, output: &Output) -> CniError {
+        if let Ok(PluginError { code, msg, details }) = serde_json::from_slice(&output.stdout) {
+            return CniError { code: code.into(), msg: format!("CNI plugin {}: {msg}", self.name), details };
+        }
+        let msg = format!("the CNI plugin {} failed on {verb}: {}", self.name, output.status);
+        CniError::new(ErrorCode::Internal, msg).with_details(String::from_utf8_lossy(&output.stdout).trim())
+    }
+
+    fn spawn_and_wait(&self, command: &str) -> io::Result<Output> {
         let mut child = Command::new(&self.program)
             .envs(self.environment.variables())
             .env("CNI_COMMAND", command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        if let Some(mut stdin) = child.stdin.take() {
-            // A plugin may succeed without reading all of its input.
-            let _unread = stdin.write_all(self.input);
+        let written = match child.stdin.take() {
+            Some(mut stdin) => stdin.write_all(self.input),
+            None => Ok(()),
+        };
+        // Reap the child even if the write has failed.
+        let output = child.wait_with_output()?;
+        match written {
+            Ok(()) => Ok(output),
+            // A plugin may exit without reading all of its input.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(output),
+            Err(error) => Err(error),
         }
-        child.wait_with_output()
     }
 
     fn invalid_answer(&self, reason: &dyn std::fmt::Display) -> CniError {

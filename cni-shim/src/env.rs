@@ -5,9 +5,11 @@ mod nomad;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use weave_cni::log::warn;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 use weave_proto::peer::labels::{ContainerLabels, parse_label};
 
+/// The operation that the runtime requests in CNI_COMMAND.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Add,
@@ -18,7 +20,8 @@ pub(crate) enum Verb {
     Version,
 }
 
-/// The values of the CNI variables. Those that the verb needs are present and valid.
+/// The values of the CNI variables. Those that the verb needs are present and valid. As in the CNI
+/// specification, a missing variable is an empty one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Environment {
     pub(crate) verb: Verb,
@@ -74,8 +77,14 @@ impl Environment {
 
     /// Returns the variables that another plugin needs to find the container.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, OsString)> {
-        // Joining fails for a directory with a colon. The other plugin then gets no CNI_PATH.
-        let path = std::env::join_paths(&self.path).unwrap_or_default();
+        let path = match std::env::join_paths(&self.path) {
+            Ok(path) => path,
+            // The other plugin needs the path only to call a third one, so it can still succeed.
+            Err(error) => {
+                warn(format_args!("cannot pass CNI_PATH on: {error}"));
+                OsString::new()
+            }
+        };
         let variables = [
             ("CNI_CONTAINERID", OsString::from(&self.key.container)),
             ("CNI_IFNAME", OsString::from(&self.key.interface)),
@@ -108,19 +117,19 @@ impl Environment {
 
     /// Returns the container's labels, or an error if one is invalid.
     pub(crate) fn labels(&self) -> Result<ContainerLabels, CniError> {
-        let mut labels = Vec::new();
+        let mut labels = ContainerLabels::new();
         if let Some(list) = self.arg(LABELS) {
             for label in list.split(',') {
-                let parsed = parse_label(label).map_err(|remedy| {
+                let (key, value) = parse_label(label).map_err(|remedy| {
                     environment_error(format!("invalid label {label:?} in {LABELS} of CNI_ARGS"))
                         .with_details(remedy.to_string())
                 })?;
-                labels.push(parsed);
+                labels.insert(key, value);
             }
         }
 
         labels.extend(nomad::labels(self));
-        Ok(labels.into_iter().collect())
+        Ok(labels)
     }
 }
 
@@ -189,6 +198,7 @@ fn check_container_id(id: &str) -> Result<(), CniError> {
         .with_details("a letter or digit, then letters, digits, '_', '.' and '-'"))
 }
 
+/// Applies the kernel's rules for the name of a device (`dev_valid_name`).
 fn check_interface_name(name: &str) -> Result<(), CniError> {
     let problem = if name.len() > MAX_INTERFACE_NAME {
         "is longer than 15 bytes"

@@ -1,17 +1,19 @@
 //! The verbs of `weave-ipam`: assigns an address of the weave network to an interface of another CNI plugin.
 
+use weave_cni::log::warn;
 use weave_proto::local::cni::{
     Allocate, Answer, Call, CniError, Del, Gc, PendingDel, Release, Settings, Verify,
 };
 
-use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
+use crate::agent::{expect_done, now, perform, request, request_accepted, unexpected};
 use crate::conf::Conf;
 use crate::env::{Environment, Verb};
-use crate::prev_result::address;
+use crate::prev_result::parse_address;
 use crate::result::CniResult;
 use crate::verbs::check_version;
 use crate::{ShimOutput, pending_del};
 
+/// Performs the verb. Only ADD has an output.
 pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
     match environment.verb {
@@ -19,10 +21,12 @@ pub(crate) fn run(environment: &Environment, conf: &Conf) -> Result<ShimOutput, 
         Verb::Del => del(environment, conf)?,
         Verb::Check => check(environment, conf)?,
         Verb::Gc => {
-            let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid.clone() };
+            let gc =
+                Gc { network: conf.network.clone(), begun: now(), valid: conf.valid_attachments.clone() };
             perform(&conf.run_dir, Call::Prune(gc), &[])?;
         }
         Verb::Status => perform(&conf.run_dir, Call::Status, &[])?,
+        // `main` answers this verb before it reads a configuration.
         Verb::Version => {}
     }
     Ok(None)
@@ -44,7 +48,7 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
         pod: environment.pod(),
         settings: Settings { subnet, address, ipv6_address, ..Settings::default() },
     };
-    let mut addresses = match request_or_refuse(&conf.run_dir, Call::Allocate(call), &[])? {
+    let mut addresses = match request_accepted(&conf.run_dir, Call::Allocate(call), &[])? {
         Answer::Allocated(allocated) => allocated.addresses,
         other @ (Answer::Attached(_) | Answer::Done | Answer::Refused(_)) => return Err(unexpected(&other)),
     };
@@ -62,26 +66,38 @@ fn add(environment: &Environment, conf: &Conf) -> Result<serde_json::Value, CniE
     Ok(result.to_json(conf.version))
 }
 
+/// Frees the address. If the agent does not answer, saves the DEL for it, so that the pod can still be
+/// deleted.
 fn del(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
     let key = environment.key.clone();
     let begun = now();
     let release = Release { key: key.clone(), begun: begun.clone() };
     match request(&conf.run_dir, Call::Release(release), &[]) {
         Ok(answer) => expect_done(answer),
-        Err(_unavailable) => {
+        Err(unavailable) => {
+            warn(format_args!("saving the DEL for later: {unavailable}"));
             let del = Del { key, network: conf.network.clone(), begun };
             pending_del::save(&conf.data_dir, &PendingDel { del, host_interface: None, ipam_only: true })
         }
     }
 }
 
+/// Asks the agent whether the addresses of the prevResult are still allocated. Only warns if it does not
+/// answer.
 fn check(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
-    let result = conf.prev_result.as_ref().map(CniResult::read).transpose()?.unwrap_or_default();
-    let addresses = result.ips.iter().map(address).collect::<Result<_, CniError>>()?;
+    let ips = match &conf.prev_result {
+        Some(result) => CniResult::read(result)?.ips,
+        None => Vec::new(),
+    };
+    let addresses = ips.iter().map(parse_address).collect::<Result<_, CniError>>()?;
     let call = Call::Verify(Verify { key: environment.key.clone(), addresses });
     match request(&conf.run_dir, call, &[]) {
         Ok(answer) => expect_done(answer),
-        // A stopped agent keeps its addresses.
-        Err(_unavailable) => Ok(()),
+        // Allocations are on the agent's disk, and stay valid whatever keeps it from answering. After an
+        // error, Nomad would destroy the pod's working network.
+        Err(unavailable) => {
+            warn(format_args!("the address was not checked: {unavailable}"));
+            Ok(())
+        }
     }
 }

@@ -38,6 +38,7 @@ use std::process::ExitCode;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use weave_cni::log::warn;
 use weave_cni::{agent, netns};
 use weave_proto::local::cni::CniError;
 
@@ -123,8 +124,7 @@ fn run(plugin: Plugin, variables: &[(OsString, OsString)]) -> Result<ShimOutput,
     let input = conf::read_input()?;
     let conf = conf::parse(&input)?;
     for warning in conf::warnings(&input) {
-        // Runtimes log the standard error of plugins. Some close it, which is not an error.
-        let _ = writeln!(std::io::stderr().lock(), "weave-net: {warning}");
+        warn(warning);
     }
 
     let version = conf.version.text();
@@ -142,6 +142,7 @@ struct Failure {
     error: CniError,
 }
 
+/// For errors that occur before the configuration's version is known.
 impl From<CniError> for Failure {
     fn from(error: CniError) -> Self {
         Self { version: Version::NEWEST.text(), error }
@@ -176,17 +177,25 @@ struct ErrorDocument<'a> {
     msg: &'a str,
 }
 
-/// Prints a JSON document on one line.
+/// Prints a JSON document on one line. Returns the exit code for a program that ends with this output.
 fn print(document: &impl Serialize) -> ExitCode {
     match serde_json::to_string(document) {
         Ok(text) => print_line(&text),
-        Err(_) => ExitCode::FAILURE,
+        Err(error) => {
+            warn(format_args!("cannot encode the output: {error}"));
+            ExitCode::FAILURE
+        }
     }
 }
 
 fn print_line(text: &str) -> ExitCode {
-    let written = writeln!(std::io::stdout().lock(), "{text}");
-    if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    match writeln!(std::io::stdout().lock(), "{text}") {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            warn(format_args!("cannot write to standard output: {error}"));
+            ExitCode::FAILURE
+        }
+    }
 }
 
 /// Explains the program to an operator who starts it by hand.

@@ -19,6 +19,7 @@ use std::process::ExitCode;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use weave_cni::log::warn;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
 use crate::conf::{self, Conf};
@@ -44,6 +45,9 @@ const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cn
 
 /// podman adds this many characters of the container's ID as an alias.
 const SHORT_ID_LEN: usize = 12;
+
+/// The input for another IPAM plugin. A network of podman cannot name one.
+const NO_DELEGATE_INPUT: &[u8] = &[];
 
 /// What netavark passes for a container.
 #[derive(Debug, Deserialize)]
@@ -150,21 +154,24 @@ fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> 
     }
 
     let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..container.network.to_conf()? };
-    let result = verbs::run(&environment, &conf, &[])?.unwrap_or_default();
+    let result = verbs::add(&environment, &conf, None)?;
     if let Err(error) = call_portmap(container.port_mappings(), &environment, Some(&result)) {
         // netavark calls no teardown after a failed setup.
-        let _first_error_counts = teardown(container, environment.netns);
+        if let Err(teardown_error) = teardown(container, environment.netns) {
+            warn(format_args!("cannot undo all of the failed setup: {teardown_error}"));
+        }
         return Err(error);
     }
     let interface = &container.network_options.interface_name;
     Ok(StatusBlock::new(interface, &container.network, CniResult::read(&result)?))
 }
 
-/// Removes the published ports and the attachment. An error of one step does not prevent the other.
+/// Removes the published ports and the attachment. An error of one step does not prevent the other. If both
+/// fail, the error is that of the attachment.
 fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
     let environment = environment(container, Verb::Del, netns);
     let unpublished = call_portmap(container.port_mappings(), &environment, None);
-    verbs::run(&environment, &container.network.to_conf()?, &[])?;
+    verbs::run(&environment, &container.network.to_conf()?, NO_DELEGATE_INPUT)?;
     unpublished
 }
 
@@ -180,10 +187,9 @@ fn environment(container: &Container, verb: Verb, netns: String) -> Environment 
 fn plugin_dirs() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     // `weave setup-cni --bin-dir` installs this program where the node has its other plugins.
-    if let Ok(program) = std::env::current_exe()
-        && let Some(own_dir) = program.parent()
-    {
-        dirs.push(own_dir.to_owned());
+    match std::env::current_exe() {
+        Ok(program) => dirs.extend(program.parent().map(PathBuf::from)),
+        Err(error) => warn(format_args!("cannot find the directory of this program: {error}")),
     }
     dirs.extend(PLUGIN_DIRS.map(PathBuf::from));
     dirs

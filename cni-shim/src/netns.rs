@@ -12,12 +12,14 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
-const LOOPBACK: &str = "lo";
+/// The name of the loopback interface.
+pub const LOOPBACK: &str = "lo";
 
 /// Descriptors of a pod's network namespace and of a netlink socket inside it.
 #[derive(Debug)]
@@ -34,7 +36,7 @@ pub enum NetnsError {
     Gone { path: String, error: io::Error },
     /// It is the namespace of the node.
     Own { path: String },
-    /// It cannot be entered.
+    /// It cannot be opened or entered.
     Inaccessible { path: String, error: io::Error },
 }
 
@@ -47,17 +49,22 @@ impl PodNetns {
         let gone = |error| NetnsError::Gone { path: path.to_owned(), error };
         let inaccessible = |error| NetnsError::Inaccessible { path: path.to_owned(), error };
 
+        // Without NONBLOCK, opening a FIFO by mistake would block forever.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-        let namespace = rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| gone(errno.into()))?;
+        let file = match rustix::fs::open(path, flags, Mode::empty()) {
+            Ok(descriptor) => File::from(descriptor),
+            // A path below /proc/PID can fail with ESRCH when its process has exited.
+            Err(errno @ (Errno::NOENT | Errno::NOTDIR | Errno::SRCH)) => return Err(gone(errno.into())),
+            Err(errno) => return Err(inaccessible(errno.into())),
+        };
         let own = std::fs::metadata("/proc/self/ns/net").map_err(inaccessible)?;
-        let file = File::from(namespace);
-        let this = file.metadata().map_err(inaccessible)?;
-        if this.dev() != own.dev() {
+        let opened = file.metadata().map_err(inaccessible)?;
+        if opened.dev() != own.dev() {
             // All namespaces are on one file system (nsfs). A file elsewhere is none: for example, the file
             // that an unmount leaves.
             return Err(gone(io::Error::other("not a network namespace")));
         }
-        if this.ino() == own.ino() {
+        if opened.ino() == own.ino() {
             return Err(NetnsError::Own { path: path.to_owned() });
         }
 
@@ -81,8 +88,9 @@ impl PodNetns {
         rtnetlink::set_up(&self.netlink, LOOPBACK)
     }
 
-    /// Returns whether an interface exists and is up. For a veth pair, both ends must be up.
-    pub fn is_up(&self, interface: &str) -> io::Result<bool> {
+    /// Returns whether an interface exists and has a carrier: it is up, and so is the other end of a veth
+    /// pair.
+    pub fn has_carrier(&self, interface: &str) -> io::Result<bool> {
         rtnetlink::has_carrier(&self.netlink, interface)
     }
 
@@ -116,13 +124,30 @@ impl From<NetnsError> for CniError {
 /// Opens the socket in a separate thread, so that the main thread never leaves its own namespace.
 fn open_netlink_inside(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     std::thread::scope(|scope| scope.spawn(|| enter_and_open_netlink(namespace)).join())
-        .unwrap_or_else(|_| Err(io::Error::other("the thread that entered it panicked")))
+        .unwrap_or_else(|_panic| Err(io::Error::other("the thread that entered it panicked")))
 }
 
 fn enter_and_open_netlink(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network))?;
     // NETLINK_ROUTE is protocol 0, the default.
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    // The kernel chooses the port ID, and the socket joins no multicast group.
     bind(&socket, &SocketAddrNetlink::new(0, 0))?;
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_path_is_gone_but_unopenable_path_is_inaccessible() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("netns");
+        let path = path.to_str().unwrap();
+        assert!(matches!(PodNetns::open(path), Err(NetnsError::Gone { .. })));
+
+        std::os::unix::fs::symlink(path, path).unwrap();
+        assert!(matches!(PodNetns::open(path), Err(NetnsError::Inaccessible { .. })));
+    }
 }

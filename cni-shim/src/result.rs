@@ -151,6 +151,7 @@ impl CniResult {
             CniError::new(ErrorCode::Decode, format!("cannot read the earlier result: {error}"))
         };
         let mut result = Self::deserialize(without_nulls(value)).map_err(invalid)?;
+        // Versions before 0.3.0 have these keys instead of `ips` and `routes`.
         for family in ["ip4", "ip6"] {
             let Some(old) = value.get(family).filter(|old| !old.is_null()) else { continue };
             let old = OldIp::deserialize(without_nulls(old)).map_err(invalid)?;
@@ -160,7 +161,8 @@ impl CniResult {
         Ok(result)
     }
 
-    /// Appends this result to that of an earlier plugin in the chain.
+    /// Appends this result to that of an earlier plugin in the chain. Its DNS settings, if it has any,
+    /// replace the earlier ones.
     pub(crate) fn appended_to(mut self, mut earlier: Self) -> Self {
         let offset = earlier.interfaces.len();
         for ip in &mut self.ips {
@@ -202,6 +204,7 @@ impl CniResult {
         Some(OldIp {
             ip: ip.address.clone(),
             gateway: ip.gateway,
+            // A route has the same fields in all versions before 1.1.0.
             routes: routes.map(|route| route.for_version(Version::V0_3)).collect(),
         })
     }
@@ -254,7 +257,7 @@ impl ResultRoute {
     }
 }
 
-/// Removes keys whose value is null: plugins in Go write null for an empty list.
+/// Removes the top-level keys whose value is null: plugins in Go write null for an empty list.
 fn without_nulls(value: &Value) -> Value {
     let mut value = value.clone();
     if let Some(map) = value.as_object_mut() {

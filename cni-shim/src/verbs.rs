@@ -5,21 +5,23 @@
 
 use std::os::fd::BorrowedFd;
 
+use weave_cni::log::warn;
 use weave_proto::local::cni::{
     Add, AddResult, Answer, BootTime, Call, Check, CniError, Del, ErrorCode, Gc, PendingDel, Settings,
 };
 use weave_proto::ports::DNS_ADDRESS;
 
-use crate::agent::{expect_done, now, perform, request, request_or_refuse, unexpected};
+use crate::agent::{expect_done, now, perform, request, request_accepted, unexpected};
 use crate::conf::{Conf, Dns};
 use crate::delegate::{Delegate, Lease};
 use crate::env::{Environment, Verb};
 use crate::netns::{NetnsError, PodNetns};
-use crate::prev_result::{expected, host_interface, routes};
+use crate::prev_result::{expected_attachment, host_interface, parse_routes};
 use crate::result::CniResult;
 use crate::version::Version;
 use crate::{ShimOutput, pending_del};
 
+/// Performs the verb. `input` is the unparsed configuration, which the delegate gets.
 pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
     // DEL and GC do their own work even if the delegate is not found, so they get the error, too.
@@ -30,6 +32,7 @@ pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Resul
         Verb::Check => check(environment, conf, delegate?.as_ref())?,
         Verb::Gc => gc(conf, delegate)?,
         Verb::Status => status(conf, delegate?.as_ref())?,
+        // `main` answers this verb before it reads a configuration.
         Verb::Version => {}
     }
     Ok(None)
@@ -67,7 +70,8 @@ fn refuse_unsupported(environment: &Environment, conf: &Conf) -> Result<(), CniE
     Ok(())
 }
 
-fn add(
+/// Attaches the pod, and returns the result for the runtime.
+pub(crate) fn add(
     environment: &Environment,
     conf: &Conf,
     delegate: Option<&Delegate<'_>>,
@@ -78,12 +82,13 @@ fn add(
     let netns = PodNetns::open(&environment.netns)?;
 
     let lease = delegate.map(Delegate::add).transpose()?;
-    let attached =
+    let outcome =
         add_call(environment, conf, lease.as_ref(), begun).and_then(|call| attach(conf, call, &netns));
-    let attached = attached.map_err(|error| match delegate {
-        Some(delegate) => delegate.release_after_failure(error),
-        None => error,
-    })?;
+    let attached = match (outcome, delegate) {
+        (Ok(attached), _) => attached,
+        (Err(error), Some(delegate)) => return Err(delegate.release_after_failure(error)),
+        (Err(error), None) => return Err(error),
+    };
 
     let mut result = CniResult::from_attached(&attached, &environment.netns);
     result.dns = conf.dns.clone().or_else(|| lease.map(|lease| lease.dns)).unwrap_or_default();
@@ -134,13 +139,13 @@ fn add_call(
 fn delegated_settings(conf: &Conf, lease: &Lease) -> Result<Settings, CniError> {
     let mut settings = Settings { subnet: None, ..conf.settings.clone() };
     if !lease.routes.is_empty() {
-        settings.routes = Some(routes("route of the IPAM plugin", &lease.routes)?);
+        settings.routes = Some(parse_routes("route of the IPAM plugin", &lease.routes)?);
     }
     Ok(settings)
 }
 
 fn attach(conf: &Conf, call: Add, netns: &PodNetns) -> Result<AddResult, CniError> {
-    match request_or_refuse(&conf.run_dir, Call::Add(call), &netns.descriptors())? {
+    match request_accepted(&conf.run_dir, Call::Add(call), &netns.descriptors())? {
         Answer::Attached(attached) => Ok(attached),
         other @ (Answer::Allocated(_) | Answer::Done | Answer::Refused(_)) => Err(unexpected(&other)),
     }
@@ -177,7 +182,12 @@ fn pod_to_delete(path: &str) -> Result<Option<PodNetns>, CniError> {
     match PodNetns::open(path) {
         Ok(netns) => Ok(Some(netns)),
         Err(own @ NetnsError::Own { .. }) => Err(own.into()),
-        Err(NetnsError::Gone { .. } | NetnsError::Inaccessible { .. }) => Ok(None),
+        Err(NetnsError::Gone { .. }) => Ok(None),
+        // The agent can still remove the veth pair by its end on the node.
+        Err(NetnsError::Inaccessible { path, error }) => {
+            warn(format_args!("cannot enter the network namespace {path:?}: {error}"));
+            Ok(None)
+        }
     }
 }
 
@@ -187,15 +197,30 @@ fn detach(conf: &Conf, del: Del, netns: Option<&PodNetns>) -> Result<(), CniErro
     let descriptors: &[BorrowedFd<'_>] = descriptors.as_ref().map_or(&[], |both| both);
     match request(&conf.run_dir, Call::Del(del.clone()), descriptors) {
         Ok(answer) => expect_done(answer),
-        Err(_unavailable) => {
-            if let Some(netns) = netns {
-                // If this fails, the agent removes the pair when it performs the pending DEL.
-                let _left_to_the_agent = netns.remove_veth(&del.key);
-            }
-            let host_interface = conf.prev_result.as_ref().and_then(host_interface);
-            pending_del::save(&conf.data_dir, &PendingDel { del, host_interface, ipam_only: false })
+        Err(unavailable) => {
+            warn(format_args!("saving the DEL for later: {unavailable}"));
+            detach_without_agent(conf, del, netns)
         }
     }
+}
+
+/// Removes the veth pair and saves the DEL. Only saving must succeed: when the agent performs the DEL, it
+/// searches for a remaining pair.
+fn detach_without_agent(conf: &Conf, del: Del, netns: Option<&PodNetns>) -> Result<(), CniError> {
+    if let Some(netns) = netns
+        && let Err(error) = netns.remove_veth(&del.key)
+    {
+        warn(format_args!("cannot remove the veth pair of {}: {error}", del.key));
+    }
+    let host_interface = match conf.prev_result.as_ref().map(CniResult::read) {
+        Some(Ok(result)) => host_interface(result),
+        Some(Err(error)) => {
+            warn(error);
+            None
+        }
+        None => None,
+    };
+    pending_del::save(&conf.data_dir, &PendingDel { del, host_interface, ipam_only: false })
 }
 
 fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {
@@ -209,19 +234,28 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
         delegate.forward(Verb::Check)?;
     }
 
-    let expected = expected(&result, environment)?;
+    let expected = expected_attachment(&result, environment)?;
     let call = Check { key: environment.key.clone(), network: conf.network.clone(), expected };
     match request(&conf.run_dir, Call::Check(call), &netns.descriptors()) {
         Ok(answer) => expect_done(answer),
-        // The pod keeps its network without the agent, and Nomad would destroy that network after any error.
-        Err(_) if netns.is_up(&environment.key.interface).unwrap_or(false) => Ok(()),
-        Err(unavailable) => Err(unavailable.into()),
+        Err(unavailable) => match netns.has_carrier(&environment.key.interface) {
+            // The pod keeps its network without the agent, and Nomad would destroy it after any error.
+            Ok(true) => {
+                warn(format_args!("only the carrier was checked: {unavailable}"));
+                Ok(())
+            }
+            Ok(false) => Err(unavailable.into()),
+            Err(error) => {
+                warn(format_args!("cannot read the interface of {}: {error}", environment.key));
+                Err(unavailable.into())
+            }
+        },
     }
 }
 
 /// Removes what no container uses. Continues after an error, and returns the first one.
 fn gc(conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
-    let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid.clone() };
+    let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid_attachments.clone() };
     let collected = perform(&conf.run_dir, Call::Gc(gc), &[]);
     let forwarded = forward(delegate, Verb::Gc);
     collected.and(forwarded)

@@ -1,6 +1,7 @@
 //! Reads the section `runtimeConfig`, in which the runtime passes the values of capabilities.
 
 use serde_json::{Map, Value};
+use weave_cni::log::warn;
 use weave_proto::local::cni::CniError;
 
 use super::section::Section;
@@ -21,9 +22,9 @@ impl RuntimeConfig {
     pub(super) fn dns(&self) -> Option<Dns> {
         let value = self.0.get("dns")?;
         let dns = Dns {
-            nameservers: string_list(value, "servers"),
-            search: string_list(value, "searches"),
-            options: string_list(value, "options"),
+            nameservers: dns_list(value, "servers"),
+            search: dns_list(value, "searches"),
+            options: dns_list(value, "options"),
             ..Dns::default()
         };
         if dns.is_empty() { None } else { Some(dns) }
@@ -42,7 +43,8 @@ impl RuntimeConfig {
     }
 }
 
-/// Converts all keys to lower case. containerd writes `Servers` where CRI-O writes `servers`.
+/// Converts the keys of an object and of its nested objects to lower case. containerd writes `Servers` where
+/// CRI-O writes `servers`.
 fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
     let mut lowered = Map::new();
     for (key, mut value) in object {
@@ -54,8 +56,26 @@ fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
     lowered
 }
 
-/// Returns the strings in the list at `key`. Ignores values of other types.
-fn string_list(object: &Value, key: &str) -> Vec<String> {
-    let Some(Value::Array(values)) = object.get(key) else { return Vec::new() };
-    values.iter().filter_map(Value::as_str).map(str::to_owned).collect()
+/// Returns the strings in the list at `key` of the capability `dns`.
+///
+/// Values of other types are skipped with a warning. The plugin only copies these settings into its result,
+/// so they need not keep a pod from starting.
+fn dns_list(dns: &Value, key: &str) -> Vec<String> {
+    let values = match dns.get(key) {
+        None | Some(Value::Null) => return Vec::new(),
+        Some(Value::Array(values)) => values,
+        Some(other) => {
+            warn(format_args!("ignoring runtimeConfig.dns.{key}: {other} is not a list"));
+            return Vec::new();
+        }
+    };
+
+    let mut strings = Vec::new();
+    for value in values {
+        match value.as_str() {
+            Some(text) => strings.push(text.to_owned()),
+            None => warn(format_args!("ignoring {value} in runtimeConfig.dns.{key}: it is not a string")),
+        }
+    }
+    strings
 }

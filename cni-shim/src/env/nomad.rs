@@ -1,4 +1,7 @@
 //! Derives the DNS names and the labels of an allocation of Nomad from its keys in CNI_ARGS.
+//!
+//! An *allocation* is Nomad's counterpart of a pod: one instance of a job's task group. Its ID is the
+//! container ID of the CNI call.
 
 use weave_proto::identity::{NOMAD_GROUP, NOMAD_JOB, NOMAD_NAMESPACE, nomad_workload};
 use weave_proto::peer::labels::MAX_VALUE_LEN;
@@ -37,13 +40,15 @@ fn shortened(value: &str) -> &str {
 pub(super) fn names(environment: &Environment) -> Vec<String> {
     let Some(TaskGroup { job, group }) = TaskGroup::read(environment) else { return Vec::new() };
     let workload = nomad_workload(job, group);
-    vec![format!("{workload}-{:.SHORT_ID_LEN$}", environment.key.container), workload]
+    let short_id: String = environment.key.container.chars().take(SHORT_ID_LEN).collect();
+    vec![format!("{workload}-{short_id}"), workload]
 }
 
 /// Returns the labels for the allocation's namespace, job and group. Empty for other runtimes.
 pub(super) fn labels(environment: &Environment) -> Vec<(String, String)> {
     let mut labels = Vec::new();
     if let Some(namespace) = environment.arg("NOMAD_NAMESPACE") {
+        // Policies isolate by namespace. Shortening it like the other values could merge two namespaces.
         labels.push((NOMAD_NAMESPACE.to_owned(), namespace.to_owned()));
     }
     if let Some(TaskGroup { job, group }) = TaskGroup::read(environment) {

@@ -27,6 +27,7 @@ impl Network {
     /// Checks a new network, and returns it with podman's DNS server and IPAM switched off. That IPAM would
     /// refuse `podman run --ip`.
     pub(super) fn create(self) -> Result<Value, CniError> {
+        // Refuse invalid options now, and not only when the first container starts.
         self.to_conf()?;
         let Self(mut settings) = self;
         if let Some((key, value)) = settings.iter().find(|(key, value)| !is_supported(key, value)) {
@@ -60,24 +61,34 @@ impl Network {
                 let msg = format!("a network of weave has no option {key:?}, only {}", OPTIONS.join(", "));
                 return Err(CniError::new(ErrorCode::UnsupportedField, msg));
             }
-            // podman passes numbers as text.
-            let number = value.as_str().and_then(|text| text.parse::<u32>().ok());
-            conf.insert(key, number.map_or(value, Value::from));
+            conf.insert(key, with_number_parsed(value));
         }
         conf::parse(Value::Object(conf).to_string().as_bytes())
     }
+}
+
+/// Converts a text of digits to a number, because podman passes all options as text. Other values stay as
+/// they are, and [`conf::parse`] reports those of a wrong type.
+fn with_number_parsed(value: Value) -> Value {
+    if let Value::String(text) = &value
+        && let Ok(number) = text.parse::<u32>()
+    {
+        return number.into();
+    }
+    value
 }
 
 /// Returns whether weave can provide a setting of a new network. Unknown ones must be unset.
 fn is_supported(key: &str, value: &Value) -> bool {
     match key {
         "name" | "id" | "driver" | "created" | "labels" | "options" | DNS_ENABLED => true,
+        // The agent takes the place of podman's own IPAM, but cannot get addresses from a DHCP server.
         IPAM_OPTIONS => value["driver"] != "dhcp",
         _ => is_unset(value),
     }
 }
 
-/// Returns whether a setting has the empty value of its type.
+/// Returns whether a setting is null, false or empty. Any number counts as set.
 fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,

@@ -16,7 +16,7 @@ pub(super) struct PortMapping {
     host_ip: String,
     /// One or more, separated by commas.
     protocol: String,
-    /// The number of consecutive ports.
+    /// The number of consecutive ports. For podman, 0 means a single port, like 1.
     range: u16,
 }
 
@@ -29,6 +29,8 @@ struct PortmapConf<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     prev_result: Option<&'a Value>,
     runtime_config: RuntimeConfig<'a>,
+    /// Whether `portmap` masquerades connections from localhost and from the container itself. They could not
+    /// use the published port otherwise.
     snat: bool,
     #[serde(rename = "type")]
     plugin: &'static str,
@@ -52,7 +54,7 @@ pub(super) struct CniPortMapping<'a> {
 }
 
 impl PortMapping {
-    /// Returns one mapping per protocol and port.
+    /// Returns one mapping per protocol and port. A range that would exceed port 65535 ends there.
     pub(super) fn to_cni(&self) -> Vec<CniPortMapping<'_>> {
         let mut mappings = Vec::new();
         let port_pairs = (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX);

@@ -1,13 +1,17 @@
 //! Converts the result of ADD to netavark's *status block*.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use serde::Serialize;
+use weave_cni::log::warn;
 
 use super::network::Network;
 use crate::conf::Dns;
 use crate::result::CniResult;
+
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The output of `setup`.
 #[derive(Debug, Serialize)]
@@ -31,9 +35,10 @@ struct Subnet {
 }
 
 impl StatusBlock {
-    /// Returns the status of the container's interface `name`.
+    /// Returns the status of the container's interface `name`. Reads the host's search domains if the network
+    /// has DNS.
     pub(super) fn new(name: &str, network: &Network, result: CniResult) -> Self {
-        // The pod's interface is the last one in the result.
+        // A device of the node may have the same name. The result lists the pod's interface after those.
         let pod_end = result.interfaces.into_iter().rfind(|interface| interface.name == name);
         let interface = InterfaceStatus {
             mac_address: pod_end.map(|interface| interface.mac),
@@ -62,8 +67,14 @@ impl StatusBlock {
 
 /// Appends the host's search domains that `search` lacks.
 fn append_host_domains(search: &mut Vec<String>) {
-    // If the file cannot be read, the host's own programs have no search domains either.
-    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let resolv_conf = match std::fs::read_to_string(RESOLV_CONF) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return,
+        Err(error) => {
+            warn(format_args!("cannot read the host's search domains from {RESOLV_CONF}: {error}"));
+            return;
+        }
+    };
     for domain in search_domains(&resolv_conf) {
         if !search.iter().any(|known| known == domain) {
             search.push(domain.to_owned());
@@ -76,6 +87,7 @@ pub(super) fn search_domains(resolv_conf: &str) -> Vec<&str> {
     for line in resolv_conf.lines().rev() {
         let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
         if matches!(words.next(), Some("search" | "domain")) {
+            // systemd-resolved writes `search .` for an empty list.
             return words.filter(|&domain| domain != ".").collect();
         }
     }

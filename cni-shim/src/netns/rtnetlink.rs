@@ -43,22 +43,25 @@ enum Reply {
     NoSuchDevice,
 }
 
-/// Returns the MAC address of a device. `None` if it does not exist.
+/// Returns the MAC address of a device. `None` if it does not exist, or has no Ethernet address.
 pub(super) fn mac(socket: &OwnedFd, name: &str) -> io::Result<Option<[u8; 6]>> {
     let Some(device) = get_device(socket, name)? else { return Ok(None) };
-    Ok(device_mac(&device))
+    match find_attribute(&device, IFLA_ADDRESS)? {
+        Some(&[a, b, c, d, e, f]) => Ok(Some([a, b, c, d, e, f])),
+        Some(_) | None => Ok(None),
+    }
 }
 
 /// Returns whether a device exists and has `IFF_LOWER_UP`.
 pub(super) fn has_carrier(socket: &OwnedFd, name: &str) -> io::Result<bool> {
     let Some(device) = get_device(socket, name)? else { return Ok(false) };
-    let flags = read_bytes(&device, FLAGS_OFFSET).map(u32::from_ne_bytes);
-    Ok(flags.is_some_and(|flags| flags & IFF_LOWER_UP != 0))
+    let flags = u32::from_ne_bytes(read_bytes(&device, FLAGS_OFFSET)?);
+    Ok(flags & IFF_LOWER_UP != 0)
 }
 
 /// Sets a device up, if it exists.
 pub(super) fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    let mut request = device_request(RTM_SETLINK, NLM_F_REQUEST | NLM_F_ACK, name);
+    let mut request = device_request(RTM_SETLINK, NLM_F_REQUEST | NLM_F_ACK, name)?;
     // Set `ifi_flags`, and the same bit in `ifi_change`, the mask of the flags that change.
     request[FLAGS_OFFSET..HEADERS].copy_from_slice([IFF_UP.to_ne_bytes(); 2].as_flattened());
     exchange(socket, &request)?;
@@ -67,36 +70,38 @@ pub(super) fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
 
 /// Deletes a device, if it exists.
 pub(super) fn delete(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    exchange(socket, &device_request(RTM_DELLINK, NLM_F_REQUEST | NLM_F_ACK, name))?;
+    exchange(socket, &device_request(RTM_DELLINK, NLM_F_REQUEST | NLM_F_ACK, name)?)?;
     Ok(())
 }
 
 /// Returns the message that describes a device. `None` if it does not exist.
 fn get_device(socket: &OwnedFd, name: &str) -> io::Result<Option<Vec<u8>>> {
-    match exchange(socket, &device_request(RTM_GETLINK, NLM_F_REQUEST, name))? {
+    match exchange(socket, &device_request(RTM_GETLINK, NLM_F_REQUEST, name)?)? {
         Reply::Device(message) => Ok(Some(message)),
-        Reply::Acknowledged | Reply::NoSuchDevice => Ok(None),
+        Reply::NoSuchDevice => Ok(None),
+        Reply::Acknowledged => Err(malformed_reply()),
     }
 }
 
 /// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an
 /// attribute.
-fn device_request(kind: u16, flags: u16, name: &str) -> Vec<u8> {
+fn device_request(kind: u16, flags: u16, name: &str) -> io::Result<Vec<u8>> {
     // The name ends with a zero byte.
-    let attribute = ATTRIBUTE_HEADER + name.len() + 1;
-    let length = HEADERS + attribute.next_multiple_of(ATTRIBUTE_HEADER);
+    let attribute_len = u16::try_from(ATTRIBUTE_HEADER + name.len() + 1)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    let length = HEADERS + usize::from(attribute_len).next_multiple_of(ATTRIBUTE_HEADER);
 
     let mut message = Vec::with_capacity(length);
-    message.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
+    message.extend_from_slice(&(length as u32).to_ne_bytes());
     message.extend_from_slice(&kind.to_ne_bytes());
     message.extend_from_slice(&flags.to_ne_bytes());
     message.resize(HEADERS, 0);
 
-    message.extend_from_slice(&u16::try_from(attribute).unwrap_or(u16::MAX).to_ne_bytes());
+    message.extend_from_slice(&attribute_len.to_ne_bytes());
     message.extend_from_slice(&IFLA_IFNAME.to_ne_bytes());
     message.extend_from_slice(name.as_bytes());
     message.resize(length, 0);
-    message
+    Ok(message)
 }
 
 /// Sends a request and waits for the reply.
@@ -105,38 +110,42 @@ fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
     let mut reply = vec![0; MAX_REPLY];
     let (length, _) = recv(socket, reply.as_mut_slice(), RecvFlags::empty())?;
     reply.truncate(length);
-    if read_u16(&reply, TYPE_OFFSET) != Some(NLMSG_ERROR) {
+    if read_u16(&reply, TYPE_OFFSET)? != NLMSG_ERROR {
         return Ok(Reply::Device(reply));
     }
 
     // A negated errno follows the header.
-    match read_bytes(&reply, NLMSG_HDRLEN).map(i32::from_ne_bytes) {
-        Some(0) | None => Ok(Reply::Acknowledged),
-        Some(code) if -code == Errno::NODEV.raw_os_error() => Ok(Reply::NoSuchDevice),
-        Some(code) => Err(io::Error::from_raw_os_error(-code)),
+    match -i32::from_ne_bytes(read_bytes(&reply, NLMSG_HDRLEN)?) {
+        0 => Ok(Reply::Acknowledged),
+        errno if errno == Errno::NODEV.raw_os_error() => Ok(Reply::NoSuchDevice),
+        errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 
-/// Returns the MAC address in a reply about a device.
-fn device_mac(reply: &[u8]) -> Option<[u8; 6]> {
+/// Returns the value of the attribute with the type `wanted` in a reply about a device.
+fn find_attribute(reply: &[u8], wanted: u16) -> io::Result<Option<&[u8]>> {
     let mut offset = HEADERS;
-    loop {
+    while offset < reply.len() {
         let length = usize::from(read_u16(reply, offset)?);
         let kind = read_u16(reply, offset + size_of::<u16>())?;
-        if length < ATTRIBUTE_HEADER {
-            return None;
-        }
-        if kind == IFLA_ADDRESS {
-            return reply.get(offset + ATTRIBUTE_HEADER..offset + length)?.try_into().ok();
+        // This also refuses a length below that of the header, so the loop always advances.
+        let value = reply.get(offset + ATTRIBUTE_HEADER..offset + length).ok_or_else(malformed_reply)?;
+        if kind == wanted {
+            return Ok(Some(value));
         }
         offset += length.next_multiple_of(ATTRIBUTE_HEADER);
     }
+    Ok(None)
 }
 
-fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
+fn read_u16(bytes: &[u8], offset: usize) -> io::Result<u16> {
     read_bytes(bytes, offset).map(u16::from_ne_bytes)
 }
 
-fn read_bytes<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
-    bytes.get(offset..)?.first_chunk().copied()
+fn read_bytes<const N: usize>(bytes: &[u8], offset: usize) -> io::Result<[u8; N]> {
+    bytes.get(offset..).and_then(<[u8]>::first_chunk).copied().ok_or_else(malformed_reply)
+}
+
+fn malformed_reply() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "malformed netlink reply")
 }

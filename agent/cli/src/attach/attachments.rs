@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use weave_cni::agent::{now, perform, request_or_refuse};
+use weave_cni::agent::{now, perform, request_accepted};
 use weave_cni::netns::PodNetns;
 use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
 use weave_proto::local::cni::{Add, AttachmentKey, Call, ContainerDescription, Del, Describe, Settings};
@@ -142,7 +142,7 @@ impl<'a> Attachments<'a> {
             settings: Settings { address, ..Settings::default() },
             given: None,
         };
-        request_or_refuse(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
+        request_accepted(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
 
         let new = self.listed_allocation(agent, &interface)?;
         self.present.push(new.clone());
