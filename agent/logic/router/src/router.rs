@@ -254,18 +254,23 @@ impl Router {
 
     /// Adds targets. With `replace`, removes all others.
     pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
-        self.topology.connect(targets, replace, now);
+        if replace {
+            self.topology.replace_targets(targets, now);
+        } else {
+            self.topology.add_targets(targets, now);
+        }
         self.run_until_idle(now);
     }
 
-    /// Makes the next `connect` dial these targets even in a large mesh. See [`Topology::insist`].
+    /// Makes the next `connect` dial these targets even in a large mesh.
+    /// See [`Topology::exempt_from_sample`].
     pub fn insist(&mut self, targets: &[Target]) {
-        self.topology.insist(targets);
+        self.topology.exempt_from_sample(targets);
     }
 
     /// Removes targets. Their links stay up.
     pub fn forget(&mut self, targets: &[Target], now: Instant) {
-        self.topology.forget(targets, now);
+        self.topology.remove_targets(targets, now);
         self.run_until_idle(now);
     }
 

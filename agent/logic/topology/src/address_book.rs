@@ -15,9 +15,10 @@
 //!
 //! * It doubles from 0.5 s to 30 s if the next attempt may succeed.
 //! * It is 30 s if an operator must change something first, for example the address range.
-//! * `rounds.rs` decides it if the address needs an introduction (`topology/introductions.rs`).
+//! * [`crate::rounds`] decides it if the address needs an *introduction*: hole punching before the dial.
 //! * It is 5 minutes if the other peer has reached its connection limit, but 30 s if the mesh needs the link.
-//! * It is minutes or hours while the address rests (`demand.rs`).
+//! * It is minutes or hours while the address *rests*: several attempts across NAT have failed, and no pod
+//!   needs the link ([`crate::demand`]).
 //! * This peer's own address is dialled again only if the operator asks for it.
 
 mod intent;
@@ -91,6 +92,7 @@ impl Introduction {
     }
 }
 
+/// One address: why it is dialled, and how the earlier attempts have ended.
 #[derive(Debug)]
 pub(crate) struct AddressEntry {
     pub(crate) phase: Phase,
@@ -127,7 +129,7 @@ impl AddressEntry {
         if self.intent.needs_introduction && !self.introduction.is_unused() { self.intent.peer } else { None }
     }
 
-    /// Returns when to dial. `None` during an attempt, while there is a link, and for this peer's own
+    /// Returns when to dial. `None` during an attempt, while no link is needed, and for this peer's own
     /// address.
     pub(crate) fn due(&self) -> Option<Instant> {
         let Phase::Waiting { until, full_until } = self.phase else { return None };
@@ -177,6 +179,7 @@ impl AddressEntry {
             self.phase = Phase::waiting(now + intent.delay);
         }
 
+        // Another rest means that the demand for the link has changed, so earlier attempts no longer count.
         if intent.rest != self.intent.rest {
             self.attempts = Attempts::default();
         }
@@ -248,8 +251,8 @@ impl AddressBook {
         entries.any(|entry| entry.last_error.as_ref().is_some_and(|error| error.refusal_code().is_none()))
     }
 
-    /// Makes the addresses of `peer` due that wait after a failure.
-    pub(crate) fn retry_now(&mut self, peer: PeerName, now: Instant) {
+    /// Ends the present backoff at the addresses of `peer`. A rest, or the delay for a full peer, goes on.
+    pub(crate) fn skip_backoff(&mut self, peer: PeerName, now: Instant) {
         for entry in self.entries.values_mut().filter(|entry| entry.expected_peer() == Some(peer)) {
             if let Phase::Waiting { until, .. } = &mut entry.phase {
                 *until = now;
@@ -270,7 +273,7 @@ impl AddressBook {
     }
 
     /// Returns the number of attempts without a result.
-    pub(crate) fn dialing(&self) -> usize {
+    pub(crate) fn open_dial_count(&self) -> usize {
         self.dials.len()
     }
 
@@ -287,6 +290,7 @@ impl AddressBook {
     pub(crate) fn set_intents(&mut self, intents: &BTreeMap<SocketAddr, DialIntent>, now: Instant) {
         self.entries.retain(|addr, entry| intents.contains_key(addr) || entry.is_dialing());
         for (addr, entry) in &mut self.entries {
+            // The entry only awaits its result. It must not be dialled again, or be reported as a target.
             if !intents.contains_key(addr) {
                 entry.intent.priority = DialPriority::Unneeded;
                 entry.intent.source = AddressSource::Mesh;
@@ -347,7 +351,8 @@ impl AddressBook {
         }
     }
 
-    /// Ends an attempt and returns its address. Returns `None` if it has ended before.
+    /// Ends an attempt and returns its address. Returns `None` if it has ended before. The address stays in
+    /// [`Phase::Dialing`] until the caller passes the result to [`Self::on_link`] or [`Self::on_failure`].
     pub(crate) fn take_dial(&mut self, dial: DialId) -> Option<SocketAddr> {
         self.dials.remove(&dial)
     }
@@ -382,19 +387,18 @@ impl AddressBook {
         }
     }
 
-    /// Notes that the attempt failed or that the link was refused. Returns whether the operator would read
-    /// another reason than after the last failure.
-    pub(crate) fn on_failure(
-        &mut self,
-        addr: SocketAddr,
-        reason: Reason,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) -> bool {
-        let Some(entry) = self.entries.get_mut(&addr) else { return false };
-        let is_new = entry.last_error.as_ref().map(|error| &error.text) != Some(&reason.text);
-        entry.fail(reason, rng, now);
-        is_new
+    /// Returns whether the address is known, and its last error has another text than `reason`. The texts are
+    /// compared because the purpose is not to log the same line twice.
+    pub(crate) fn is_new_error(&self, addr: SocketAddr, reason: &Reason) -> bool {
+        let Some(entry) = self.entries.get(&addr) else { return false };
+        entry.last_error.as_ref().is_none_or(|last| last.text != reason.text)
+    }
+
+    /// Delays the next attempt at a known address, because an attempt has failed or a link was refused.
+    pub(crate) fn on_failure(&mut self, addr: SocketAddr, reason: Reason, rng: &mut impl Rng, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(&addr) {
+            entry.fail(reason, rng, now);
+        }
     }
 
     /// Returns the attempts that have timed out.

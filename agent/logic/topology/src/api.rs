@@ -1,7 +1,10 @@
 //! The inputs and outputs of [`Topology`](crate::Topology).
+//!
+//! A *link* is a control connection between two peers, which are then *neighbours*. A *target* is an address
+//! or a name that the operator wants this peer to dial. The *first split* is the initial division of the pod
+//! CIDR among the peers, and its *founders* are the peers that agree on it.
 
 use std::collections::BTreeSet;
-
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -73,7 +76,7 @@ pub struct LocalInfo {
     pub overlay: Option<IpAddr>,
     /// The approximate number of free addresses.
     pub free: u64,
-    /// The first split, once there is one.
+    /// Identifies the first split, once there is one. Peers of different splits refuse to link.
     pub universe: Option<UniverseId>,
     /// The number of founders of the first split, once it is known.
     pub founders: Option<u16>,
@@ -126,7 +129,7 @@ pub struct PeerView<'a> {
     pub reachable: bool,
 }
 
-/// What the caller must do, in this order.
+/// An action for the caller. Outputs must be performed in the order in which they are polled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the comment on each variant explains its fields")]
 pub enum Output {
@@ -167,7 +170,7 @@ pub enum Output {
     Space(IpamUnicast),
     /// A peer without a link has sent a message to this peer's data plane.
     Handshake { from: PeerName, message: MeshHandshake },
-    /// A peer asks or confirms that the cluster has saved addresses.
+    /// A peer asks whether the Kubernetes cluster has stored the owner of some pod addresses, or confirms it.
     RosterCheck { from: PeerName, check: RosterCheck },
     /// A member has sent a request for the admin node, or that node has denied one.
     Admission { from: PeerName, message: AdmissionMessage },

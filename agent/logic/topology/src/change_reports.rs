@@ -7,8 +7,11 @@ use weave_proto::PeerName;
 
 use crate::Output;
 
+/// The changes that the router has not been told of. Some wait for the next *snapshot*: the computation of
+/// the routes, whose rate is limited ([`crate::mesh_snapshot`]).
 #[derive(Debug, Default)]
 pub(crate) struct ChangeReports {
+    /// The peers to report at the end of this event.
     peers: BTreeSet<PeerName>,
     /// The peers to report when the routes have been computed again.
     waiting_for_snapshot: BTreeSet<PeerName>,
@@ -35,6 +38,8 @@ impl ChangeReports {
         self.waiting_for_snapshot.insert(peer);
     }
 
+    /// Removes the peers that have waited for a snapshot. The caller updates them from the snapshot, and then
+    /// passes them to [`Self::add_peers`].
     pub(crate) fn take_waiting_for_snapshot(&mut self) -> BTreeSet<PeerName> {
         take(&mut self.waiting_for_snapshot)
     }

@@ -57,6 +57,7 @@ pub(crate) const SECOND_DIALER_DELAY: Duration = Duration::from_secs(2);
 /// 5 s to 5 minutes. Otherwise peers below their limit would dial for ever where most others are full.
 const FULL_PEER_FACTOR: u32 = 10;
 
+/// Chooses the dials of this peer. Its `on_*` methods only record events, and [`Self::plan`] acts on them.
 #[derive(Debug)]
 pub(crate) struct Connector {
     me: PeerName,
@@ -64,7 +65,7 @@ pub(crate) struct Connector {
     pub(crate) tcp: TcpTargets,
     /// The targets that are dialled in a large mesh even if they are not in this peer's *sample*: the random
     /// subset to which `sparse.rs` limits its dials.
-    exempt: BTreeSet<Target>,
+    exempt_targets: BTreeSet<Target>,
     pub(crate) addresses: AddressBook,
     /// Whether addresses that other peers report are dialled too.
     discovery: bool,
@@ -108,7 +109,7 @@ impl Connector {
             me: config.name,
             resolver: TargetResolver::new(config.port),
             tcp: TcpTargets::default(),
-            exempt: BTreeSet::new(),
+            exempt_targets: BTreeSet::new(),
             addresses: AddressBook::default(),
             discovery: config.discovery,
             is_hidden: false,
@@ -140,7 +141,7 @@ impl Connector {
         self.are_intents_stale = true;
     }
 
-    /// Notes which obstacles are in front of this peer now.
+    /// Takes this peer's new features, which say whether it is behind NAT or a firewall, or uses TCP.
     pub(crate) fn set_own_features(&mut self, features: Features) {
         self.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
         self.is_hidden = is_hidden(features);
@@ -155,7 +156,7 @@ impl Connector {
         self.add_targets(wanted, now);
     }
 
-    /// Adds targets. They are dialled at once, whatever failed before.
+    /// Adds targets, and forgets the earlier failures of those that were known.
     pub(crate) fn add_targets(&mut self, targets: impl IntoIterator<Item = Target>, now: Instant) {
         self.invalidate();
         let distinct: BTreeSet<Target> = targets.into_iter().collect();
@@ -174,7 +175,7 @@ impl Connector {
     /// Exempts targets from the sample of a large mesh, unless there are more of them than fit into a sample.
     pub(crate) fn exempt_from_sample(&mut self, targets: &[Target]) {
         if targets.len() <= sparse::SAMPLE_SIZE {
-            self.exempt.extend(targets.iter().cloned());
+            self.exempt_targets.extend(targets.iter().cloned());
         }
     }
 
@@ -187,7 +188,7 @@ impl Connector {
     fn retain_targets(&mut self, keep: impl Fn(&Target) -> bool) {
         self.resolver.retain(&keep);
         self.tcp.retain(&keep);
-        self.exempt.retain(keep);
+        self.exempt_targets.retain(keep);
     }
 
     pub(crate) fn on_resolved(
@@ -210,12 +211,16 @@ impl Connector {
                 self.tcp.on_link(dial, link.peer(), rng, now);
             }
             // UDP may have failed only because the other agent was down.
-            self.addresses.retry_now(link.peer(), now);
+            self.addresses.skip_backoff(link.peer(), now);
             return;
         }
 
-        let dialled = dial.and_then(|dial| self.addresses.take_dial(dial)).unwrap_or(link.addr);
-        self.addresses.on_link(dialled, link.peer(), now);
+        // If the dialled address differs from the link's, both lead to this peer.
+        if let Some(dial) = dial
+            && let Some(dialled) = self.addresses.take_dial(dial)
+        {
+            self.addresses.on_link(dialled, link.peer(), now);
+        }
         self.addresses.on_link(link.addr, link.peer(), now);
     }
 
@@ -229,7 +234,8 @@ impl Connector {
     pub(crate) fn on_link_lost(&mut self, link: &Link, reason: &Reason, rng: &mut impl Rng, now: Instant) {
         self.invalidate();
         if self.leads_to_target(link) {
-            self.families.last_checked = None;
+            // This peer may have moved, so the addresses at which the target has seen it are in doubt.
+            self.families.request_check();
         }
         self.addresses.on_link_lost(link, reason, rng, now);
     }
@@ -252,23 +258,23 @@ impl Connector {
     }
 
     /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`]
-    /// reports it.
+    /// reports it, if the address is a needed target and the reason is new.
     pub(crate) fn on_failure(&mut self, addr: SocketAddr, reason: Reason, rng: &mut impl Rng, now: Instant) {
-        let is_new_reason = self.delay_next_attempt(addr, reason, rng, now);
-        if is_new_reason {
+        if self.addresses.is_new_error(addr, &reason) {
             self.unreported.push(addr);
         }
+        self.delay_next_attempt(addr, reason, rng, now);
     }
 
-    /// Delays the next attempt at an address after a refusal of either peer, or another failure. Returns
-    /// whether the reason is new.
+    /// Delays the next attempt at an address after a refusal of either peer, or another failure. Reports
+    /// nothing.
     pub(crate) fn delay_next_attempt(
         &mut self,
         addr: SocketAddr,
         reason: Reason,
         rng: &mut impl Rng,
         now: Instant,
-    ) -> bool {
+    ) {
         self.invalidate();
         if reason.refusal_code() == Some(RefusalCode::Limit) {
             self.full_peer_pause.begin(rng, now);
@@ -281,15 +287,16 @@ impl Connector {
         {
             self.rounds.on_failure(peer, now);
         }
-        self.addresses.on_failure(addr, reason, rng, now)
+        self.addresses.on_failure(addr, reason, rng, now);
     }
 
-    /// Returns the addresses to dial and the names to resolve now.
+    /// Ends the attempts that have timed out, and starts the dials and lookups that are due. Returns these,
+    /// and the notices of new failures.
     pub(crate) fn plan(&mut self, view: MeshView<'_>, rng: &mut impl Rng, now: Instant) -> Vec<Output> {
         self.refresh_names_of_lost_peers(view);
         let mut outputs = self.resolver.on_timeout(rng, now);
         for dial in self.addresses.overdue(now) {
-            self.on_dial_failed(dial, Reason::from("the attempt has timed out"), rng, now);
+            outputs.extend(self.on_dial_failed(dial, Reason::from("the attempt has timed out"), rng, now));
         }
 
         let are_intents_stale = std::mem::take(&mut self.are_intents_stale);
@@ -358,15 +365,16 @@ impl Connector {
     /// Returns whether a link leads to one of the operator's targets.
     pub(crate) fn leads_to_target(&self, link: &Link) -> bool {
         if link.is_tcp() {
+            // Only targets are ever dialled by TCP.
             link.direction == Direction::Outbound
         } else {
             self.addresses.is_target(link.addr)
         }
     }
 
-    /// Returns whether a link leads to a target that the operator has singled out. In Kubernetes, each Node
-    /// can be a target.
-    pub(crate) fn is_named_hub(&self, link: &Link) -> bool {
-        self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.targets))
+    /// Returns whether a link leads to a TCP target, or to one of few UDP targets. A long list of targets,
+    /// such as all Nodes of Kubernetes, does not show that the operator wants a link with any particular one.
+    pub(crate) fn leads_to_chosen_target(&self, link: &Link) -> bool {
+        self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.target_count))
     }
 }

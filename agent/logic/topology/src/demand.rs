@@ -22,7 +22,8 @@ pub(crate) const SHORT_REST: Duration = Duration::from_secs(600);
 pub(crate) const UNKNOWN_REST: Duration = Duration::from_secs(300);
 /// The rest of all other addresses. Introductions of 32 peers then cost about 2 MB a day.
 pub(crate) const LONG_REST: Duration = Duration::from_secs(6 * 3600);
-/// The rounds of two peers may not coincide before the third attempt (`rounds.rs`).
+/// The number of attempts after which an address rests. Hole punching may need three, because both peers must
+/// first come to retry at the same time ([`crate::rounds`]).
 const ATTEMPTS_BEFORE_REST: u32 = 3;
 /// The steps of an introduction and the dial after it happen within this time, and count as one attempt.
 const INTRODUCTION_TIME: Duration = Duration::from_secs(10);
@@ -42,7 +43,7 @@ pub(crate) const fn is_hidden(features: Features) -> bool {
 pub(crate) struct BusyPeers(BTreeMap<PeerName, Instant>);
 
 impl BusyPeers {
-    /// Returns true if the peer was not busy before.
+    /// Notes traffic with a peer. Returns true if the peer was not busy before.
     pub(crate) fn insert(&mut self, peer: PeerName, now: Instant) -> bool {
         self.0.insert(peer, now).is_none()
     }

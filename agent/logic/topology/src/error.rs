@@ -3,8 +3,8 @@
 use weave_proto::PeerName;
 use weave_proto::peer::MAX_PEERS;
 
-/// Why a message, or a part of it, was ignored. The link stays open, and the valid part of the message is
-/// used.
+/// Why a message, or a part of it, was ignored. No link is closed for it, and the valid part of the message
+/// is used. `from` is the neighbour that has sent the message, and `about` is the peer that it describes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant explains its fields")]
 pub enum RejectedGossip {
@@ -40,7 +40,8 @@ pub enum AdvertisementDefect {
     WrongSignature,
 }
 
-/// A message that the topology must not receive on an established link.
+/// A message that the topology must not receive on an established link. It belongs to the handshake or to
+/// another module, or is valid only inside a routed message. Each text completes "the peer sent …".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant explains it")]
 pub enum UnexpectedMessage {

@@ -15,18 +15,24 @@ use weave_proto::peer::DualAddress;
 
 use crate::rounds::QUIET_TIME;
 
-/// How long the own addresses count as current while pods lack a direct path. No link shows a change of the
-/// second one.
-const OWN_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long the result of a [`Check`] is trusted. The duplicate link is closed after it, so a change of this
+/// peer's address in the second family would go unnoticed.
+const CHECK_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// The dial in the second family, by which this peer learns both of its addresses from a hub.
+#[derive(Debug, Default)]
+enum Check {
+    #[default]
+    Due,
+    DoneAt(Instant),
+}
 
 /// The IPv4 and IPv6 addresses of this peer, and of others.
 #[derive(Debug, Default)]
 pub(crate) struct Families {
     /// Where a hub has last seen this peer.
     pub(crate) own: Option<DualAddress>,
-    /// When this peer last had links of both families with a hub. `None` if the second family is to be
-    /// dialled.
-    pub(crate) last_checked: Option<Instant>,
+    check: Check,
     peers: BTreeMap<PeerName, ReportedAddresses>,
 }
 
@@ -38,14 +44,31 @@ struct ReportedAddresses {
 }
 
 impl Families {
-    /// Makes the second family due again if its last check is older than [`OWN_LIFETIME`].
-    pub(crate) fn expire_check(&mut self, now: Instant) {
-        self.last_checked.take_if(|last| *last + OWN_LIFETIME <= now);
+    /// Returns whether a hub is to be dialled in the second family.
+    pub(crate) const fn is_check_due(&self) -> bool {
+        matches!(self.check, Check::Due)
     }
 
-    /// Notes a peer's addresses. Any member can claim them, and each new one is dialled. So they change only
-    /// once per [`QUIET_TIME`], the least interval between two attempts at hole punching.
-    pub(crate) fn insert(&mut self, peer: PeerName, addresses: DualAddress, now: Instant) {
+    pub(crate) const fn request_check(&mut self) {
+        self.check = Check::Due;
+    }
+
+    /// Notes that this peer has links of both families with a hub.
+    pub(crate) const fn on_checked(&mut self, now: Instant) {
+        self.check = Check::DoneAt(now);
+    }
+
+    /// Makes the check due again if the last one is older than [`CHECK_LIFETIME`].
+    pub(crate) fn expire_check(&mut self, now: Instant) {
+        if matches!(self.check, Check::DoneAt(last) if last + CHECK_LIFETIME <= now) {
+            self.request_check();
+        }
+    }
+
+    /// Takes the addresses that a peer reports, unless its last accepted report is younger than
+    /// [`QUIET_TIME`], the least interval between two attempts at hole punching. Any member can forge a
+    /// report, and each new address is dialled, so their rate must be limited.
+    pub(crate) fn on_report(&mut self, peer: PeerName, addresses: DualAddress, now: Instant) {
         if self.peers.get(&peer).is_none_or(|known| known.since + QUIET_TIME <= now) {
             self.peers.insert(peer, ReportedAddresses { addresses, since: now });
         }

@@ -22,8 +22,8 @@ use crate::backoff::with_jitter;
 use crate::peers::MAX_REPORTED;
 use crate::{LinkId, Output};
 
-/// The interval between two rounds of digests. Links are reliable, so advertisements are rarely lost.
-pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between two rounds of comparisons. Links are reliable, so advertisements are rarely lost.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Once in this many rounds, one neighbour gets a whole digest. A summary adds up hashes that are almost
 /// linear in the version, so the differences of two advertisements can cancel out. The hash cannot be
@@ -129,7 +129,7 @@ impl Gossip {
             requests: BTreeMap::new(),
             is_mesh_large: false,
             next_news: now,
-            next_round: now + with_jitter(DIGEST_INTERVAL, rng),
+            next_round: now + with_jitter(ROUND_INTERVAL, rng),
             rounds: 0,
         }
     }
@@ -156,13 +156,15 @@ impl Gossip {
         }
 
         self.wanted.entry(link).or_default().push(version.name);
+        // A neighbour may announce invented peers, so the table is bounded. A request that does not fit is
+        // still sent, but is not repeated on another link.
         if self.requests.len() < MAX_REPORTED {
             self.requests.insert(version.name, Request { version, at: now, announcers: vec![link] });
         }
     }
 
-    /// Ends the request for an advertisement that has arrived. Returns the links whose neighbours have
-    /// announced it.
+    /// Ends the request for a peer's advertisement, whichever version has arrived. Returns the links whose
+    /// neighbours have announced exactly this version.
     pub(crate) fn end_request(&mut self, version: VersionStamp) -> Vec<LinkId> {
         match self.requests.remove(&version.name) {
             Some(request) if request.version == version => request.announcers,
@@ -218,7 +220,7 @@ impl Gossip {
     }
 
     /// Queues summaries for some of the links in use, and digests for all `pending` ones, whose other end has
-    /// sent nothing yet.
+    /// sent nothing yet. Once in [`ROUNDS_PER_DIGEST`] rounds, a link in use gets a digest too.
     pub(crate) fn start_round(
         &mut self,
         in_use: &[LinkId],
@@ -226,21 +228,24 @@ impl Gossip {
         rng: &mut impl Rng,
         now: Instant,
     ) {
-        self.next_round = now + with_jitter(DIGEST_INTERVAL, rng);
+        self.next_round = now + with_jitter(ROUND_INTERVAL, rng);
         self.requests.retain(|_, request| now < request.at + REQUEST_TIMEOUT);
 
         self.summaries.extend(in_use.iter().copied().choose_multiple(rng, fan_out(in_use.len())));
         self.digests.extend(pending);
 
-        if !in_use.is_empty() {
-            self.rounds += 1;
+        // A round without links does not count. Otherwise the digest could always fall on such a round.
+        if in_use.is_empty() {
+            return;
         }
+        self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_DIGEST) {
             self.digests.extend(in_use.iter().choose(rng));
         }
     }
 
-    /// Returns all queued messages. `find` returns the present advertisement of a peer.
+    /// Removes and returns the queued messages. News stays queued until [`Self::news_due`]. `find` returns
+    /// the present advertisement of a peer.
     pub(crate) fn flush<'a>(
         &mut self,
         find: impl Fn(PeerName) -> Option<&'a Advertisement>,

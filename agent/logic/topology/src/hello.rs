@@ -6,7 +6,8 @@
 //! a peer knows the other's name with another key, only this peer can object.
 //!
 //! The result is the first problem in this order: identity, wire version, release, address range, first
-//! split, number of founders.
+//! split, number of founders. The *first split* is the initial division of the address range, which the
+//! hello's `universe` identifies. Its *founders* are the peers that must agree on it.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -92,6 +93,7 @@ fn common_version(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<WireVersio
     Err(Refusal { code: RefusalCode::Version, text })
 }
 
+/// Refuses the releases before 0.2.0. A hello names no release, but only these lack a required feature.
 fn check_release(side: HelloSide<'_>) -> Result<(), Refusal> {
     if side.hello.features.has(Features::REQUIRED) {
         return Ok(());

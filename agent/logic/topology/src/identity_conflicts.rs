@@ -1,6 +1,7 @@
 //! Finds out whether another agent uses this peer's identity.
 //!
-//! An advertisement with this peer's key that is newer than this peer's own has one of three sources:
+//! Advertisements are ordered by their *UID*, which grows with each start of an agent. An advertisement with
+//! this peer's key that is newer than this peer's own has one of three sources:
 //!
 //! * *An earlier start of this agent,* if its store was restored from a backup. This peer takes a larger UID,
 //!   which replaces that advertisement everywhere.
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerUid;
 use weave_proto::peer::Advertisement;
 
+use crate::links::LinkAge;
 use crate::peers;
 
 /// The number of conflicting advertisements that this peer answers. One answer replaces an old advertisement.
@@ -55,13 +57,13 @@ struct Duplicate {
 }
 
 impl IdentityConflicts {
-    /// Decides what to do about an advertisement with this peer's key that another peer has sent.
-    /// `is_settled` is false if all links are new.
-    pub(crate) fn judge(
+    /// Decides what to do about an advertisement with this peer's key that another peer has sent. Each
+    /// [`ConflictAction::Publish`] counts against the limit of answers.
+    pub(crate) fn on_received(
         &mut self,
         received: &Advertisement,
         own: &Advertisement,
-        is_settled: bool,
+        oldest_link: LinkAge,
         now: Instant,
     ) -> ConflictAction {
         if !peers::outranks(received, own) {
@@ -71,7 +73,7 @@ impl IdentityConflicts {
         while self.answered.front().is_some_and(|&first| now >= first + CONFLICT_WINDOW) {
             self.answered.pop_front();
         }
-        let may_be_clone = !is_settled || self.duplicate_holder(now).is_some();
+        let may_be_clone = oldest_link == LinkAge::New || self.duplicate_text(now).is_some();
         let limit = if may_be_clone { MAX_CLONE_CONFLICTS } else { MAX_CONFLICTS };
         if self.answered.len() >= limit {
             return ConflictAction::GiveUp;
@@ -85,13 +87,13 @@ impl IdentityConflicts {
     ///
     /// A refused agent connects again within [`CONFLICT_WINDOW`], so this is repeated while both run.
     pub(crate) fn note_duplicate(&mut self, text: String, now: Instant) -> bool {
-        let is_new = self.duplicate_holder(now).is_none();
+        let is_new = self.duplicate_text(now).is_none();
         self.duplicate = Some(Duplicate { text, expires_at: now + CONFLICT_WINDOW });
         is_new
     }
 
     /// Returns a text for the operator if another agent has this peer's identity.
-    pub(crate) fn duplicate_holder(&self, now: Instant) -> Option<&str> {
+    pub(crate) fn duplicate_text(&self, now: Instant) -> Option<&str> {
         let duplicate = self.duplicate.as_ref()?;
         if now < duplicate.expires_at { Some(&duplicate.text) } else { None }
     }
@@ -115,8 +117,9 @@ mod tests {
     #[test]
     fn newer_advertisement_is_outbid_unless_its_uid_is_impossible() {
         let (mut conflicts, own) = (IdentityConflicts::default(), advertisement(1, 5, 1, &[]));
-        let mut judge =
-            |uid, version| conflicts.judge(&advertisement(1, uid, version, &[]), &own, true, now());
+        let mut judge = |uid, version| {
+            conflicts.on_received(&advertisement(1, uid, version, &[]), &own, LinkAge::Settled, now())
+        };
         assert_eq!(judge(4, 900), Ignore);
         assert_eq!(judge(5, 900), Publish(PeerUid(6)));
         assert_eq!(judge(8, 3), Publish(PeerUid(9)));
@@ -127,33 +130,33 @@ mod tests {
     #[test]
     fn another_running_agent_is_reported_and_no_longer_answered() {
         let (own, other) = (advertisement(1, 5, 1, &[]), advertisement(1, 10, 1000, &[]));
-        for (is_settled, answers) in [(true, MAX_CONFLICTS), (false, MAX_CLONE_CONFLICTS)] {
+        for (age, answers) in [(LinkAge::Settled, MAX_CONFLICTS), (LinkAge::New, MAX_CLONE_CONFLICTS)] {
             let (mut conflicts, start) = (IdentityConflicts::default(), now());
             for _ in 0..answers {
-                assert_eq!(conflicts.judge(&other, &own, is_settled, start), Publish(PeerUid(11)));
+                assert_eq!(conflicts.on_received(&other, &own, age, start), Publish(PeerUid(11)));
             }
-            assert_eq!(conflicts.judge(&other, &own, is_settled, start), GiveUp);
+            assert_eq!(conflicts.on_received(&other, &own, age, start), GiveUp);
             conflicts.note_duplicate("there".to_owned(), start);
-            assert_eq!(conflicts.judge(&other, &own, true, start), GiveUp);
+            assert_eq!(conflicts.on_received(&other, &own, LinkAge::Settled, start), GiveUp);
             let later = start + CONFLICT_WINDOW;
-            assert_eq!(conflicts.judge(&other, &own, is_settled, later), Publish(PeerUid(11)));
+            assert_eq!(conflicts.on_received(&other, &own, age, later), Publish(PeerUid(11)));
         }
     }
 
     #[test]
     fn duplicate_holder_is_reported_once_and_expires() {
         let (mut conflicts, start) = (IdentityConflicts::default(), now());
-        assert_eq!(conflicts.duplicate_holder(start), None);
+        assert_eq!(conflicts.duplicate_text(start), None);
         assert!(conflicts.note_duplicate("there".to_owned(), start));
         assert!(!conflicts.note_duplicate("still there".to_owned(), start + CONFLICT_WINDOW / 2));
-        assert_eq!(conflicts.duplicate_holder(start + CONFLICT_WINDOW), Some("still there"));
+        assert_eq!(conflicts.duplicate_text(start + CONFLICT_WINDOW), Some("still there"));
+
         let end = conflicts.duplicate_expires_at().unwrap();
-        assert_eq!((conflicts.duplicate_holder(end), end), (None, start + CONFLICT_WINDOW * 3 / 2));
-        assert!(
-            !conflicts.expire_duplicate(start + CONFLICT_WINDOW)
-                && conflicts.expire_duplicate(end)
-                && !conflicts.expire_duplicate(end)
-        );
+        assert_eq!(end, start + CONFLICT_WINDOW * 3 / 2);
+        assert_eq!(conflicts.duplicate_text(end), None);
+        assert!(!conflicts.expire_duplicate(start + CONFLICT_WINDOW));
+        assert!(conflicts.expire_duplicate(end));
+        assert!(!conflicts.expire_duplicate(end), "it expires only once");
         assert!(conflicts.note_duplicate("again".to_owned(), end));
     }
 }

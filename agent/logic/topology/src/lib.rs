@@ -6,24 +6,9 @@
 //! advertisements, every peer builds the same graph. The graph gives the next hop to each peer without a
 //! direct link.
 //!
-//! ```text
-//!   hello.rs          may two peers link?             links.rs              which of two links of a pair stays
-//!   peers.rs          advertisements of the others    own_advertisement.rs  advertisement of this peer
-//!   saved_peers.rs    what is stored about peers      rejections.rs         refused inbound connections
-//!   gossip.rs         exchange of advertisements      routes.rs             graph and next hops
-//!   connector.rs      selection of peers to dial      mesh_snapshot.rs      graph, routes and addresses at one moment
-//!   address_book.rs   state and backoff per address   target_resolver.rs    addresses of the targets' names
-//!   link_limit.rs     choice of links under a limit   status.rs             views for `weave status`
-//!   link_lists.rs     all links, for `weave status`   sparse.rs             choice of links in a large mesh
-//!   tcp_targets.rs    when to dial by TCP             rounds.rs             when to try again through NAT
-//!   change_reports.rs what the router must look at    identity_conflicts.rs other agents with this peer's key
-//!   demand.rs         dials that wait for traffic     comparisons.rs        summaries on quiet links
-//!   views.rs          what the router reads           families.rs           peers with IPv4 and IPv6
-//! ```
-//!
-//! [`Topology`] joins them. It is a state machine without clock, sockets or threads. Pass each event to a
-//! `handle_*` method, and perform the outputs of [`Topology::poll_output`]. Three properties hold for any
-//! order of events:
+//! [`Topology`] is the entry point. It is a state machine without clock, sockets or threads. Pass each event
+//! to a `handle_*` method, and perform the outputs of [`Topology::poll_output`]. Three properties hold for
+//! any order of events:
 //!
 //! * **Advertisements converge.** An advertisement is replaced only by one of the same key with a larger
 //!   (uid, version). The UID grows with each start of an agent, and the version with each change. So
@@ -37,6 +22,15 @@
 //! Peers dial the operator's targets, the addresses that other peers report (unless discovery is off), and
 //! the last known addresses of lost peers. `link_limit.rs` keeps the mesh connected if each peer may have
 //! only a few links. In a large mesh, `sparse.rs` gives each peer only a few.
+//!
+//! The main modules, in the order in which a new connection passes through them:
+//!
+//! * `connector` selects the addresses to dial, and `address_book` keeps the backoff of each.
+//! * `hello` decides whether two peers may link, and `links` which of several links of a pair stays.
+//! * `own_advertisement` publishes this peer's links, `gossip` exchanges advertisements, and `peers` keeps
+//!   those of the others.
+//! * `mesh_snapshot` and `routes` compute the graph and the next hops.
+//! * `views` and `status` describe the result to the caller and to the operator.
 
 mod address_book;
 mod api;
@@ -79,7 +73,7 @@ pub use api::{
     Config, DialId, Direction, LinkId, LinkUp, LocalInfo, Output, PeerView, PortState, Punch, SavedPeer,
     Watch,
 };
-pub use comparisons::ComparisonPace;
+pub use comparisons::{ComparedLinks, ComparisonPace};
 pub use error::{AdvertisementDefect, RejectedGossip, UnexpectedMessage, Unroutable};
 pub use link_lists::LinkLists;
 pub use notice::Notice;

@@ -45,21 +45,23 @@ const SHED_DIVISOR: usize = 4;
 pub(crate) struct ShedTimer(Option<Instant>);
 
 impl ShedTimer {
-    pub(crate) fn update(&mut self, is_above_limit: bool, rng: &mut impl Rng, now: Instant) {
-        if !is_above_limit {
-            self.0 = None;
-        } else if self.0.is_none() {
+    /// Starts the timer, unless it is running.
+    pub(crate) fn start(&mut self, rng: &mut impl Rng, now: Instant) {
+        if self.0.is_none() {
             self.0 = Some(now + with_jitter(SHED_INTERVAL, rng));
         }
+    }
+
+    pub(crate) const fn stop(&mut self) {
+        self.0 = None;
     }
 
     pub(crate) const fn due(&self) -> Option<Instant> {
         self.0
     }
 
-    /// Stops the timer if it has expired. Returns whether it has.
-    pub(crate) fn take_due(&mut self, now: Instant) -> bool {
-        self.0.take_if(|at| *at <= now).is_some()
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        self.0.is_some_and(|at| at <= now)
     }
 }
 
@@ -78,13 +80,21 @@ pub(crate) fn has_circle_links(peer: PeerName, snapshot: &MeshSnapshot) -> bool 
     snapshot.circle().neighbours(peer).into_iter().all(|neighbour| snapshot.graph().has_link(peer, neighbour))
 }
 
-/// Returns the peers whose links to close now: rule 4. Peers with many links come first. `tie_breaker` orders
-/// peers with equally many, and returns `None` for a peer whose link must stay.
+/// The number of links to keep, and how to choose the others.
+#[derive(Clone, Copy)]
+pub(crate) struct ShedPolicy<'a> {
+    pub(crate) limit: NonZeroUsize,
+    /// Returns false for a peer whose link must stay.
+    pub(crate) may_close: &'a dyn Fn(PeerName) -> bool,
+    /// Orders the peers that have equally many links.
+    pub(crate) salt: u64,
+}
+
+/// Returns the peers whose links to close now: rule 4. Peers with many links come first.
 pub(crate) fn links_to_close(
     me: PeerName,
-    limit: NonZeroUsize,
+    ShedPolicy { limit, may_close, salt }: ShedPolicy<'_>,
     MeshView { links, snapshot, .. }: MeshView<'_>,
-    tie_breaker: impl Fn(PeerName) -> Option<u64>,
     now: Instant,
 ) -> Vec<PeerName> {
     let surplus = links.count().saturating_sub(limit.get());
@@ -95,16 +105,16 @@ pub(crate) fn links_to_close(
     let mut candidates = Vec::new();
     for link in links.in_use() {
         let peer = link.peer();
-        let may_close = now >= link.since + MIN_LINK_AGE
-            && tie_breaker(peer).is_some()
+        let is_candidate = now >= link.since + MIN_LINK_AGE
+            && may_close(peer)
             && has_circle_links(peer, snapshot)
             && !snapshot.circle().are_neighbours(me, peer);
-        if may_close {
+        if is_candidate {
             candidates.push(peer);
         }
     }
 
-    candidates.sort_by_key(|&peer| (Reverse(snapshot.graph().degree(peer)), tie_breaker(peer)));
+    candidates.sort_by_key(|&peer| (Reverse(snapshot.graph().degree(peer)), tie_breaker(salt, peer)));
     candidates.truncate(surplus.div_ceil(SHED_DIVISOR));
     candidates
 }

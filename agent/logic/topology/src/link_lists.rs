@@ -19,42 +19,60 @@ pub struct LinkLists {
     lists: BTreeMap<PeerName, Arc<[PeerLinkStatus]>>,
     /// The position of the peer whose list is read next.
     next: usize,
-    /// How many lists may be outdated, starting at `next`.
-    outdated: usize,
-    /// Whether all lists may be outdated. Only the next update knows their number.
-    has_changed: bool,
+    outdated: Outdated,
+}
+
+/// The lists that must be read again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Outdated {
+    #[default]
+    Nothing,
+    /// This many, starting at [`LinkLists::next`].
+    Remaining(usize),
+    All,
 }
 
 impl LinkLists {
     /// Notes that the links of any peer may have changed.
     pub const fn mark_changed(&mut self) {
-        self.has_changed = true;
+        self.outdated = Outdated::All;
     }
 
-    /// Returns whether the last update has left outdated lists.
+    /// Returns whether another [`Self::update`] is needed to bring all lists up to date.
     pub const fn is_outdated(&self) -> bool {
-        self.has_changed || self.outdated > 0
+        !matches!(self.outdated, Outdated::Nothing)
     }
 
-    /// Sets the links of `peers`, which are all peers in any fixed order. `links_of` returns the present
-    /// links of a peer.
+    /// Reads the next portion of the outdated lists with `links_of`. Then gives each of the `peers` its list
+    /// as it was last read, if any. `peers` must be all peers, in the same order at each call.
     pub fn update(&mut self, peers: &mut [PeerStatus], links_of: impl Fn(PeerName) -> Vec<PeerLinkStatus>) {
-        if std::mem::take(&mut self.has_changed) || self.outdated > peers.len() {
-            self.outdated = peers.len();
-        }
+        self.read_portion(peers, links_of);
+        self.fill_in(peers);
+    }
 
-        let mut read = 0;
-        while self.outdated > 0 && read < LINKS_PER_UPDATE {
-            self.next %= peers.len();
-            let name = peers[self.next].name;
-            let links = links_of(name);
-            read += links.len();
-            self.lists.insert(name, links.into());
-            self.next += 1;
-            self.outdated -= 1;
-        }
+    fn read_portion(&mut self, peers: &[PeerStatus], links_of: impl Fn(PeerName) -> Vec<PeerLinkStatus>) {
+        let mut remaining = match self.outdated {
+            Outdated::Nothing => return,
+            Outdated::Remaining(count) => count.min(peers.len()),
+            Outdated::All => peers.len(),
+        };
 
-        // Only the lists of present peers are put back, so those of departed peers are dropped.
+        let mut links_read = 0;
+        for (position, peer) in peers.iter().enumerate().cycle().skip(self.next) {
+            if remaining == 0 || links_read >= LINKS_PER_UPDATE {
+                break;
+            }
+            let links = links_of(peer.name);
+            links_read += links.len();
+            self.lists.insert(peer.name, links.into());
+            self.next = position + 1;
+            remaining -= 1;
+        }
+        self.outdated = if remaining == 0 { Outdated::Nothing } else { Outdated::Remaining(remaining) };
+    }
+
+    /// Gives the `peers` their lists, and drops the lists of all other peers, which have departed.
+    fn fill_in(&mut self, peers: &mut [PeerStatus]) {
         let mut known = std::mem::take(&mut self.lists);
         for peer in peers {
             if let Some(links) = known.remove(&peer.name) {

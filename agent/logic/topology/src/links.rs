@@ -29,18 +29,26 @@ use crate::hello::HelloSide;
 use crate::subnets::is_same_subnet;
 use crate::{Direction, LinkId, LinkUp, PortState};
 
-/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. It
-/// leads to no host.
+/// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. Port 0
+/// marks such a link ([`AdvertisedLink::udp_addr`]). The IP address is a reserved one, which leads to no
+/// host.
 const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);
-/// The same next to a quiet link, which may have died unnoticed. Its probe fails within this time, unless it
-/// uses TCP.
+/// How long a duplicate stays open if the link in use is [quiet](Link::is_quiet). That link may have died
+/// unnoticed, so it is probed. By UDP, the probe fails within this time, and the duplicate can take over.
 const QUIET_DUPLICATE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// A link of this age shows that this agent is not a *clone*: an agent with a copy of another running agent's
 /// identity. A clone is noticed within a second of its first link.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
+
+/// Whether a link has been up for [`SETTLED_AFTER`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkAge {
+    New,
+    Settled,
+}
 
 /// Orders the links of a pair. The smallest one stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,8 +85,8 @@ pub(crate) struct Link {
     pub(crate) is_quiet: bool,
     /// The result of this end's port test (`topology/reachability.rs`), once there is one.
     pub(crate) peer_port: Option<PortState>,
-    /// The other end's port test has had no answer.
-    pub(crate) is_own_port_closed: bool,
+    /// The result of the other end's port test. The port counts as open until that end reports otherwise.
+    pub(crate) own_port: PortState,
     /// The source address of VXLAN packets that the peer has reported on this link.
     pub(crate) vxlan_source: Option<IpAddr>,
     rank: Rank,
@@ -101,7 +109,7 @@ impl Link {
             since: now,
             is_quiet: false,
             peer_port: None,
-            is_own_port_closed: false,
+            own_port: PortState::Open,
             vxlan_source: None,
             rank,
             state: LinkState::Pending,
@@ -138,6 +146,8 @@ impl Link {
         AdvertisedLink {
             peer: self.peer(),
             addr: self.udp_addr().unwrap_or(TCP_ADDRESS),
+            // Other peers prefer the addresses of outbound links for their dials. `TCP_ADDRESS` is none to
+            // dial.
             outbound: self.direction == Direction::Outbound && !self.is_tcp(),
         }
     }
@@ -181,9 +191,13 @@ impl Links {
         self.all_with(hello.name).iter().filter(|link| link.hello.instance != hello.instance)
     }
 
-    /// Returns whether a link has been in use for [`SETTLED_AFTER`].
-    pub(crate) fn is_settled(&self, now: Instant) -> bool {
-        self.in_use().any(|link| link.since + SETTLED_AFTER <= now)
+    /// Returns the age of the oldest link in use. It is `New` if there is none.
+    pub(crate) fn oldest_age(&self, now: Instant) -> LinkAge {
+        if self.in_use().any(|link| link.since + SETTLED_AFTER <= now) {
+            LinkAge::Settled
+        } else {
+            LinkAge::New
+        }
     }
 
     /// Adds a pending link.
@@ -203,6 +217,7 @@ impl Links {
             return false;
         };
 
+        // `choose_primary` makes it a duplicate if a better link is in use.
         link.state = LinkState::InUse;
         choose_primary(links, now);
         true

@@ -78,9 +78,14 @@ impl MeshSnapshot {
         &self.graph
     }
 
-    /// Returns all reachable peers and this one.
+    /// Returns all reachable peers and this one. It is empty until another peer was reached.
     pub(crate) const fn circle(&self) -> &NameCircle {
         &self.circle
+    }
+
+    /// Returns the number of reachable peers, including this one. It is 0 until another peer was reached.
+    pub(crate) const fn reached_count(&self) -> usize {
+        self.circle.len()
     }
 
     /// Returns the addresses at which others saw another peer at the last update, the best first. `None` if
@@ -143,12 +148,14 @@ impl MeshSnapshot {
         peers: &mut Peers,
         now: Instant,
     ) -> Option<BTreeSet<PeerName>> {
-        let mut update = self.update.take().unwrap_or_else(|| self.begin(me, links, peers, now));
-        let mut read = 0;
-        while read < LINKS_PER_STEP
-            && let Some(peer) = update.unread.pop_first()
-        {
-            read += self.read_links(me, peer, peers, &mut update);
+        let mut update = match self.update.take() {
+            Some(update) => update,
+            None => self.begin(me, links, peers, now),
+        };
+        let mut work = 0;
+        while work < LINKS_PER_STEP {
+            let Some(peer) = update.unread.pop_first() else { break };
+            work += self.apply_advertisement(me, peer, peers, &mut update);
         }
 
         if !update.unread.is_empty() {
@@ -180,8 +187,8 @@ impl MeshSnapshot {
             if !reachability.is_empty() {
                 self.circle = NameCircle::new(self.graph.reachable_peers(), me);
             }
-            // Only reachable peers count as witnesses. So the addresses of their neighbours may change with
-            // their reachability.
+            // A peer's addresses are read only from its reachable neighbours. So they may change with the
+            // reachability of each of those.
             self.addresses.invalidate(reachability.iter().flat_map(|&peer| self.graph.neighbours(peer)));
             self.addresses.invalidate(changed.iter().copied());
             changed.extend(reachability.into_iter().chain(rerouted));
@@ -192,8 +199,15 @@ impl MeshSnapshot {
         changed
     }
 
-    /// Applies a peer's advertisement to the graph. Returns the number of links that this has read.
-    fn read_links(&mut self, me: PeerName, peer: PeerName, peers: &Peers, update: &mut Update) -> usize {
+    /// Applies a peer's advertisement to the graph. Returns the work done, for [`LINKS_PER_STEP`]: one for
+    /// each link that was read or changed, and one for the peer, which may have no links.
+    fn apply_advertisement(
+        &mut self,
+        me: PeerName,
+        peer: PeerName,
+        peers: &Peers,
+        update: &mut Update,
+    ) -> usize {
         let links = peers.advertisement(peer).map_or(&[][..], |theirs| &theirs.links);
         // `set_links` needs sorted names. The links are sorted already, because an advertisement with
         // unsorted ones is refused on receipt: see `peers::defect_of_links`.
@@ -208,11 +222,11 @@ impl MeshSnapshot {
         let relinked = self.graph.set_links(peer, &reported, |&other| {
             peers.advertisement(other).is_some_and(|theirs| link_to(theirs, peer).is_some())
         });
-        let read = 1 + reported.len() + relinked.len();
+        let work = 1 + reported.len() + relinked.len();
         update.changed.extend(relinked);
         update.changed.insert(peer);
         self.addresses.invalidate(self.graph.neighbours(peer));
-        read
+        work
     }
 
     fn delay_next_update(&mut self, peers: &Peers, now: Instant) {

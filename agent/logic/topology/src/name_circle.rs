@@ -23,8 +23,8 @@ impl NameCircle {
         self.names.len()
     }
 
-    /// Returns the peers before and after `peer`, which need not be in the circle yet. They may be the same
-    /// one, or missing.
+    /// Returns the peers before and after `peer`, which need not be in the circle yet. The result has
+    /// fewer than two if the circle has fewer than two other peers.
     pub(crate) fn neighbours(&self, peer: PeerName) -> Vec<PeerName> {
         let (smaller, rest) = self.names.split_at(self.names.partition_point(|&name| name < peer));
         let larger = rest.strip_prefix(&[peer]).unwrap_or(rest);
@@ -38,6 +38,8 @@ impl NameCircle {
         neighbours
     }
 
+    /// Returns whether two peers are next to each other. Both directions are checked, because either peer may
+    /// be missing from the circle, and is then no other peer's neighbour.
     pub(crate) fn are_neighbours(&self, one: PeerName, other: PeerName) -> bool {
         self.neighbours(one).contains(&other) || self.neighbours(other).contains(&one)
     }

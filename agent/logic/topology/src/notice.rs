@@ -9,6 +9,8 @@ use weave_proto::{Nickname, PeerKey, PeerName};
 use crate::target::Target;
 
 /// An event that concerns the operator, with its text for the log.
+///
+/// Not every event is a failure. `thiserror` is used only to derive `Display`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each variant explains its fields")]
 pub enum Notice {
@@ -18,6 +20,7 @@ pub enum Notice {
     /// The last link with a peer is down.
     #[error("link with {peer}({nickname}) at {addr} is down: {text}")]
     LinkDown { peer: PeerName, nickname: Nickname, addr: SocketAddr, text: String },
+    /// This peer has refused an inbound connection.
     #[error("refused the connection with {addr}: {}", .refusal.text)]
     Refused { addr: SocketAddr, refusal: Refusal },
     /// A target cannot be reached. Reported once for each new reason.
@@ -35,6 +38,7 @@ pub enum Notice {
          the two, remove its data directory and start it again"
     )]
     NameCollision { name: PeerName, known: PeerKey, claimed: PeerKey, nickname: Nickname },
+    /// A Kubernetes Node lists another key than the peer has proved. `refused` is one of the two.
     #[error(
         "peer {name} has proved the key {proved}, but a Node lists {listed} for its name; {refused} is refused"
     )]

@@ -147,7 +147,8 @@ impl OwnAdvertisement {
 
     /// Notes the address from which this peer has dialled a new link, before any NAT. That alone makes no new
     /// version: the address is published with the next change, which normally is this link. An IPv4 address
-    /// is preferred, because NAT hides it.
+    /// is not replaced by an IPv6 one: the advertisement has room for one, and behind NAT, other peers have
+    /// no other way to learn the IPv4 address. `None` means that the address is unknown, and clears it.
     pub(crate) const fn on_dialled_from(&mut self, local: Option<SocketAddr>) {
         let would_lose_ipv4 =
             matches!((self.local, local), (Some(SocketAddr::V4(_)), Some(SocketAddr::V6(_))));
@@ -165,7 +166,7 @@ impl OwnAdvertisement {
     }
 
     /// Publishes the new links sooner, because the mesh may need one of them to reach a peer.
-    pub(crate) const fn on_new_peer(&mut self) {
+    pub(crate) const fn mark_new_links_needed(&mut self) {
         self.new_links = NewLinks::Needed;
         self.is_outdated = true;
     }
@@ -180,13 +181,15 @@ impl OwnAdvertisement {
         self.is_outdated || self.due.is_some_and(|at| at <= now)
     }
 
-    /// Returns when the next version is due. `None` if nothing has changed.
+    /// Returns when the change is due that the last [`Self::update`] has held back, if any.
     pub(crate) const fn due(&self) -> Option<Instant> {
         self.due
     }
 
     /// Makes a new version if something has changed and the interval has passed. Returns whether it did.
+    /// `links` must be sorted by peer.
     pub(crate) fn update(&mut self, mut links: Vec<AdvertisedLink>, now: Instant) -> bool {
+        // Other peers reject an advertisement with more links.
         links.truncate(MAX_ADVERTISED_LINKS);
         self.due = None;
         self.is_outdated = false;
@@ -230,6 +233,7 @@ impl OwnAdvertisement {
             return if info.free == old.free { None } else { Some(Difference::FreeCount) };
         }
 
+        // The first links are urgent, because no other peer can reach this one before they are published.
         let only_adds =
             !old.links.is_empty() && old.links.iter().all(|link| links.binary_search(link).is_ok());
         Some(if only_adds { Difference::AddedLinks } else { Difference::Links })

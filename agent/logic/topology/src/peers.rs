@@ -50,7 +50,7 @@ pub(crate) const UNSEEN_LIFETIME: Duration = Duration::from_secs(10);
 /// disappear.
 const UNSEEN_OFFERED: Duration = Duration::from_secs(1);
 
-/// Less than the number of any announcement of pods, because their count begins with 1.
+/// Less than the number of any announcement of new pods, because a peer counts these from 1.
 const BEFORE_FIRST_ANNOUNCEMENT: AnnouncementNumber = AnnouncementNumber { uid: PeerUid(0), count: 0 };
 
 /// Returns what is wrong with the links of an advertisement. `None` if they are valid.
@@ -91,6 +91,10 @@ struct Entry {
 }
 
 impl Entry {
+    fn has_expired(&self, now: Instant) -> bool {
+        self.expires_at().is_some_and(|at| at <= now)
+    }
+
     fn active_advertisement(&self) -> Option<&Advertisement> {
         if matches!(self.reachability, Reachability::Departed { .. }) {
             return None;
@@ -159,7 +163,8 @@ impl Peers {
         }
 
         let has_other_links = known.is_none_or(|known| known.links != received.links);
-        if self.count_weight(&received, from).is_err() {
+        if let Err(limit) = self.reserve_room(&received, from) {
+            tracing::trace!(%from, peer = %name, ?limit, "no room for an advertisement");
             return MergeOutcome::Crowded;
         }
 
@@ -193,6 +198,7 @@ impl Peers {
             entry.reporter = name;
             self.reported_weights = None;
         }
+        // Any other peer may be an invention, which must not get into the store.
         if is_first_hand || entry.reachability == Reachability::Reachable {
             self.saved.update(&entry.advertisement, now);
         }
@@ -276,23 +282,19 @@ impl Peers {
         self.given_up.extend(self.saved.expire(now));
 
         let mut departed = Vec::new();
-        let before = self.entries.len();
-        self.entries.retain(|&name, entry| {
-            if entry.expires_at().is_none_or(|at| now < at) {
-                return true;
-            }
+        let mut dropped = Vec::new();
+        for (&name, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.has_expired(now)) {
             if matches!(entry.reachability, Reachability::Unreachable { .. }) {
                 entry.reachability = Reachability::Departed { since: now };
                 departed.push(entry.advertisement.clone());
-                return true;
+            } else {
+                dropped.push(name);
             }
-            self.relinked.insert(name);
-            false
-        });
-
-        if self.entries.len() < before {
-            self.reported_weights = None;
         }
+        for name in dropped {
+            self.remove_entry(name);
+        }
+
         let entries = self.entries.values().filter_map(|entry| entry.expires_at());
         self.next_expiry = entries.chain(self.saved.next_expiry()).min();
         departed
@@ -314,7 +316,7 @@ impl Peers {
     }
 
     /// Notes the number of a peer's announcement of pods. Returns whether it is later than all before, and
-    /// from the present start.
+    /// not from an earlier start than the peer's advertisement. Returns false for an unknown peer.
     pub(crate) fn note_announcement(&mut self, name: PeerName, number: AnnouncementNumber) -> bool {
         let Some(entry) = self.entries.get_mut(&name) else { return false };
         let is_new = number > entry.last_announcement && number.uid >= entry.advertisement.uid;

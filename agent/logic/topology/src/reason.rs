@@ -16,7 +16,7 @@ pub struct Reason {
 /// The cases of a [`Reason`] that peers treat differently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ReasonKind {
-    /// The other peer has refused the connection. [`RefusalCode::SecretWithdrawn`] can be from either peer.
+    /// One of the two peers has refused or closed the connection with this code.
     Refused(RefusalCode),
     /// This peer has refused the other one with this code, because it was revoked.
     Revoked(RefusalCode),

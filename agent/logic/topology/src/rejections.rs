@@ -18,36 +18,48 @@ const MAX_SHOWN: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rejection {
     pub(crate) addr: SocketAddr,
+    /// `None` if the connection failed before the other peer had named itself.
     pub(crate) caller: Option<(PeerName, Nickname)>,
     pub(crate) reason: Reason,
     until: Instant,
 }
 
+/// What [`Rejections::note`] has done with a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Noted {
+    /// It is the first of its IP address, or the operator reads another reason than for the last one.
+    New,
+    Repeated,
+    /// It was dropped, because [`MAX_SHOWN`] other addresses are shown.
+    NoRoom,
+}
+
+/// The last rejection of each IP address. The port is ignored, because it may differ with each attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     by_ip: BTreeMap<IpAddr, Rejection>,
 }
 
 impl Rejections {
-    /// Notes a connection. Returns whether its text differs from the last one of this address.
+    /// Shows a connection for [`DISPLAY_TIME`], in place of the last one from its IP address.
     pub(crate) fn note(
         &mut self,
         addr: SocketAddr,
         caller: Option<(PeerName, Nickname)>,
         reason: Reason,
         now: Instant,
-    ) -> bool {
+    ) -> Noted {
         if self.by_ip.len() >= MAX_SHOWN && !self.by_ip.contains_key(&addr.ip()) {
-            return false;
+            return Noted::NoRoom;
         }
 
         let is_new = self.by_ip.get(&addr.ip()).is_none_or(|last| last.reason.text != reason.text);
         self.by_ip.insert(addr.ip(), Rejection { addr, caller, reason, until: now + DISPLAY_TIME });
-        is_new
+        if is_new { Noted::New } else { Noted::Repeated }
     }
 
     /// Forgets the failures of an address with which there is a link now.
-    pub(crate) fn clear(&mut self, addr: SocketAddr) {
+    pub(crate) fn forget(&mut self, addr: SocketAddr) {
         self.by_ip.remove(&addr.ip());
     }
 

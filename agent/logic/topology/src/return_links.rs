@@ -27,6 +27,7 @@ struct Request {
 }
 
 impl ReturnLinks {
+    /// Remembers the link on which a request has arrived. Ignores all other messages.
     pub(crate) fn on_received(&mut self, link: LinkId, unicast: &IpamUnicast) {
         let SpaceMessage::Request { token, .. } = unicast.body else { return };
         if self.0.len() == MAX_REQUESTS {

@@ -1,5 +1,7 @@
 //! Decides when introductions are repeated: all together, in *rounds* with a quiet time between them.
 //!
+//! An *introduction* is the hole punching by which two peers open their NATs for each other before they dial.
+//!
 //! A Linux router that accepts unasked packets reserves a port for each sender, until that sender has been
 //! silent for 30 s. If the node behind it sends to that sender meanwhile, it gets another port. Its later
 //! flows inherit that port, which no peer knows. That lasts until all these flows have been silent for 30 s
@@ -28,6 +30,7 @@ pub(crate) struct Rounds {
     /// The peers whose introductions wait for the next round. The first introduction of any other peer begins
     /// at once.
     waiting: BTreeSet<PeerName>,
+    /// `None` if nothing holds back the waiting peers. The same is true once its start has passed.
     next_round: Option<Round>,
 }
 
@@ -41,6 +44,8 @@ struct Round {
 }
 
 impl Rounds {
+    /// Makes `peer` wait for the next round. Postpones that round for all peers, because the packets of this
+    /// failure have broken the silence that the router needs.
     pub(crate) fn on_failure(&mut self, peer: PeerName, now: Instant) {
         self.waiting.insert(peer);
         let latest_start = match self.next_round {
@@ -51,9 +56,14 @@ impl Rounds {
         self.next_round = Some(Round { start, latest_start, last_failure: now });
     }
 
-    /// Handles the first step of another peer's introduction. Returns true if a round begins with it.
-    pub(crate) fn on_asked(&mut self, now: Instant) -> bool {
-        self.next_round.take_if(|round| round.last_failure + QUIET_TIME <= now).is_some()
+    /// Returns whether a round is scheduled, and the routers have had time to forget the last failure.
+    pub(crate) fn may_begin_early(&self, now: Instant) -> bool {
+        self.next_round.is_some_and(|round| round.last_failure + QUIET_TIME <= now)
+    }
+
+    /// Lets all waiting peers be introduced at once, to join the round of another peer.
+    pub(crate) const fn begin_now(&mut self) {
+        self.next_round = None;
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(PeerName) -> bool) {

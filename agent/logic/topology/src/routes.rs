@@ -22,6 +22,7 @@ pub(crate) const MAX_RELAYS: usize = 2;
 pub(crate) struct Graph {
     /// The position in `nodes` of each peer that has links.
     positions: BTreeMap<PeerName, usize>,
+    /// Never shrinks, so every position stays a valid index.
     nodes: Vec<Node>,
     /// The positions that no peer has.
     vacant: Vec<usize>,
@@ -83,7 +84,8 @@ impl Graph {
         is_preferred: impl Fn(PeerName) -> bool,
     ) -> Vec<PeerName> {
         let mut mine = SortedNames::new(self.neighbours(me));
-        let mut relays: Vec<PeerName> = self.neighbours(peer).filter(|&relay| mine.contains(relay)).collect();
+        let mut relays: Vec<PeerName> =
+            self.neighbours(peer).filter(|&relay| mine.advance_to(relay)).collect();
         relays.sort_by_cached_key(|&relay| {
             let hash = fnv1a([me, relay, peer].into_iter().flat_map(|name| name.mac()));
             (!is_preferred(relay), hash, relay)
@@ -101,16 +103,16 @@ impl Graph {
         reported: &[PeerName],
         confirms: impl Fn(&PeerName) -> bool,
     ) -> Vec<PeerName> {
-        let mut changed: Vec<PeerName> =
+        let added: Vec<PeerName> =
             difference(reported.iter().copied(), self.neighbours(peer)).filter(confirms).collect();
-        changed.extend(difference(self.neighbours(peer), reported.iter().copied()));
-        for &other in &changed {
-            let here = self.position_or_insert(peer);
-            let there = self.position_or_insert(other);
-            self.toggle_link(here, there);
-            self.toggle_link(there, here);
+        let removed: Vec<PeerName> = difference(self.neighbours(peer), reported.iter().copied()).collect();
+        for &other in &added {
+            self.add_link(peer, other);
         }
-        changed
+        for &other in &removed {
+            self.remove_link(peer, other);
+        }
+        [added, removed].concat()
     }
 
     /// Returns the position of a peer. Adds the peer if it has none.
@@ -120,6 +122,7 @@ impl Graph {
         }
 
         let at = if let Some(vacant) = self.vacant.pop() {
+            // A vacant node has neither links nor a route, so only its name is stale.
             self.nodes[vacant].name = name;
             vacant
         } else {
@@ -130,13 +133,23 @@ impl Graph {
         at
     }
 
-    /// Removes a link from the list of the node `from`, or adds it if it is missing.
-    fn toggle_link(&mut self, from: usize, to: usize) {
-        match self.search(&self.nodes[from].links, self.nodes[to].name) {
-            Ok(index) => {
-                self.nodes[from].links.remove(index);
+    fn add_link(&mut self, one: PeerName, other: PeerName) {
+        let one = self.position_or_insert(one);
+        let other = self.position_or_insert(other);
+        for (from, to) in [(one, other), (other, one)] {
+            if let Err(index) = self.search(&self.nodes[from].links, self.nodes[to].name) {
+                self.nodes[from].links.insert(index, to);
             }
-            Err(index) => self.nodes[from].links.insert(index, to),
+        }
+    }
+
+    fn remove_link(&mut self, one: PeerName, other: PeerName) {
+        for (from, to) in [(one, other), (other, one)] {
+            if let Some(&at) = self.positions.get(&from)
+                && let Ok(index) = self.search(&self.nodes[at].links, to)
+            {
+                self.nodes[at].links.remove(index);
+            }
         }
     }
 
@@ -153,6 +166,7 @@ impl Graph {
                 }
                 let hop = match hops[at] {
                     Some(NextHop { via, distance }) => NextHop { via, distance: distance + 1 },
+                    // Of the queued nodes, only `me` has no route.
                     None => NextHop { via: self.nodes[next].name, distance: 1 },
                 };
                 hops[next] = Some(hop);
@@ -204,7 +218,7 @@ fn difference(
     others: impl Iterator<Item = PeerName>,
 ) -> impl Iterator<Item = PeerName> {
     let mut others = SortedNames::new(others);
-    names.filter(move |&name| !others.contains(name))
+    names.filter(move |&name| !others.advance_to(name))
 }
 
 /// Searches a sorted list for names in ascending order. All searches together take one pass.
@@ -215,9 +229,9 @@ impl<I: Iterator<Item = PeerName>> SortedNames<I> {
         Self(names.peekable())
     }
 
-    /// Returns whether the list contains `name`. Consumes the list up to `name`, so the next call must ask
-    /// for a larger one.
-    pub(crate) fn contains(&mut self, name: PeerName) -> bool {
+    /// Consumes the list up to and including `name`, and returns whether it was there. The next call must ask
+    /// for a larger name.
+    pub(crate) fn advance_to(&mut self, name: PeerName) -> bool {
         while self.0.next_if(|&next| next < name).is_some() {}
         self.0.next_if_eq(&name).is_some()
     }

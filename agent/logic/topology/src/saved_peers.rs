@@ -44,8 +44,8 @@ pub(crate) struct SavedPeers {
     /// An address that leads to a peer's pods is among the changes.
     path_unsaved: bool,
     last_write: Option<Instant>,
-    /// Where the tunnels have last seen peers that have moved. Anyone on the path can cause such an address,
-    /// so it is only dialled.
+    /// The new source addresses of the encrypted packets of peers that have moved. An attacker on the path
+    /// can rewrite a source address, so these are dialled but never stored.
     tunnel_addresses: BTreeMap<PeerName, IpAddr>,
 }
 
@@ -84,12 +84,14 @@ impl SavedPeers {
         }
     }
 
+    /// Notes the address from which a known peer's encrypted packets come now.
     pub(crate) fn set_tunnel_address(&mut self, name: PeerName, address: IpAddr) {
-        self.tunnel_addresses.insert(name, address);
-        self.tunnel_addresses.retain(|name, _| self.peers.contains_key(name));
+        if self.peers.contains_key(&name) {
+            self.tunnel_addresses.insert(name, address);
+        }
     }
 
-    /// Updates a peer from its advertisement.
+    /// Adds or updates a peer from its advertisement. A new one is searched for until it is set reachable.
     pub(crate) fn update(&mut self, advertisement: &Advertisement, now: Instant) {
         let old = self.peers.get(&advertisement.name);
         let peer = SavedPeer {
@@ -167,9 +169,11 @@ impl SavedPeers {
     pub(crate) fn forget(&mut self, name: PeerName) {
         self.peers.remove(&name);
         self.unsaved.remove(&name);
+        self.tunnel_addresses.remove(&name);
     }
 
-    /// Returns when to call [`Self::take_due`]. `None` if no change waits.
+    /// Returns when [`PERSIST_INTERVAL`] stops holding back the unsaved changes. `None` if there are none, or
+    /// if nothing was written yet.
     pub(crate) fn next_write(&self) -> Option<Instant> {
         if !self.has_unsaved() {
             return None;
@@ -177,7 +181,8 @@ impl SavedPeers {
         Some(self.last_write? + PERSIST_INTERVAL)
     }
 
-    /// Returns the changed peers if it is time to store them.
+    /// Returns the changed peers if it is time to store them. Call it after each change, because the first
+    /// write and a new path are due at once. Call it again at [`Self::next_write`].
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<Vec<SavedPeer>> {
         let is_due = self.has_unsaved() && self.next_write().is_none_or(|at| at <= now);
         if !is_due && !self.path_unsaved {

@@ -14,7 +14,7 @@
 //! * *spare* ones, which make the routes short. It dials random peers until it has [`MIN_LINKS`], and accepts
 //!   those that others dial. Above [`MAX_SPARE_LINKS`], it closes some.
 //!
-//! Across a NAT, a link is needed while pods have traffic, and only such a link gets an introduction.
+//! Across a NAT, a link is needed while pods have traffic, and holes are punched only for such a link.
 //! `topology/idle_links.rs` closes it afterwards. None of these rules applies to an agent of 0.2.0 if it or
 //! this peer has [`Features::KEEPS_LINKS`].
 //!
@@ -37,7 +37,7 @@ use self::pace::{DialPace, SEARCH_INTERVAL};
 use self::sample::Sample;
 use crate::address_book::DialPriority;
 use crate::demand::BusyPeers;
-use crate::link_limit::{self, tie_breaker};
+use crate::link_limit::{self, ShedPolicy};
 use crate::mesh_snapshot::MeshView;
 use crate::routes::MAX_RELAYS;
 
@@ -74,7 +74,7 @@ pub(crate) struct Sparse {
     /// The number of peers with the feature that are reachable or still searched for.
     sparse_peers: usize,
     /// The number of addresses of the targets.
-    pub(crate) targets: usize,
+    pub(crate) target_count: usize,
     sample: Sample,
     /// The peers that VXLAN does not reach.
     pub(crate) needed: BTreeSet<PeerName>,
@@ -94,7 +94,7 @@ impl Sparse {
             is_enabled: features.has(Features::SPARSE),
             keeps_links: false,
             sparse_peers: 0,
-            targets: 0,
+            target_count: 0,
             sample: Sample::new(salt, now),
             needed: BTreeSet::new(),
             busy: BusyPeers::default(),
@@ -109,22 +109,22 @@ impl Sparse {
     pub(crate) fn update(
         &mut self,
         view: MeshView<'_>,
-        targets: usize,
+        target_count: usize,
         failed: &BTreeSet<PeerName>,
         now: Instant,
     ) {
         let MeshView { peers, snapshot, .. } = view;
         self.sparse_peers = peers.saved.expected().filter(|peer| peer.features.has(Features::SPARSE)).count();
-        self.targets = targets;
+        self.target_count = target_count;
         self.relays.clear();
         if !self.is_large() {
             return;
         }
 
-        let reached = snapshot.circle().len();
+        let reached = snapshot.reached_count();
         // All peers of the sample may be down or cut off. So a peer that reaches little of the mesh takes
         // another sample from time to time.
-        let reaches_half = 2 * reached >= self.sparse_peers.max(targets);
+        let reaches_half = 2 * reached >= self.sparse_peers.max(target_count);
         if !reaches_half {
             self.sample.renew_if_old(self.me, now);
         }
@@ -181,21 +181,23 @@ impl Sparse {
         }
     }
 
-    /// Returns how long an attempt without a result delays others. An attempt at a peer that starts a moment
-    /// later succeeds, so fast attempts would make many links.
+    /// Returns how long an attempt without a result delays others. That is longer in a large mesh. While its
+    /// peers start, unanswered attempts may all succeed a moment later, and would make too many links.
     pub(crate) const fn unanswered_period(&self) -> Duration {
         if self.is_large() { SEARCH_INTERVAL } else { UNANSWERED_PERIOD }
     }
 
     pub(crate) const fn is_large(&self) -> bool {
-        self.is_enabled && (is_large_mesh(self.sparse_peers) || is_large_mesh(self.targets))
+        self.is_enabled && (is_large_mesh(self.sparse_peers) || is_large_mesh(self.target_count))
     }
 
     /// Returns whether these rules apply to a peer with these features.
     pub(crate) const fn applies_to(&self, features: Features) -> bool {
         let keeps_link = self.keeps_links || features.has(Features::KEEPS_LINKS);
-        // Agents of 0.2.0 lack the feature `QUIET`.
-        let is_exempt = keeps_link && !features.has(Features::QUIET);
+        // Agents of 0.2.0, which lack the feature `QUIET`, need a link with each peer behind NAT. Without
+        // one, their pods wait until VXLAN has failed.
+        let is_old_agent = !features.has(Features::QUIET);
+        let is_exempt = keeps_link && is_old_agent;
         self.is_large() && features.has(Features::SPARSE) && !is_exempt
     }
 
@@ -219,7 +221,7 @@ impl Sparse {
 
     /// Returns whether the address of a target may be dialled.
     pub(crate) fn may_dial_target(&self, addr: SocketAddr) -> bool {
-        !self.is_large() || self.sample.has_address(addr, self.targets)
+        !self.is_large() || self.sample.has_address(addr, self.target_count)
     }
 
     /// Returns the addresses of the `targets`, each with the reachable peer that is known there. A large mesh
@@ -259,9 +261,9 @@ impl Sparse {
         }
     }
 
-    /// Returns how many links to keep: the `needed` ones and the spare ones. `None` if the mesh is small.
-    pub(crate) fn limit(&self, needed: usize) -> Option<NonZeroUsize> {
-        if self.is_large() { Some(MAX_SPARE_LINKS.saturating_add(needed)) } else { None }
+    /// Returns how many spare links to keep. `None` if the mesh is small, and so has no such limit.
+    pub(crate) const fn max_spare_links(&self) -> Option<NonZeroUsize> {
+        if self.is_large() { Some(MAX_SPARE_LINKS) } else { None }
     }
 
     /// Returns the peers whose spare links to close, because there are too many. `salt` orders equal ones.
@@ -272,13 +274,15 @@ impl Sparse {
             return Vec::new();
         }
 
-        let needed = view.links.neighbours().filter(|&peer| !self.has_spare_link(peer, view)).count();
-        let Some(limit) = self.limit(needed) else { return Vec::new() };
-        let order = |peer| if self.has_spare_link(peer, view) { Some(tie_breaker(salt, peer)) } else { None };
-        link_limit::links_to_close(self.me, limit, view, order, now)
+        let Some(max_spare) = self.max_spare_links() else { return Vec::new() };
+        let is_spare = |peer| self.has_spare_link(peer, view);
+        let kept = view.links.neighbours().filter(|&peer| !is_spare(peer)).count();
+        let policy = ShedPolicy { limit: max_spare.saturating_add(kept), may_close: &is_spare, salt };
+        link_limit::links_to_close(self.me, policy, view, now)
     }
 
-    /// Returns whether there is a link to `peer`, and it is a spare one. A quiet link never is.
+    /// Returns whether there is a link to `peer`, and it is a spare one. A *quiet* link, which crosses a NAT
+    /// or a firewall, never is: `topology/idle_links.rs` decides when to close it.
     fn has_spare_link(&self, peer: PeerName, view: MeshView<'_>) -> bool {
         let Some(link) = view.links.to(peer) else { return false };
         let features = match view.peers.advertisement(peer) {

@@ -33,7 +33,7 @@ impl Topology {
         connections
     }
 
-    /// Returns the error of the last lookup of a target's name. `None` if it succeeded.
+    /// Returns the error of the last lookup of a target's name. `None` unless it has failed.
     pub fn lookup_error(&self, target: &Target) -> Option<&LookupError> {
         let failed = self.connector.resolver.errors().find(|lookup| lookup.target == target)?;
         Some(failed.error)
@@ -65,8 +65,9 @@ impl Topology {
     pub fn links_of(&self, peer: PeerName) -> Vec<PeerLinkStatus> {
         let Some(PeerView { advertisement, .. }) = self.peer(peer) else { return Vec::new() };
 
-        // A search for each link would take too long if a member reports a million.
-        let mut established = SortedNames::new(self.snapshot.graph().neighbours(peer));
+        // Both lists are sorted by name, so one pass compares them. A search per link would be too slow if a
+        // member invents a thousand peers with a thousand links each.
+        let mut confirmed = SortedNames::new(self.snapshot.graph().neighbours(peer));
         let mut links = Vec::with_capacity(advertisement.links.len());
         for link in &advertisement.links {
             links.push(PeerLinkStatus {
@@ -74,7 +75,7 @@ impl Topology {
                 nickname: None,
                 address: link.addr,
                 outbound: link.outbound,
-                established: established.contains(link.peer),
+                established: confirmed.advance_to(link.peer),
             });
         }
         links
@@ -170,7 +171,8 @@ fn is_link_missed(entry: &AddressEntry) -> bool {
     }
 }
 
-/// Returns the address that the status has for a target whose name is not resolved.
+/// Returns a placeholder for a target whose name is not resolved, because each [`ConnectionStatus`] must have
+/// an address: 0.0.0.0 with the target's port, or with port 0 if it names none.
 fn unresolved_address(target: &Target) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), target.port().unwrap_or(0))
 }

@@ -49,9 +49,9 @@ pub enum TargetError {
 }
 
 impl Target {
-    /// Returns the address, with `port` if the target has none. Returns `None` if the target is a name.
-    pub fn literal(&self, port: u16) -> Option<SocketAddr> {
-        Some(SocketAddr::new(self.ip()?, self.port.unwrap_or(port)))
+    /// Returns the address of a target that is an IP literal. Returns `None` if the target is a name.
+    pub fn literal(&self, default_port: u16) -> Option<SocketAddr> {
+        Some(SocketAddr::new(self.ip()?, self.port.unwrap_or(default_port)))
     }
 
     /// Returns the IP address. `None` if the target is a name.
@@ -106,9 +106,11 @@ impl Target {
     }
 
     fn from_authority(text: &str) -> Result<Self, TargetError> {
+        let invalid_port = || TargetError::Port(text.to_owned());
         if text.is_empty() {
             return Err(TargetError::Empty);
         }
+        // This comes first, because the last group of a bare IPv6 address would be taken for a port.
         if let Ok(ip) = text.parse::<Ipv6Addr>() {
             return ip_target(text, IpAddr::V6(ip), None);
         }
@@ -117,15 +119,15 @@ impl Target {
             let (ip, rest) = bracketed.split_once(']').ok_or_else(|| TargetError::Host(text.to_owned()))?;
             let ip: Ipv6Addr = ip.parse().map_err(|_| TargetError::Host(text.to_owned()))?;
             let port = match rest.strip_prefix(':') {
-                Some(port) => Some(parse_port(text, port)?),
+                Some(port) => Some(parse_port(port).ok_or_else(invalid_port)?),
                 None if rest.is_empty() => None,
-                None => return Err(TargetError::Port(text.to_owned())),
+                None => return Err(invalid_port()),
             };
             return ip_target(text, IpAddr::V6(ip), port);
         }
 
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (host, Some(parse_port(text, port)?)),
+            Some((host, port)) => (host, Some(parse_port(port).ok_or_else(invalid_port)?)),
             None => (text, None),
         };
         match host.parse::<IpAddr>() {
@@ -154,6 +156,7 @@ impl FromStr for Target {
     }
 }
 
+/// Returns the UDP target at an address. `text` is what the operator has written, for the error.
 fn ip_target(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, TargetError> {
     if ip.is_unspecified() || ip.is_multicast() {
         return Err(TargetError::Nowhere(text.to_owned()));
@@ -161,11 +164,9 @@ fn ip_target(text: &str, ip: IpAddr, port: Option<u16>) -> Result<Target, Target
     Ok(Target { host: Host::Ip(ip), port, is_tcp: false })
 }
 
-fn parse_port(text: &str, port: &str) -> Result<u16, TargetError> {
-    match port.parse() {
-        Ok(0) | Err(_) => Err(TargetError::Port(text.to_owned())),
-        Ok(port) => Ok(port),
-    }
+/// Returns `None` unless `digits` is a number from 1 to 65535.
+fn parse_port(digits: &str) -> Option<u16> {
+    digits.parse().ok().filter(|&port| port != 0)
 }
 
 /// Returns whether `host` can be a DNS name. A text of digits and dots is a mistyped address.

@@ -20,8 +20,8 @@ pub(crate) const LOST_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a lookup counts as failed. A system resolver needs up to 20 s: two servers, two
 /// tries, 5 s each.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum number of addresses per name. A headless Service may have hundreds, but a few peers report all
-/// others.
+/// The maximum number of addresses per name. A headless Service of Kubernetes may have hundreds. A few are
+/// enough to join the mesh, which then reports the other peers.
 const MAX_ADDRESSES: usize = 8;
 
 /// Why the host name of a target was not resolved.
@@ -53,7 +53,8 @@ enum Phase {
 struct Lookup {
     addresses: Vec<SocketAddr>,
     phase: Phase,
-    last_result: Option<Instant>,
+    /// When the resolver has last replied, with addresses or with an error.
+    replied_at: Option<Instant>,
     backoff: Backoff,
     last_error: Option<LookupError>,
 }
@@ -91,7 +92,7 @@ impl TargetResolver {
         let lookup = self.names.entry(target).or_insert_with(|| Lookup {
             addresses: Vec::new(),
             phase: Phase::Waiting(now),
-            last_result: None,
+            replied_at: None,
             backoff: Backoff::default(),
             last_error: None,
         });
@@ -142,7 +143,8 @@ impl TargetResolver {
         })
     }
 
-    /// Handles the result of a lookup. Returns a notice if the operator should know.
+    /// Handles the result of a lookup. Returns a notice if it has failed for a new reason. The result for a
+    /// target that was removed meanwhile is ignored.
     pub(crate) fn on_resolved(
         &mut self,
         target: &Target,
@@ -151,7 +153,7 @@ impl TargetResolver {
         now: Instant,
     ) -> Option<Output> {
         let lookup = self.names.get_mut(target)?;
-        lookup.last_result = Some(now);
+        lookup.replied_at = Some(now);
 
         let mut addresses = match found {
             Ok(addresses) if !addresses.is_empty() => addresses,
@@ -172,7 +174,7 @@ impl TargetResolver {
     /// Brings forward the next lookup of each name for whose addresses `is_lost` returns true.
     pub(crate) fn refresh_lost(&mut self, is_lost: impl Fn(&[SocketAddr]) -> bool) {
         for lookup in self.names.values_mut() {
-            if let (Phase::Waiting(at), Some(last)) = (&mut lookup.phase, lookup.last_result)
+            if let (Phase::Waiting(at), Some(last)) = (&mut lookup.phase, lookup.replied_at)
                 && is_lost(&lookup.addresses)
             {
                 *at = (*at).min(last + LOST_REFRESH_INTERVAL);
@@ -208,6 +210,7 @@ impl TargetResolver {
 }
 
 impl Lookup {
+    /// Schedules the next lookup after a failure. Returns a notice unless the last one had the same error.
     fn fail(
         &mut self,
         target: &Target,
@@ -216,10 +219,12 @@ impl Lookup {
         now: Instant,
     ) -> Option<Output> {
         self.phase = Phase::Waiting(now + self.backoff.next(rng));
-        let text = error.to_string();
-        let is_new = self.last_error.as_ref() != Some(&error);
+        if self.last_error.as_ref() == Some(&error) {
+            return None;
+        }
+        let notice = Notice::Unresolved { target: target.clone(), text: error.to_string() };
         self.last_error = Some(error);
-        if is_new { Some(Output::Notify(Notice::Unresolved { target: target.clone(), text })) } else { None }
+        Some(Output::Notify(notice))
     }
 }
 

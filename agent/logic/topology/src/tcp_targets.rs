@@ -141,7 +141,8 @@ impl TcpTargets {
         state.last_error = None;
     }
 
-    /// Lets the targets that are needed now be dialled without the [`FALLBACK_DELAY`].
+    /// Marks all targets as needed from now, without the [`FALLBACK_DELAY`]. Call [`Self::update`] before the
+    /// next dial: it takes the mark from those that need no link.
     pub(crate) fn skip_delay(&mut self, now: Instant) {
         for state in self.0.values_mut() {
             state.need = Need::NeededFrom(now);
@@ -152,9 +153,9 @@ impl TcpTargets {
         self.0.retain(|target, _| keep(target));
     }
 
-    /// Returns the peer of the TCP target whose twin is `udp`.
-    pub(crate) fn peer_at_host_of(&self, udp: &Target) -> Option<PeerName> {
-        self.iter().filter(|(target, _)| target.has_host_of(udp)).find_map(|(_, state)| state.peer)
+    /// Returns the peer of the TCP target with this twin.
+    pub(crate) fn peer_at_host_of(&self, twin: &Target) -> Option<PeerName> {
+        self.iter().filter(|(target, _)| target.has_host_of(twin)).find_map(|(_, state)| state.peer)
     }
 
     /// Updates which targets are needed.
@@ -199,7 +200,8 @@ impl TcpTargets {
         }
     }
 
-    /// Notes that an attempt has failed. Returns a notice if the reason is new.
+    /// Notes that an attempt has failed. Returns a notice if the reason is new, unless this peer has reached
+    /// itself.
     pub(crate) fn on_dial_failed(
         &mut self,
         dial: DialId,
@@ -253,8 +255,8 @@ fn peer_at(addr: SocketAddr, udp: &AddressBook, view: MeshView<'_>) -> Option<Pe
     Some(saved.name)
 }
 
-/// Returns whether to dial a peer by TCP. A large mesh needs no link with a reachable peer, unless UDP has
-/// failed.
+/// Returns whether to dial a peer by TCP. If it is reachable through others, a dial by UDP must have failed
+/// first. The missing link alone proves nothing, because a large mesh does not dial every peer.
 fn needs_tcp_link(peer: PeerName, udp: &AddressBook, view: MeshView<'_>) -> bool {
     !view.links.has(peer) && (!is_reachable(peer, view) || udp.is_silent(peer))
 }

@@ -1,7 +1,7 @@
 //! The crate's entry point, which the router calls: passes events to the modules, and collects their outputs
 //! in one queue.
 //!
-//! A handler first applies its event. Then `finish_update` does what follows from it: it publishes this
+//! A handler first applies its event. Then [`updates`] does what follows from it: it publishes this
 //! peer's advertisement, updates the routes, dials, gossips and stores peers.
 
 mod advertisements;
@@ -19,7 +19,9 @@ mod pods;
 mod quiet;
 mod reachability;
 mod signatures;
+mod targets;
 mod unicast;
+mod updates;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +35,7 @@ use weave_proto::{PeerKey, PeerName};
 pub use self::members::{AdmittedKeys, Exclusion};
 use crate::change_reports::ChangeReports;
 use crate::connector::Connector;
-use crate::gossip::{self, Gossip};
+use crate::gossip::Gossip;
 use crate::identity_conflicts::IdentityConflicts;
 use crate::link_limit::ShedTimer;
 use crate::links::{Link, Links};
@@ -42,7 +44,6 @@ use crate::own_advertisement::OwnAdvertisement;
 use crate::peers::Peers;
 use crate::rejections::Rejections;
 use crate::return_links::ReturnLinks;
-use crate::sparse::ENTRY_LINKS;
 use crate::target_resolver::LookupError;
 use crate::{
     ComparisonPace, Config, DialId, LinkId, LinkUp, LocalInfo, Notice, Output, Reason, RejectedGossip, Target,
@@ -90,6 +91,7 @@ impl Topology {
             name: config.name,
             uid: config.uid,
             nickname: config.nickname.clone(),
+            // The caller replaces it on each connection.
             nonce: 0,
             instance: rng.random(),
             range: config.range,
@@ -131,7 +133,7 @@ impl Topology {
         self.outputs.pop_front()
     }
 
-    /// Returns when to call [`Self::handle_timeout`], and the reason.
+    /// Returns when to call [`Self::handle_timeout`], and the name of that timer for diagnostics.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let timers = [
             (Some(self.gossip.next_round()), "send digests"),
@@ -168,8 +170,8 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Returns whether a timer has expired that can change whom to dial. The others are frequent while peers
-    /// join.
+    /// Returns whether a timer has expired that can change whom to dial. The other timers expire often while
+    /// peers join, and choosing the dials again after each would be wasted work.
     fn has_expired_dial_timer(&self, now: Instant) -> bool {
         let timers = [
             Some(self.gossip.next_round()),
@@ -202,8 +204,10 @@ impl Topology {
         self.close_idle_links(now);
 
         let summary = self.summary(now);
-        let with_quiet = self.comparisons.start_round(summary.advertisements ^ summary.ipam);
-        let in_use = self.links_to_compare(with_quiet);
+        // One number that changes if either hash does.
+        let state_hash = summary.advertisements ^ summary.ipam;
+        let compared = self.comparisons.start_round(state_hash);
+        let in_use = self.links_to_compare(compared);
         let pending = self.links.pending().map(|link| link.id);
         self.gossip.start_round(&in_use, pending, &mut self.rng, now);
 
@@ -223,12 +227,23 @@ impl Topology {
         if let Some(link) = self.links.remove(link, now) {
             self.note_identity_refusal(&reason, now);
             self.on_link_ended(&link, &reason, now);
-        } else if let Some(dial) = self.members.take_held(link).and_then(|up| up.dial) {
-            self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
         } else {
-            self.on_contender_ended(link, reason, now);
+            self.on_waiting_connection_ended(link, reason, now);
         }
         self.finish_update(now);
+    }
+
+    /// Forgets a connection that has ended while it waited to become a link, for its key to be admitted or
+    /// for another agent's link to end. If this peer has dialled it, that attempt has failed.
+    fn on_waiting_connection_ended(&mut self, link: LinkId, reason: Reason, now: Instant) {
+        let waiting = if self.members.is_held(link) {
+            self.members.take_held(link)
+        } else {
+            self.contenders.take_connection(link)
+        };
+        if let Some(LinkUp { dial: Some(dial), .. }) = waiting {
+            self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
+        }
     }
 
     /// Handles the new address from which a peer's encrypted packets come. It is dialled if the peer is or
@@ -241,8 +256,8 @@ impl Topology {
 
     /// Handles the failure of an attempt to connect.
     pub fn handle_dial_failed(&mut self, dial: DialId, reason: Reason, now: Instant) {
-        // A refusal before the hellos may come from a revoked node, which must not stop this one from giving
-        // out addresses.
+        // A refusal that claims a duplicate identity stops this peer from giving out addresses. A mesh with a
+        // member list ignores that claim here: its sender is not checked yet, and may be a revoked node.
         if !self.members.is_locked() {
             self.note_identity_refusal(&reason, now);
         }
@@ -253,7 +268,7 @@ impl Topology {
     /// Notes an inbound connection that failed before the hellos, for example because of a wrong secret.
     pub fn handle_inbound_refused(&mut self, addr: SocketAddr, reason: Reason, now: Instant) {
         // After an outage, an earlier attempt of a neighbour can time out when a later one has succeeded
-        // already.
+        // already. That is not worth showing. By TCP, each attempt has another source port.
         let is_same_caller =
             |link: &Link| link.addr == addr || (link.is_tcp() && link.addr.ip() == addr.ip());
         if reason.is_other_secret() || !self.links.in_use().any(is_same_caller) {
@@ -323,38 +338,6 @@ impl Topology {
         }
     }
 
-    /// Adds targets, or replaces all.
-    pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
-        if replace {
-            self.connector.replace_targets(targets, now);
-        } else {
-            self.connector.add_targets(targets, now);
-        }
-        self.outputs.push_back(Output::PersistTargets(self.targets()));
-        self.finish_update(now);
-    }
-
-    /// Dials the TCP targets now, next to UDP, because the last run needed them. A link by UDP still replaces
-    /// theirs.
-    pub fn resume_tcp(&mut self, now: Instant) {
-        self.connector.tcp.skip_delay(now);
-        self.connector.invalidate();
-        self.finish_update(now);
-    }
-
-    /// Makes the next [`Self::connect`] dial these targets also in a large mesh, if they are few. It is for
-    /// targets that only this peer gets.
-    pub fn insist(&mut self, targets: &[Target]) {
-        self.connector.exempt_from_sample(targets);
-    }
-
-    /// Removes targets. Their links stay up.
-    pub fn forget(&mut self, targets: &[Target], now: Instant) {
-        self.connector.remove_targets(targets);
-        self.outputs.push_back(Output::PersistTargets(self.targets()));
-        self.finish_update(now);
-    }
-
     /// Drops all information about peers that were given up and are no longer needed.
     pub fn forget_peers(&mut self, peers: &[PeerName]) {
         for &peer in peers {
@@ -391,115 +374,6 @@ impl Topology {
 
     pub(crate) fn view(&self) -> MeshView<'_> {
         MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot }
-    }
-
-    /// Brings all modules up to date after an event, and queues their outputs.
-    fn finish_update(&mut self, now: Instant) {
-        self.admit_contenders(now);
-
-        let was_large = self.is_large();
-        self.own.set_mesh_large(was_large);
-        self.gossip.set_mesh_large(was_large);
-        self.snapshot.set_mesh_large(was_large);
-
-        self.update_own_advertisement(now);
-        self.update_snapshot(now);
-        let view = MeshView { links: &self.links, peers: &self.peers, snapshot: &self.snapshot };
-        self.outputs.extend(self.connector.plan(view, &mut self.rng, now));
-        self.begin_introductions(now);
-        if self.is_large() != was_large {
-            // The size of the mesh decides which peers need a link, so the caller must look at each again.
-            self.update_quiet_links();
-            self.reports.add_peers(self.peers.saved.iter().map(|peer| peer.name));
-        }
-
-        self.shed_timer.update(self.connector.is_above_limit(self.links.count()), &mut self.rng, now);
-        self.send_gossip(now);
-        if let Some(peers) = self.peers.saved.take_due(now) {
-            self.outputs.push_back(Output::PersistPeers(peers));
-        }
-        self.report_changes();
-    }
-
-    fn report_changes(&mut self) {
-        let given_up = self.peers.take_given_up();
-        if !given_up.is_empty() {
-            self.outputs.push_back(Output::PeersGivenUp(given_up));
-        }
-        self.reports.flush(&mut self.outputs);
-    }
-
-    fn update_own_advertisement(&mut self, now: Instant) {
-        if !self.own.needs_update(now) {
-            return;
-        }
-        let has_new_version = self.own.update(self.links.advertised(), now);
-        if has_new_version {
-            self.publish_own_advertisement();
-        }
-    }
-
-    /// Does the next step of the snapshot's update if it is due. After the last step, applies the new
-    /// snapshot.
-    fn update_snapshot(&mut self, now: Instant) {
-        if self.peers.has_relinked() {
-            self.snapshot.invalidate();
-        }
-        if !self.snapshot.is_due(now) {
-            return;
-        }
-
-        let reached = self.snapshot.circle().len();
-        let Some(mut changed) = self.snapshot.advance(self.hello.name, &self.links, &mut self.peers, now)
-        else {
-            return;
-        };
-
-        changed.append(&mut self.reports.take_waiting_for_snapshot());
-        for &peer in &changed {
-            self.apply_snapshot_to_peer(peer, now);
-        }
-
-        self.reports.add_peers(changed);
-        self.connector.invalidate();
-        self.update_own_obstacles();
-        self.update_quiet_links();
-        self.update_own_advertisement(now);
-        if self.snapshot.circle().len() > reached {
-            self.connector.sparse.pace.on_growth(now);
-        }
-    }
-
-    /// Takes a peer's reachability and address from the new snapshot.
-    fn apply_snapshot_to_peer(&mut self, peer: PeerName, now: Instant) {
-        self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
-        if self.depends_on_unpublished_link(peer) {
-            self.own.on_new_peer();
-        }
-        // When the link came up, the peer may have had no saved entry that could take the address.
-        if let Some(addr) = self.links.to(peer).and_then(Link::udp_addr) {
-            self.peers.saved.set_address(peer, addr);
-        } else if let Some(addresses) = self.snapshot.addresses(peer) {
-            self.peers.saved.choose_address(peer, addresses);
-        }
-    }
-
-    /// Returns whether a neighbour has at most `ENTRY_LINKS` links, and the own advertisement lacks the link
-    /// with it. The mesh may need that link to reach the neighbour. `on_link_confirmed` misses this case
-    /// after a restart of the neighbour, which still counts as reachable then.
-    fn depends_on_unpublished_link(&self, peer: PeerName) -> bool {
-        self.links.to(peer).is_some()
-            && self.own.delays_link_to(peer)
-            && self.peers.advertisement(peer).is_some_and(|theirs| theirs.links.len() <= ENTRY_LINKS)
-    }
-
-    fn send_gossip(&mut self, now: Instant) {
-        let own = self.own.advertisement();
-        let peers = &self.peers;
-        let ipam = self.ipam_digest;
-        let advertisement = |name| if name == own.name { Some(own) } else { peers.advertisement(name) };
-        let digest = || gossip::digest(peers.offered(now).chain([own]), ipam);
-        self.outputs.extend(self.gossip.flush(advertisement, digest, now));
     }
 }
 

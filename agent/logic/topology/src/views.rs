@@ -79,7 +79,7 @@ impl Topology {
     }
 
     /// Returns the neighbours that may relay packets to a peer: those with a link to it, hubs first, or else
-    /// the next hop.
+    /// the next hop. A *hub* is a neighbour that is one of the operator's targets, or that any peer can dial.
     pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
         let mut relays = self.snapshot.graph().relays(self.me(), peer, |relay| self.is_hub(relay));
         if relays.is_empty()
@@ -96,9 +96,11 @@ impl Topology {
         self.connector.sparse.is_large()
     }
 
-    /// Returns the number of the targets' addresses in a large mesh, and 0 in a small one.
+    /// Returns a lower bound for the number of peers that the mesh will have, so that the allocator can leave
+    /// addresses for those that have not joined. In a large mesh, each address of a target counts as a peer.
+    /// For a small mesh, the bound is 0.
     pub const fn expected_peers(&self) -> usize {
-        if self.is_large() { self.connector.sparse.targets } else { 0 }
+        if self.is_large() { self.connector.sparse.target_count } else { 0 }
     }
 
     /// Returns whether the mesh is large, and the peer needs no link with this one while VXLAN works.
@@ -128,7 +130,7 @@ impl Topology {
     }
 
     /// Returns the addresses of the TCP targets. For a name, that is the UDP address of its peer with the
-    /// target's port.
+    /// target's port. A name whose peer is not known yet is left out.
     pub fn tcp_targets(&self) -> BTreeSet<SocketAddr> {
         self.connector.tcp.iter().filter_map(|(target, state)| self.tcp_address(target, state.peer)).collect()
     }
@@ -141,8 +143,8 @@ impl Topology {
         Some(SocketAddr::new(underlay.ip(), target.port()?))
     }
 
-    /// Returns the address at which this node reaches another peer. `None` if it may lead to other machines,
-    /// too: it belongs to a NAT, or is a private address of another site.
+    /// Returns the address at which this node reaches another peer. `None` if it is unknown, or may lead to
+    /// other machines too: it belongs to a NAT, or is a private address of another site.
     pub fn untranslated_address(&self, peer: PeerName) -> Option<IpAddr> {
         let saved = self.known_peer(peer)?;
         if !saved.features.has(Features::BEHIND_NAT) {
@@ -155,7 +157,7 @@ impl Topology {
     /// Returns a text for the operator if another running agent has this peer's identity. Then this peer must
     /// not give out addresses.
     pub fn duplicate_identity(&self, now: Instant) -> Option<&str> {
-        self.conflicts.duplicate_holder(now)
+        self.conflicts.duplicate_text(now)
     }
 
     /// Returns the hello for new connections, without the nonce.

@@ -368,7 +368,7 @@ fn removed_target_keeps_its_link_but_is_not_dialled_again() {
     world.add_many(2, |at| Options { no_discovery: true, ..to(if at == 0 { &[] } else { &[0] }) });
     world.run_until(5 * SECOND, is_full_mesh);
     let targets = world.topology(1).targets();
-    world.with(1, |topology, now| topology.forget(&targets, now));
+    world.with(1, |topology, now| topology.remove_targets(&targets, now));
     world.run_for(60 * SECOND);
     assert!(is_full_mesh(&world), "a link that is up stays up");
     world.kill(0);
@@ -376,7 +376,7 @@ fn removed_target_keeps_its_link_but_is_not_dialled_again() {
     world.run_for(60 * SECOND);
     assert_eq!(world.nodes[1].dials.len(), dials, "it is no longer a target");
     world.start(0);
-    world.with(1, |topology, now| topology.connect(targets, true, now));
+    world.with(1, |topology, now| topology.replace_targets(targets, now));
     world.run_until(SECOND, is_full_mesh);
 }
 

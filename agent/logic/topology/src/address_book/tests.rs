@@ -57,12 +57,11 @@ fn attempt_without_result_times_out_and_a_late_result_is_ignored() {
     assert!(addresses.overdue(start).is_empty());
     assert_eq!(addresses.overdue(start + DIAL_TIMEOUT), [dial]);
     assert_eq!(addresses.take_dial(dial), Some(addr(1)));
-    assert!(addresses.on_failure(addr(1), reason(None), &mut rng(), start + DIAL_TIMEOUT));
+    assert!(addresses.is_new_error(addr(1), &reason(None)));
+    addresses.on_failure(addr(1), reason(None), &mut rng(), start + DIAL_TIMEOUT);
     assert_eq!(addresses.take_dial(dial), None);
-    assert!(
-        !addresses.on_failure(addr(1), reason(None), &mut rng(), start + DIAL_TIMEOUT),
-        "the reason is the same"
-    );
+    assert!(!addresses.is_new_error(addr(1), &reason(None)), "the reason is the same");
+    addresses.on_failure(addr(1), reason(None), &mut rng(), start + DIAL_TIMEOUT);
     assert_eq!(addresses.next_overdue(), None);
 }
 

@@ -29,7 +29,7 @@ struct DiscoveredAddress {
 
 impl Connector {
     /// Adds the discovered addresses, unless the operator has turned discovery off. An address that has an
-    /// intent already keeps it.
+    /// intent already keeps it, and only gets its peer filled in if that was unknown.
     pub(super) fn add_discovered_intents(
         &self,
         intents: &mut Intents,
@@ -48,7 +48,7 @@ impl Connector {
 
             let priority = self.dial_priority(addr, Some(peer), linked, view);
             let mut intent = DialIntent::new(priority, Some(peer));
-            intent.delay = delay + self.sparse.first_delay(priority, self.wait_for_dial_of(peer, view));
+            intent.delay = delay + self.sparse.first_delay(priority, self.head_start_of(peer, view));
             intent.needs_introduction = needs_introduction;
 
             // The intent of a target may not know yet which peer is at its address.
@@ -116,10 +116,11 @@ impl Connector {
         addresses
     }
 
-    /// Returns how long this peer waits for `peer` to dial first. The one with the smaller name does not
-    /// wait.
-    fn wait_for_dial_of(&self, peer: PeerName, view: MeshView<'_>) -> Duration {
-        // Other peers cannot know that this one has restarted, and its encrypted packets wait for the links.
+    /// Returns how long this peer waits for `peer` to dial first, so that the two do not make two links. The
+    /// one with the smaller name does not wait.
+    fn head_start_of(&self, peer: PeerName, view: MeshView<'_>) -> Duration {
+        // After a restart, the others do not know that this peer is back, so they would not dial it soon.
+        // Waiting would only delay its pods' encrypted traffic, which needs the keys of the links.
         let may_have_restarted = view.links.count() == 0 && !self.sparse.is_large();
         if self.me > peer && !may_have_restarted { SECOND_DIALER_DELAY } else { Duration::ZERO }
     }

@@ -35,7 +35,8 @@ impl Connector {
         self.add_target_intents(&mut intents, &linked, view);
         self.add_discovered_intents(&mut intents, &linked, view);
 
-        // Targets in the second address family have their own rule for rests, so they come last.
+        // A rest is a long pause after several failed attempts. Targets in the address family that no link
+        // uses get another rest than `set_rests` gives them, so they come last.
         self.set_rests(&mut intents, view);
         self.mark_second_family_targets(&mut intents, &linked, view);
         intents

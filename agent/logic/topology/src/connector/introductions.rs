@@ -13,9 +13,9 @@ use weave_proto::{PeerName, RateLimit, TokenBucket};
 use super::Connector;
 use crate::Direction;
 use crate::mesh_snapshot::MeshView;
-use crate::rounds::QUIET_TIME;
 
-/// Limits how many introductions begin, so that the limit on their steps lets all of them end.
+/// Limits how many introductions begin. Each takes several steps, whose rate is limited too. If too many ran
+/// at once, they would use up that rate, and be dropped halfway.
 const INTRODUCTION_LIMIT: RateLimit = RateLimit { per_second: 2, burst: 32 };
 
 /// The peers whose introduction is to begin.
@@ -39,13 +39,11 @@ impl IntroductionQueue {
 }
 
 impl Connector {
-    /// Begins the introduction of a peer, if the limit allows it. Returns the time until the next try.
-    pub(super) fn begin_introduction(&mut self, peer: PeerName, now: Instant) -> Duration {
-        if let Err(wait) = self.introductions.try_push(peer, now) {
-            return wait;
-        }
+    /// Begins the introduction of a peer. Above [`INTRODUCTION_LIMIT`], returns the time to wait instead.
+    pub(super) fn try_begin_introduction(&mut self, peer: PeerName, now: Instant) -> Result<(), Duration> {
+        self.introductions.try_push(peer, now)?;
         self.addresses.on_introduction_step(peer, now);
-        QUIET_TIME
+        Ok(())
     }
 
     /// Returns the peers whose introduction has begun since the last call.
@@ -55,8 +53,8 @@ impl Connector {
 }
 
 /// Returns whether packets to a reachable peer at `addr` must wait for an introduction. That is so if the
-/// peer has a firewall, or sends from another IPv4 address. An introduction is harmless if that is no NAT's
-/// address, but a second one of the peer.
+/// peer has a firewall, or if `addr` is an IPv4 address other than the peer's own, which suggests NAT. It may
+/// also be a second address of the peer. The introduction is then needless, but harmless.
 pub(crate) fn needs_introduction(view: MeshView<'_>, peer: PeerName, addr: SocketAddr) -> bool {
     // An introduction does not help with a peer that this one has dialled. If the link uses UDP, the NAT is
     // open already. If it uses TCP, that peer knows no UDP address of this one for which it could open its

@@ -1,21 +1,22 @@
 //! Applies the limits on the number of links: which links to close, and which inbound ones to refuse.
 //!
 //! There are two limits: the operator's connection limit ([`link_limit`]), and the few links that each peer
-//! of a large mesh keeps ([`crate::sparse`]).
+//! of a large mesh keeps ([`crate::sparse`]). A link is *spare* if it only makes routes shorter.
 
+use std::num::NonZeroUsize;
 use std::time::Instant;
 
 use weave_proto::PeerName;
 use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
 
 use super::Connector;
-use crate::link_limit;
+use crate::link_limit::{self, ShedPolicy};
 use crate::mesh_snapshot::MeshView;
 
 impl Connector {
-    /// Returns whether this peer may dial all of so many peers.
-    pub(crate) fn dials_all(&self, peers: usize) -> bool {
-        self.discovery && self.limit.is_none_or(|limit| peers <= limit.get())
+    /// Returns whether the operator's options let this peer discover `peer_count` peers and link with all.
+    pub(crate) fn dials_all(&self, peer_count: usize) -> bool {
+        self.discovery && self.limit.is_none_or(|limit| peer_count <= limit.get())
     }
 
     /// Returns the peers whose links to close, because there are too many. Spare links of a large mesh are
@@ -27,15 +28,15 @@ impl Connector {
         }
 
         let Some(limit) = self.limit else { return Vec::new() };
-        let tie_breaker = |peer| Some(link_limit::tie_breaker(self.salt, peer));
-        link_limit::links_to_close(self.me, limit, view, tie_breaker, now)
+        let policy = ShedPolicy { limit, may_close: &|_| true, salt: self.salt };
+        link_limit::links_to_close(self.me, policy, view, now)
     }
 
-    /// Returns whether [`Self::links_to_close`] may return a peer.
-    pub(crate) fn is_above_limit(&self, links: usize) -> bool {
-        // The limit of a large mesh is lowest if no link is needed.
-        let limits = [self.limit, self.sparse.limit(0)];
-        limits.into_iter().flatten().any(|limit| links > limit.get())
+    /// Returns whether [`Self::links_to_close`] may return a peer. This is a cheap estimate, which takes all
+    /// links of a large mesh for spare ones.
+    pub(crate) fn may_have_surplus(&self, link_count: usize) -> bool {
+        let exceeds = |limit: NonZeroUsize| link_count > limit.get();
+        self.limit.is_some_and(exceeds) || self.sparse.max_spare_links().is_some_and(exceeds)
     }
 
     /// Returns whether to refuse an inbound link because of the number of links.

@@ -15,7 +15,7 @@ use crate::address_book::DialIntent;
 use crate::demand::{LONG_REST, SHORT_REST, UNKNOWN_REST, is_hidden};
 use crate::mesh_snapshot::MeshView;
 
-/// What an address leads to. From `InDemand` on, this peer or the other one is hidden.
+/// What an address leads to. The first variant that fits applies.
 #[derive(Debug, Clone, Copy)]
 enum Destination {
     /// A private IPv4 address at which no peer is known.
@@ -49,9 +49,12 @@ impl Connector {
     /// Returns how long an address with this destination rests. `None` if it must not rest.
     fn rest(&self, destination: Destination, has_hub: bool) -> Option<Duration> {
         match destination {
+            // The address probably belongs to another site's network, and the hub keeps this peer in the
+            // mesh.
             Destination::UnknownPrivate if self.is_hidden && has_hub => Some(UNKNOWN_REST),
             // When it returns, it dials the hub. Without a hub, only dials from both ends open the two NATs.
             Destination::LostHiddenPeer if has_hub => Some(SHORT_REST),
+            // While pods have traffic across any NAT, they may need this hub as a relay.
             Destination::IdleHub if self.sparse.busy.is_empty() => Some(SHORT_REST),
             Destination::IdlePeer => Some(LONG_REST),
             Destination::UnknownPrivate

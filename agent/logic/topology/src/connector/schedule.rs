@@ -10,6 +10,7 @@ use weave_proto::PeerName;
 
 use super::Connector;
 use crate::address_book::{AddressEntry, DialPriority};
+use crate::rounds::QUIET_TIME;
 use crate::{Output, link_limit, sparse};
 
 /// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many
@@ -20,6 +21,7 @@ const MAX_DIALING: usize = 32;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     priority: DialPriority,
+    /// False sorts first: a target that has not led to any peer yet comes before the known peers.
     has_known_peer: bool,
     /// A pseudorandom number, so that peers that start together dial in different orders.
     tie_breaker: u64,
@@ -33,7 +35,8 @@ struct DialBudget {
     links: usize,
     /// How many more links the connection limit allows.
     free_links: usize,
-    /// For each young attempt without a result, the time at which it stops delaying others.
+    /// For each young attempt without a result, the time at which it stops delaying others. The earliest
+    /// comes first.
     unanswered: Vec<Instant>,
 }
 
@@ -87,7 +90,7 @@ impl Connector {
         let period = self.sparse.unanswered_period();
         let mut budget = DialBudget {
             links,
-            free_links: link_limit::allowance(self.limit, links + self.addresses.dialing()),
+            free_links: link_limit::allowance(self.limit, links + self.addresses.open_dial_count()),
             unanswered: self.addresses.unanswered_until(period, now),
         };
 
@@ -95,10 +98,11 @@ impl Connector {
             match self.decide(&candidate, &budget, now) {
                 DialDecision::AwaitEvent => {}
                 DialDecision::WaitUntil(at) => timers.push(at),
-                DialDecision::Introduce(peer) => {
-                    let wait = self.begin_introduction(peer, now);
-                    timers.push(now + wait);
-                }
+                DialDecision::Introduce(peer) => match self.try_begin_introduction(peer, now) {
+                    // If a message of the introduction is lost, the next one begins after this time.
+                    Ok(()) => timers.push(now + QUIET_TIME),
+                    Err(rate_limit_wait) => timers.push(now + rate_limit_wait),
+                },
                 DialDecision::Dial => {
                     let Candidate { priority, addr, .. } = candidate;
                     let Some(dial) = self.addresses.dial(addr, now) else { continue };
@@ -117,8 +121,10 @@ impl Connector {
     fn decide(&self, candidate: &Candidate, budget: &DialBudget, now: Instant) -> DialDecision {
         let Candidate { priority, addr, due, .. } = *candidate;
         let max_unanswered = sparse::max_unanswered(priority, budget.links);
-        let has_enough_links = (priority.is_limited() && budget.free_links == 0) || max_unanswered == 0;
-        if has_enough_links || self.addresses.dialing() >= MAX_DIALING {
+        let is_at_connection_limit = priority.is_limited() && budget.free_links == 0;
+        let has_enough_spare_links = priority == DialPriority::Spare && budget.links >= sparse::MIN_LINKS;
+        if is_at_connection_limit || has_enough_spare_links || self.addresses.open_dial_count() >= MAX_DIALING
+        {
             return DialDecision::AwaitEvent;
         }
 

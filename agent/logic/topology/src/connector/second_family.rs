@@ -14,7 +14,9 @@ use crate::mesh_snapshot::MeshView;
 use crate::subnets::is_same_family;
 
 impl Connector {
-    /// Changes the intents of the targets that may be a hub's address in the second family.
+    /// Marks the targets that may be a hub's address in the second family. They pause for [`SHORT_REST`]
+    /// after a few failures. While a check of that family is due, they are dialled although the hub has a
+    /// link.
     pub(super) fn mark_second_family_targets(
         &self,
         intents: &mut Intents,
@@ -30,7 +32,7 @@ impl Connector {
 
         // While pods wait for a direct link, the second family may be the only way to get one.
         let rest = if self.lacks_busy_link(view) { None } else { Some(SHORT_REST) };
-        let is_check_due = self.families.last_checked.is_none();
+        let is_check_due = self.families.is_check_due();
 
         for (&addr, intent) in intents {
             let is_second_family = hub_links.iter().all(|link| !is_same_family(link.addr, addr));

@@ -25,7 +25,7 @@ impl Connector {
         view: MeshView<'_>,
     ) {
         let sampled = self.resolver.addresses().filter(|&addr| self.sparse.may_dial_target(addr));
-        let exempt = self.exempt.iter().flat_map(|target| self.resolver.addresses_of(target));
+        let exempt = self.exempt_targets.iter().flat_map(|target| self.resolver.addresses_of(target));
         let unanswering = self.peers_at_unanswering_addresses(view);
 
         for (addr, reachable_peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
@@ -35,6 +35,7 @@ impl Connector {
                 priority = DialPriority::Optional;
             }
 
+            // At any other address, the dial itself shows which peer is there.
             let mut intent = DialIntent::new(priority, unanswering_peer);
             intent.source = AddressSource::Target;
             intents.insert(addr, intent);
@@ -44,9 +45,10 @@ impl Connector {
     /// Returns whether this peer wants the target at `addr` as a hub, even if a large mesh does not need the
     /// link. A hub that has refused because of its connection limit is not asked again.
     fn needs_hub_at(&self, addr: SocketAddr, view: MeshView<'_>) -> bool {
+        // A link is quiet if it crosses a NAT, a firewall or the internet.
         let depends_on_hubs = self.is_hidden && view.links.in_use().any(|link| link.is_quiet);
-        // In Kubernetes each Node is a target, so being one says nothing.
-        let are_targets_hand_picked = !is_large_mesh(self.sparse.targets);
+        // A long list of targets, such as all Nodes of Kubernetes, does not single out any of them as a hub.
+        let are_targets_hand_picked = !is_large_mesh(self.sparse.target_count);
         let has_refused = self.addresses.entry(addr).is_some_and(AddressEntry::is_peer_full);
         depends_on_hubs && are_targets_hand_picked && !has_refused
     }

@@ -28,7 +28,8 @@ proptest! {
         let mut left = edges.clone();
         for me in 0..PEERS {
             let mesh = Mesh::seen_from(me, &edges);
-            let closed = links_to_close(name(me), limit, mesh.view(), |peer| Some(tie_breaker(salt, peer)), mesh.later);
+            let policy = ShedPolicy { limit, may_close: &|_| true, salt };
+            let closed = links_to_close(name(me), policy, mesh.view(), mesh.later);
             for peer in closed {
                 left.remove(&ordered(me, peer.mac()[5]));
             }
@@ -63,7 +64,8 @@ fn only_old_links_above_the_limit_are_closed() {
     edges.insert(ordered(0, 8));
     let mesh = Mesh::seen_from(0, &edges);
     let closed = |limit: usize, now: Instant| {
-        links_to_close(name(0), NonZeroUsize::new(limit).unwrap(), mesh.view(), |_| Some(0), now)
+        let policy = ShedPolicy { limit: NonZeroUsize::new(limit).unwrap(), may_close: &|_| true, salt: 0 };
+        links_to_close(name(0), policy, mesh.view(), now)
     };
     assert_eq!(closed(2, mesh.later), [name(8)]);
     assert!(closed(3, mesh.later).is_empty());

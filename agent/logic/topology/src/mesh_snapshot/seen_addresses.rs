@@ -14,8 +14,8 @@ use crate::routes::Graph;
 /// The maximum number of addresses to try per peer. Nodes have few interfaces, but a broken NAT may report
 /// many addresses.
 const MAX_ADDRESSES: usize = 3;
-/// The maximum number of neighbours whose advertisements are searched for a peer's addresses. Most of them
-/// report the same ones.
+/// The search for a peer's addresses ends when this many witnesses have reported one. Most of them report the
+/// same ones.
 const MAX_WITNESSES: usize = 16;
 
 #[derive(Debug, Default)]
@@ -40,10 +40,14 @@ impl SeenAddresses {
         let mut changed = Vec::new();
         for peer in std::mem::take(&mut self.outdated).into_iter().filter(|&peer| peer != me) {
             let addresses = read_witnesses(peer, graph, peers);
-            if self.by_peer.remove(&peer).unwrap_or_default() != addresses {
-                changed.push(peer);
+            if self.get(peer).unwrap_or_default() == addresses.as_slice() {
+                continue;
             }
-            if !addresses.is_empty() {
+
+            changed.push(peer);
+            if addresses.is_empty() {
+                self.by_peer.remove(&peer);
+            } else {
                 self.by_peer.insert(peer, addresses);
             }
         }

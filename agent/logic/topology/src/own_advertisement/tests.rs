@@ -23,7 +23,7 @@ fn large_mesh_learns_late_of_added_links_but_soon_of_lost_ones() {
     assert!(own.update(links(&[2]), start));
     assert!(!own.update(links(&[2, 3]), start + NEW_LINKS_INTERVAL / 2));
     assert_eq!(own.due(), Some(start + SPARE_LINKS_INTERVAL));
-    own.on_new_peer();
+    own.mark_new_links_needed();
     assert!(!own.update(links(&[2, 3, 4]), start + NEW_LINKS_INTERVAL / 2));
     assert_eq!(own.due(), Some(start + NEW_LINKS_INTERVAL));
     assert!(own.update(links(&[3]), start + NEW_LINKS_INTERVAL / 2));

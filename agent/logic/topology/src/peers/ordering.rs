@@ -15,13 +15,13 @@ const MAX_STARTS_MISSED: u64 = 1 << 32;
 /// directly. A peer makes at most twenty versions per second, and each arrives in less than a second.
 const MAX_VERSIONS_UNDER_WAY: u64 = 20;
 
-/// What was done with an advertisement.
+/// Whether a received advertisement replaces the known one, or why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MergeOutcome {
-    /// It is newer than the known one, and was taken.
+    /// It is the first of its peer, is newer than the known one, or replaces an invention.
     Newer,
     Same,
-    /// The known one is newer.
+    /// The known one is newer, or the received UID is implausibly large.
     Stale,
     /// The name belongs to this other key.
     Collision(PeerKey),
@@ -29,14 +29,15 @@ pub(crate) enum MergeOutcome {
     Crowded,
 }
 
-/// Compares a `received` advertisement with the `known` one of the same name. If only newer ones are taken,
-/// the newest stays, whatever their order is.
+/// Compares an advertisement that the neighbour `from` has sent with the `known` one of the same name. Never
+/// returns `Crowded`: the caller checks the limits afterwards.
 pub(super) fn compare(
     known: Option<&Advertisement>,
     received: &Advertisement,
     from: PeerName,
 ) -> MergeOutcome {
     let Some(known) = known else { return MergeOutcome::Newer };
+    // Here the known advertisement is the suspect: the peer itself has sent a much older one.
     let replaces_invention = from == received.name && is_invented(known, received);
     if known.key != received.key {
         MergeOutcome::Collision(known.key)
@@ -54,9 +55,10 @@ pub(crate) fn outranks(received: &Advertisement, known: &Advertisement) -> bool 
     received.stamp() > known.stamp() && received.uid.0.saturating_sub(known.uid.0) <= MAX_STARTS_MISSED
 }
 
-/// Returns whether a `reported` advertisement is newer than any that the peer can have published. `own` is
-/// the last one that the peer has sent itself.
-pub(crate) fn is_invented(reported: &Advertisement, own: &Advertisement) -> bool {
-    let max_version = own.version.0.saturating_add(MAX_VERSIONS_UNDER_WAY);
-    reported.uid > own.uid || (reported.uid == own.uid && reported.version.0 > max_version)
+/// Returns whether the `suspect` advertisement is newer than any that its peer can have published.
+/// `first_hand` is the last one that the peer has sent on a link that is still up. A restart would have ended
+/// that link, so any larger UID counts as invented.
+pub(crate) fn is_invented(suspect: &Advertisement, first_hand: &Advertisement) -> bool {
+    let max_version = first_hand.version.0.saturating_add(MAX_VERSIONS_UNDER_WAY);
+    suspect.uid > first_hand.uid || (suspect.uid == first_hand.uid && suspect.version.0 > max_version)
 }

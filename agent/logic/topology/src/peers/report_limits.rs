@@ -53,7 +53,8 @@ impl ReportedWeights {
     }
 
     fn try_add(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
-        if self.0.get(&reporter).is_some_and(|&sum| sum + more > MAX_REPORTED_PER_NEIGHBOUR) {
+        let reported = self.0.get(&reporter).copied().unwrap_or(0);
+        if reported + more > MAX_REPORTED_PER_NEIGHBOUR {
             return Err(ReportLimit::Neighbour);
         }
         if self.0.values().sum::<usize>() + more > MAX_REPORTED {
@@ -65,8 +66,9 @@ impl ReportedWeights {
 }
 
 impl Peers {
-    /// Counts a newer advertisement against the limits of its reporter.
-    pub(super) fn count_weight(
+    /// Counts a newer advertisement against the limits of its reporter, and drops unreachable peers if that
+    /// makes room for it. After `Ok`, the caller must store the advertisement.
+    pub(super) fn reserve_room(
         &mut self,
         received: &Advertisement,
         from: PeerName,
@@ -81,8 +83,10 @@ impl Peers {
         let is_hearsay = from != name && reporter != name;
         let growth = new_weight.saturating_sub(old_weight.unwrap_or(0));
         if is_hearsay && growth > 0 {
-            self.make_room(reporter, growth)?;
+            self.add_weight(reporter, growth)?;
         }
+        // The cached sums follow only the growth above. They are counted again after any change of a known
+        // advertisement's weight, which may also shrink.
         if old_weight.is_some_and(|old| old != new_weight) {
             self.reported_weights = None;
         }
@@ -91,7 +95,7 @@ impl Peers {
 
     /// Adds the weight `more` to what a neighbour has reported. If all neighbours together report too many,
     /// first drops the peers that have been unreachable for the longest time.
-    fn make_room(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
+    fn add_weight(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
         loop {
             let weights = self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries));
             match weights.try_add(reporter, more) {

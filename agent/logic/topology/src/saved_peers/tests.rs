@@ -6,6 +6,17 @@ use crate::testing::{addr, advertisement, name, now};
 const OVERLAY: Option<IpAddr> = Some(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1)));
 
 #[test]
+fn tunnel_address_is_forgotten_with_its_peer() {
+    let mut saved = SavedPeers::default();
+    saved.update(&advertisement(1, 1, 1, &[]), now());
+    saved.set_tunnel_address(name(1), addr(8).ip());
+    saved.set_tunnel_address(name(2), addr(9).ip());
+    assert_eq!(saved.tunnel_addresses.len(), 1, "the second peer is unknown");
+    saved.forget(name(1));
+    assert!(saved.tunnel_addresses.is_empty());
+}
+
+#[test]
 fn changes_are_saved_once_and_a_restart_keeps_the_overlay_address() {
     let mut saved = SavedPeers::default();
     saved.update(&Advertisement { overlay: OVERLAY, ..advertisement(1, 1, 1, &[]) }, now());

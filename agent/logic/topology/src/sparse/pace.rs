@@ -12,10 +12,12 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long searches pause after a new link or a new peer, through which the others may become reachable. On
 /// a busy node, that takes seconds, and more links would make it busier.
 const SEARCH_PAUSE: Duration = Duration::from_secs(5);
-/// The longest time without a search while new peers keep coming.
+/// Newly reachable peers extend the [`SEARCH_PAUSE`] only up to this time after the last search. The pause
+/// after a new link, and the [`GROWTH_PAUSE`], are not limited by it.
 const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(30);
 /// How long dials wait after the number of reachable peers has grown by an eighth.
-/// Each new peer may change this peer's neighbours in the circle, and each link changes two advertisements.
+/// A peer links with those whose names sort next to its own. Each new peer may change which these are, so
+/// links that are made during fast growth would soon be useless.
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 /// A [`GROWTH_PAUSE`] begins when the number of reachable peers has grown by one part in so many.
 const GROWTH_DIVISOR: usize = 8;
@@ -54,7 +56,7 @@ impl DialPace {
     }
 
     /// Pauses the searches, because more peers are reachable than before.
-    pub(crate) fn on_growth(&mut self, now: Instant) {
+    pub(crate) fn on_peers_reached(&mut self, now: Instant) {
         let pause_end = (now + SEARCH_PAUSE).min(self.last_search + MAX_SEARCH_PAUSE);
         self.next_search = self.next_search.max(pause_end);
     }

@@ -34,18 +34,19 @@ impl Sample {
     /// Takes another sample if this one is older than [`SAMPLE_LIFETIME`].
     pub(super) fn renew_if_old(&mut self, me: PeerName, now: Instant) {
         if self.taken_at + SAMPLE_LIFETIME <= now {
+            // The hash of the old salt serves as the next random number.
             *self = Self { salt: tie_breaker(self.salt, me), taken_at: now };
         }
     }
 
-    /// Returns whether it has this one of so many peers.
-    pub(super) fn has_peer(&self, peer: PeerName, peers: usize) -> bool {
-        is_sampled(self.rank(peer), peers)
+    /// Returns whether `peer` is in the sample, if that is drawn from `peer_count` peers.
+    pub(super) fn has_peer(&self, peer: PeerName, peer_count: usize) -> bool {
+        is_sampled(self.rank(peer), peer_count)
     }
 
-    /// Returns whether it has this one of so many addresses.
-    pub(super) fn has_address(&self, addr: SocketAddr, addresses: usize) -> bool {
-        is_sampled(address_tie_breaker(self.salt, addr), addresses)
+    /// Returns whether `addr` is in the sample, if that is drawn from `address_count` addresses.
+    pub(super) fn has_address(&self, addr: SocketAddr, address_count: usize) -> bool {
+        is_sampled(address_tie_breaker(self.salt, addr), address_count)
     }
 }
 

@@ -22,7 +22,8 @@ use crate::routes::SortedNames;
 use crate::{AdvertisementDefect, LinkId, Notice, Output, Reason, RejectedGossip, gossip};
 
 impl Topology {
-    /// Handles each advertisement, also after a rejected one. Returns the last error.
+    /// Handles each advertisement, also after a rejected one. Returns only the last error, so that one
+    /// message cannot cause a thousand warnings.
     pub(super) fn on_advertisements(
         &mut self,
         link: LinkId,
@@ -33,6 +34,7 @@ impl Topology {
         let mut result = Ok(());
         for received in advertisements {
             if let Err(error) = self.on_advertisement(link, from, received, now) {
+                tracing::trace!(%error, "rejecting an advertisement");
                 result = Err(error);
             }
         }
@@ -80,7 +82,7 @@ impl Topology {
             Some(defect)
         } else if self.keys.name_of(&received.key) != received.name {
             Some(AdvertisementDefect::WrongName)
-        } else if self.is_forged(received) {
+        } else if self.has_wrong_signature(received) {
             Some(AdvertisementDefect::WrongSignature)
         } else {
             None
@@ -140,6 +142,7 @@ impl Topology {
         let stamp = received.stamp();
         match self.peers.merge(received, from, now) {
             MergeOutcome::Newer => {}
+            // The caller has reported a second key for this name already, and has not passed it on.
             MergeOutcome::Same | MergeOutcome::Stale | MergeOutcome::Collision(_) => return Ok(()),
             MergeOutcome::Crowded => return Err(RejectedGossip::Crowded { from }),
         }
@@ -176,7 +179,7 @@ impl Topology {
         for advertisement in senders.iter().filter_map(|&sender| self.peers.advertisement(sender)) {
             // Both lists are sorted by name, so they are compared in one pass.
             let mut informed = SortedNames::new(advertisement.links.iter().map(|link| link.peer));
-            links.retain(|link| !informed.contains(link.peer()));
+            links.retain(|link| !informed.advance_to(link.peer()));
         }
         links.into_iter().map(|link| link.id).collect()
     }
@@ -188,7 +191,8 @@ impl Topology {
             return;
         }
 
-        match self.conflicts.judge(received, self.own.advertisement(), self.links.is_settled(now), now) {
+        match self.conflicts.on_received(received, self.own.advertisement(), self.links.oldest_age(now), now)
+        {
             ConflictAction::Ignore => {}
             ConflictAction::Publish(uid) => {
                 self.own.raise_uid(uid);
@@ -224,7 +228,8 @@ impl Topology {
         }
     }
 
-    /// Requests the announced advertisements that this peer lacks.
+    /// Requests the announced advertisements that this peer lacks. Reads at most [`MAX_REPORTED`] stamps,
+    /// because no more advertisements could be stored.
     pub(super) fn on_news(&mut self, link: LinkId, stamps: &[VersionStamp], now: Instant) {
         for &stamp in stamps.iter().take(MAX_REPORTED) {
             if self.advertisement(stamp.name).is_none_or(|known| known.stamp() < stamp) {

@@ -24,7 +24,7 @@ use weave_proto::peer::{Hello, Message};
 use super::Topology;
 use crate::hello::{HelloSide, duplicate_identity_refusal, with_original};
 use crate::links::{Link, Links};
-use crate::{LinkId, LinkUp, Output, Reason};
+use crate::{LinkId, LinkUp, Output};
 
 /// The maximum number of messages that are kept per contender. Before its link is accepted, an agent sends an
 /// advertisement, a digest, an offer, its VXLAN source address and possibly a probe. Later messages are
@@ -37,11 +37,16 @@ pub(super) struct Contender {
     up: LinkUp,
     received: Vec<Message>,
     /// The last message of each kind from this node's data plane.
-    pub(super) unsent: BTreeMap<Kind, Message>,
+    unsent: BTreeMap<Kind, Message>,
 }
 
 impl Contender {
-    /// Keeps a message until the connection becomes a link.
+    /// Holds back a message until the connection becomes a link. It replaces an earlier one of its kind.
+    pub(super) fn send_later(&mut self, message: Message) {
+        self.unsent.insert(Kind::of(&message), message);
+    }
+
+    /// Keeps a received message until the connection becomes a link. Drops it after [`MAX_KEPT_MESSAGES`].
     pub(super) fn keep(&mut self, message: Message) {
         if self.received.len() < MAX_KEPT_MESSAGES {
             self.received.push(message);
@@ -62,8 +67,9 @@ impl Contenders {
         self.0.insert(up.link, Contender { up, received: Vec::new(), unsent: BTreeMap::new() });
     }
 
-    fn remove(&mut self, link: LinkId) -> Option<Contender> {
-        self.0.remove(&link)
+    /// Removes a contender, and returns its connection.
+    pub(super) fn take_connection(&mut self, link: LinkId) -> Option<LinkUp> {
+        Some(self.0.remove(&link)?.up)
     }
 
     /// Returns the links that contenders wait for.
@@ -88,12 +94,11 @@ impl Contenders {
     }
 
     /// Removes a contender that no longer waits for a link.
-    fn take_free(&mut self, links: &Links) -> Option<Contender> {
-        let free = self
-            .0
-            .values()
-            .find(|contender| links.of_other_instance(&contender.up.hello).next().is_none())?;
-        self.remove(free.up.link)
+    fn take_unblocked(&mut self, links: &Links) -> Option<Contender> {
+        let is_blocked =
+            |contender: &Contender| links.of_other_instance(&contender.up.hello).next().is_some();
+        let (&id, _) = self.0.iter().find(|(_, contender)| !is_blocked(contender))?;
+        self.0.remove(&id)
     }
 }
 
@@ -124,7 +129,7 @@ impl Topology {
 
     /// Handles the contenders whose peer has no link of another instance any more, like new connections.
     pub(super) fn admit_contenders(&mut self, now: Instant) {
-        while let Some(Contender { up, received, unsent }) = self.contenders.take_free(&self.links) {
+        while let Some(Contender { up, received, unsent }) = self.contenders.take_unblocked(&self.links) {
             let id = up.link;
             self.on_connection(up, now);
             for message in unsent.into_values() {
@@ -137,13 +142,6 @@ impl Topology {
             }
             // The remaining contenders for this identity wait for the new link.
             self.probe_contested_links();
-        }
-    }
-
-    /// Forgets a contender whose connection has ended.
-    pub(super) fn on_contender_ended(&mut self, link: LinkId, reason: Reason, now: Instant) {
-        if let Some(dial) = self.contenders.remove(link).and_then(|contender| contender.up.dial) {
-            self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
         }
     }
 }

@@ -27,6 +27,7 @@ impl Topology {
         let mut hubs: Vec<PeerName> = self.links.neighbours().filter(|&peer| self.is_hub(peer)).collect();
         for peer in candidates {
             if self.is_dispensable(peer, &hubs) {
+                // The refusal for a full peer keeps the other end from dialling again at once.
                 let refusal = link_limit::refusal(self.me(), &self.hello.nickname, self.links.count());
                 self.close_all(peer, &refusal, now);
                 hubs.retain(|&hub| hub != peer);
@@ -42,16 +43,17 @@ impl Topology {
         let graph = self.snapshot.graph();
         let sparse = &self.connector.sparse;
 
+        // The other peer's targets are unknown here, so this peer's hubs stand in for them.
         let peer_has_hub = graph.neighbours(peer).any(|other| self.is_public(other) || hubs.contains(&other));
-        if hubs.is_empty() || !peer_has_hub || self.connector.is_named_hub(link) {
+        if hubs.is_empty() || !peer_has_hub || self.connector.leads_to_chosen_target(link) {
             return false;
         }
         if hubs.contains(&peer) {
             return hubs.len() > MIN_LINKS && sparse.is_spare(peer, saved.features);
         }
 
-        // A hub in a cloud is behind NAT too, and does not know that it is a target. So the end with fewer
-        // links decides.
+        // This peer may be the other one's hub without knowing it: a target in a cloud is behind NAT too. A
+        // hub has more links than the peers that depend on it, so the end with more links never closes.
         let is_deciding_end = graph.degree(self.me()) <= graph.degree(peer);
         is_deciding_end && sparse.applies_to(saved.features) && !sparse.is_in_demand(peer)
     }

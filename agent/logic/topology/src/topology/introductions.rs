@@ -16,6 +16,8 @@
 //! The message has only the number of the step, so neither peer keeps any state of the exchange. Punches go
 //! only to the addresses at which the peer's neighbours see it, or that it has from its hub (`families.rs`).
 //! A firewall is opened like a NAT. `rounds.rs` says when an introduction is repeated.
+//!
+//! Two ports are opened: that of the link, and that of *sleeve*, the UDP transport for the pods' packets.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -36,8 +38,12 @@ const FIRST_TTL: u8 = 2;
 const LAST_TTL: u8 = 7;
 /// The two peers take turns, so each TTL is used in two steps.
 const STEPS_PER_TTL: u8 = 2;
-/// The step in which the first peer dials. The other one dials in the next step, which is the last.
+/// The step with which a peer begins an introduction.
+const FIRST_STEP: u8 = 0;
+/// The step in which the first peer dials.
 const DIAL_STEP: u8 = STEPS_PER_TTL * (LAST_TTL - FIRST_TTL + 1);
+/// The step in which the other peer dials.
+const LAST_STEP: u8 = DIAL_STEP + 1;
 /// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin
 /// for all pairs of a small mesh at once.
 const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
@@ -55,12 +61,7 @@ impl HolePuncher {
         Self { port, steps: TokenBucket::new(STEP_LIMIT) }
     }
 
-    /// Counts a step. Returns false if there is no such step, or if it exceeds the limit.
-    fn accept_step(&mut self, step: u8, now: Instant) -> bool {
-        step <= DIAL_STEP + 1 && self.steps.take(1, now).is_ok()
-    }
-
-    /// Returns the punches of a step: for the link, and for the method `sleeve`.
+    /// Returns the punches of a step: for the link, and for sleeve.
     const fn punches(&self, step: u8, to: SocketAddr) -> [Punch; 2] {
         let ttl = FIRST_TTL + step / STEPS_PER_TTL;
         [Punch { from_port: self.port, to, ttl }, sleeve_punch(to, ttl)]
@@ -71,23 +72,31 @@ impl Topology {
     /// Takes the first step of the introductions that the connector needs.
     pub(super) fn begin_introductions(&mut self, now: Instant) {
         for peer in self.connector.take_introductions() {
-            self.take_step(peer, 0, now);
+            self.take_step(peer, FIRST_STEP, now);
         }
     }
 
     /// Takes the step after the one that a peer has taken.
     pub(super) fn on_introduction(&mut self, from: PeerName, step: u8, now: Instant) {
-        if step == 0 && self.connector.rounds.on_asked(now) {
+        if step == FIRST_STEP && self.connector.rounds.may_begin_early(now) {
+            self.connector.rounds.begin_now();
             self.connector.invalidate();
         }
-        self.take_step(from, step.saturating_add(1), now);
+        if step < LAST_STEP {
+            self.take_step(from, step + 1, now);
+        }
     }
 
+    /// Punches or dials, as the step demands, and passes the turn to the other peer.
     fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
         // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has
         // one.
         let Some(addresses) = self.snapshot.addresses(peer) else { return };
-        if self.links.has_udp(peer) || !self.hole_puncher.accept_step(step, now) {
+        if self.links.has_udp(peer) {
+            return;
+        }
+        if let Err(wait) = self.hole_puncher.steps.take(1, now) {
+            tracing::trace!(%peer, step, ?wait, "dropping an introduction above the rate limit");
             return;
         }
 
@@ -105,14 +114,19 @@ impl Topology {
             self.connector.addresses.on_introduced(peer, now);
             self.connector.invalidate();
         }
+        self.pass_turn(peer, step);
+    }
 
-        // Each peer takes one of the first two steps.
+    /// Tells the other peer that this one has taken `step`.
+    fn pass_turn(&mut self, peer: PeerName, step: u8) {
+        // In its first turn, each peer sends its addresses in both families, so that the other punches to
+        // both.
         if step < STEPS_PER_TTL
             && let Some(own) = self.connector.families.own
         {
             self.send_routed(peer, RoutedBody::Reachability(Reachability::SenderAt(own)));
         }
-        if step <= DIAL_STEP {
+        if step < LAST_STEP {
             // If the message is lost, another introduction follows later.
             self.send_routed(peer, RoutedBody::Introduction(Introduction { step }));
         }
@@ -127,8 +141,9 @@ impl Topology {
         self.own.local() != Some(SocketAddr::V4(seen_ipv4))
     }
 
-    /// Opens this peer's NAT for the records of a peer that it has dialled. The other peer may send the first
-    /// one, and at the first link, this peer does not know yet whether it is behind NAT.
+    /// Opens this peer's NAT for the sleeve packets of a peer that it has dialled, which may send first. It
+    /// does so for each link by IPv4, because at its first link, this peer does not know whether it is behind
+    /// NAT.
     pub(super) fn punch_for_sleeve(&mut self, link: &Link) {
         if let Some(addr) = link.udp_addr().filter(SocketAddr::is_ipv4)
             && link.hello.features.has(Features::SLEEVE)
@@ -138,7 +153,7 @@ impl Topology {
         }
     }
 
-    /// Returns whether records for a peer without a link must not go to its address, because no introduction
+    /// Returns whether packets for a peer without a link must not go to its address, because no introduction
     /// has opened its NAT.
     pub fn awaits_introduction(&self, peer: PeerName) -> bool {
         let Some(saved) = self.peers.saved.get(peer) else { return false };
@@ -147,7 +162,7 @@ impl Topology {
         let is_wanted = if self.is_sparse(saved) {
             self.obstacle(peer).is_some()
         } else {
-            self.connector.dials_all(self.snapshot.circle().len())
+            self.connector.dials_all(self.snapshot.reached_count())
         };
         is_wanted && saved.underlay.is_some_and(|addr| needs_introduction(self.view(), peer, addr))
     }

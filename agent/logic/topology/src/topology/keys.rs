@@ -7,7 +7,8 @@
 //! 1. The key that the peer has *proved* to this one, on a link or by signing its advertisement. It is stored
 //!    with the peer.
 //! 2. The key that a Kubernetes Node lists. If Nodes list two keys with one name, both are refused.
-//! 3. The key with which the peer has signed a part of the ring.
+//! 3. The key with which the peer has signed a part of the *ring*, the shared record of which peer owns which
+//!    pod addresses.
 //!
 //! If no source knows the name, the first key that is proved keeps it.
 //!
@@ -93,9 +94,12 @@ impl Keys {
         if signed.contains(&claimed) { None } else { signed.first().copied() }
     }
 
-    /// Notes a rival. Returns whether it must be reported.
+    /// Notes a rival. Returns whether it must be reported: it is new, and among the first [`MAX_RIVALS`].
     pub(super) fn note_rival(&mut self, name: PeerName, key: PeerKey) -> bool {
-        self.rivals.len() < MAX_RIVALS && self.rivals.insert((name, key))
+        if self.rivals.len() >= MAX_RIVALS {
+            return false;
+        }
+        self.rivals.insert((name, key))
     }
 }
 
@@ -116,7 +120,8 @@ impl Topology {
 
             let is_replaced = name != self.me() && phase.may_replace_key_of(name);
             let refused = if is_replaced { proved } else { listed };
-            if self.keys.note_rival(name, refused) {
+            let must_report = self.keys.note_rival(name, refused);
+            if must_report {
                 self.outputs.push_back(Output::Notify(Notice::NodeKey { name, proved, listed, refused }));
             }
 
@@ -144,7 +149,7 @@ impl Topology {
         self.keys.of_ring = self.keys.by_name(keys);
     }
 
-    /// Returns whether this peer's ring has a signature of this peer and key.
+    /// Returns whether this peer's ring has a signature with this name and key.
     pub fn is_in_ring(&self, name: PeerName, key: PeerKey) -> bool {
         self.keys.of_ring.get(&name).is_some_and(|keys| keys.contains(&key))
     }
@@ -154,7 +159,8 @@ impl Topology {
         self.other_key(name, key).is_some() && self.keys.name_of(&key) == name
     }
 
-    /// Returns whether this agent has missed a peer for at least a minute.
+    /// Returns whether a peer is not listed although this agent has run for a minute. A lost peer stays
+    /// listed for a minute too, so it has been unreachable for at least that long, unless it was removed.
     pub fn is_long_absent(&self, name: PeerName, now: Instant) -> bool {
         self.peer(name).is_none() && now >= self.keys.started + UNREACHABLE_GRACE
     }
@@ -172,7 +178,7 @@ impl Topology {
             .map(|(name, _)| *name)
     }
 
-    /// Returns the names for which a rival has appeared since the start.
+    /// Returns the names for which a rival has appeared since the start. Only the first `MAX_RIVALS` count.
     pub fn contested_names(&self) -> BTreeSet<PeerName> {
         self.keys.rivals.iter().map(|&(name, _)| name).collect()
     }
@@ -192,7 +198,8 @@ impl Topology {
         claimed: PeerKey,
         nickname: Nickname,
     ) {
-        if self.keys.note_rival(name, claimed) {
+        let must_report = self.keys.note_rival(name, claimed);
+        if must_report {
             self.outputs.push_back(Output::Notify(Notice::NameCollision { name, known, claimed, nickname }));
         }
     }

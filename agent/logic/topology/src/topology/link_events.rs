@@ -12,14 +12,17 @@ use weave_proto::peer::{Features, Refusal, RefusalCode};
 use super::Topology;
 use crate::hello::{HelloSide, check_hellos, with_original};
 use crate::links::Link;
+use crate::rejections::Noted;
 use crate::{DialId, Direction, LinkId, LinkUp, Notice, Output, Reason, link_limit};
 
 impl Topology {
-    /// Makes a link of a connection, refuses it, or makes it wait as a [contender](super::contenders) while
-    /// another agent with the same identity has a link.
+    /// Makes a link of a connection, refuses it, or makes it wait. It waits while the [member
+    /// list](super::members) lacks its key, or as a [contender](super::contenders) while another agent with
+    /// its identity has a link.
     pub(super) fn on_connection(&mut self, up: LinkUp, now: Instant) {
         if let Err(refusal) = self.check_link(&up) {
             if self.is_rival(up.hello.name, up.key) {
+                // The key needs no notice of its own, because the refusal names it.
                 self.keys.note_rival(up.hello.name, up.key);
             }
             self.refuse_link(&up, refusal, now);
@@ -84,15 +87,20 @@ impl Topology {
         self.links.add(link, now);
     }
 
-    /// Handles the first message on a link, which shows that the other peer accepts it. `is_first_link` is
-    /// false if another link with this peer was in use.
-    pub(super) fn on_link_confirmed(&mut self, link: LinkId, is_first_link: bool) {
-        let Some(link) = self.links.by_id(link) else { return };
+    /// Confirms a link if it is pending, because a message of its peer `from` has arrived on it.
+    pub(super) fn confirm_link(&mut self, id: LinkId, from: PeerName, now: Instant) {
+        let is_first_link = self.links.to(from).is_none();
+        let was_pending = self.links.confirm(id, now);
+        if !was_pending {
+            return;
+        }
+
+        let Some(link) = self.links.by_id(id) else { return };
         self.connector.on_link_confirmed();
         if !self.snapshot.graph().is_reachable(link.peer()) {
-            self.own.on_new_peer();
+            self.own.mark_new_links_needed();
         }
-        self.rejections.clear(link.addr);
+        self.rejections.forget(link.addr);
         if let Some(addr) = link.udp_addr() {
             self.peers.saved.set_address(link.peer(), addr);
         }
@@ -103,7 +111,8 @@ impl Topology {
             let addr = link.addr;
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
         }
-        self.on_links_changed(link.peer());
+        self.on_links_changed(from);
+        self.examine_link(id, now);
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
@@ -139,9 +148,9 @@ impl Topology {
         };
 
         let caller = Some((up.hello.name, up.hello.nickname.clone()));
-        let is_new = self.rejections.note(up.addr, caller, reason, now);
+        let noted = self.rejections.note(up.addr, caller, reason, now);
         // A full peer is normal, so it is listed but not logged.
-        if is_new && refusal.code != RefusalCode::Limit {
+        if noted == Noted::New && refusal.code != RefusalCode::Limit {
             self.outputs.push_back(Output::Notify(Notice::Refused { addr: up.addr, refusal }));
         }
     }
@@ -187,7 +196,7 @@ impl Topology {
     fn on_neighbour_lost(&mut self, link: &Link, reason: &Reason, now: Instant) {
         let peer = link.peer();
         self.connector.on_link_lost(link, reason, &mut self.rng, now);
-        // After a refusal, the routers have still worked.
+        // A refusal has passed the peer's NAT, so only a link that ends without one may have failed there.
         let may_be_caused_by_nat =
             reason.refusal_code().is_none() && self.has_feature(peer, Features::BEHIND_NAT);
         if may_be_caused_by_nat {
@@ -208,8 +217,8 @@ impl Topology {
         self.report_vxlan_source(peer);
     }
 
-    /// Reports the VXLAN source address of the link in use. The source depends on the destination, and the
-    /// peer sends to its address of that link.
+    /// Reports the VXLAN source address of the link in use. The peer's kernel chooses the source by the
+    /// destination, which is this node's address on that link. So another link may mean another source.
     pub(super) fn report_vxlan_source(&mut self, from: PeerName) {
         if let Some(addr) = self.links.to(from).and_then(|link| link.vxlan_source) {
             self.outputs.push_back(Output::VxlanSource { from, addr });
@@ -218,9 +227,10 @@ impl Topology {
 
     /// Closes some links if it is time and there are more than the limit allows.
     pub(super) fn close_surplus(&mut self, now: Instant) {
-        if !self.shed_timer.take_due(now) {
+        if !self.shed_timer.has_expired(now) {
             return;
         }
+        self.shed_timer.stop();
         for peer in self.connector.links_to_close(self.view(), now) {
             let refusal = link_limit::refusal(self.me(), &self.hello.nickname, self.links.count());
             self.close_all(peer, &refusal, now);

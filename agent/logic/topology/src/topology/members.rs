@@ -1,4 +1,4 @@
-//! Keeps unlisted keys out of a locked mesh.
+//! Keeps unlisted keys out of a *locked* mesh: one that admits only the keys of its member list.
 //!
 //! The connection of an unlisted key is *held*: it is no link, and nothing is sent on it. It becomes a link
 //! if a new list admits the key. Otherwise the caller refuses it. Advertisements and forwarded messages of
@@ -71,16 +71,18 @@ impl Members {
     }
 
     pub(super) fn admits(&self, name: PeerName, key: &PeerKey) -> bool {
-        match self.list() {
-            Some(list) => list.admits(name, key),
-            None => !self.is_locked(),
+        match &self.admitted {
+            AdmittedKeys::All => true,
+            AdmittedKeys::None => false,
+            AdmittedKeys::Listed(list) => list.admits(name, key),
         }
     }
 
     pub(super) fn admits_name(&self, name: PeerName) -> bool {
-        match self.list() {
-            Some(list) => list.member(name).is_some(),
-            None => !self.is_locked(),
+        match &self.admitted {
+            AdmittedKeys::All => true,
+            AdmittedKeys::None => false,
+            AdmittedKeys::Listed(list) => list.member(name).is_some(),
         }
     }
 
@@ -109,7 +111,10 @@ impl Members {
         }
     }
 
+    /// Remembers where to request a dropped advertisement if a later list admits its peer.
     pub(super) fn note_early_advertisement(&mut self, name: PeerName, link: LinkId) {
+        // Invented peers are never admitted, and would fill the table for good. A lost entry only delays the
+        // advertisement until neighbours next compare what they have.
         if self.early.len() >= MAX_PEERS {
             self.early.clear();
         }
@@ -177,12 +182,12 @@ impl Topology {
         } else if let Some(held) = self.members.held.get_mut(&link) {
             held.unsent.insert(Kind::of(&message), message);
         } else if let Some(contender) = self.contenders.get_mut(link) {
-            contender.unsent.insert(Kind::of(&message), message);
+            contender.send_later(message);
         }
     }
 
     fn refuse_unlisted(&mut self, up: &LinkUp, exclusion: Exclusion, now: Instant) {
-        self.note_refused_link(up, self.for_own_operator(&up.hello, exclusion), now);
+        self.note_refused_link(up, self.local_reason(&up.hello, exclusion), now);
         self.outputs.push_back(Output::Close { link: up.link, refusal: exclusion.refusal() });
     }
 
@@ -193,7 +198,7 @@ impl Topology {
 
         for link in self.links.remove_all(peer) {
             self.close(&link, exclusion.refusal());
-            let reason = self.for_own_operator(&link.hello, exclusion);
+            let reason = self.local_reason(&link.hello, exclusion);
             self.on_link_ended(&link, &reason, now);
         }
         for up in self.contenders.remove_all(peer) {
@@ -207,13 +212,13 @@ impl Topology {
     }
 
     /// Returns the refusal as this node's status shows it.
-    fn for_own_operator(&self, hello: &Hello, exclusion: Exclusion) -> Reason {
-        // A revoked node that learns of its removal from the ring returns under a new name, which no list
-        // has.
-        let succeeds_revoked = exclusion == Exclusion::Denied(Denial::Revoked);
+    fn local_reason(&self, hello: &Hello, exclusion: Exclusion) -> Reason {
+        // A revoked node takes a new name when it learns of its removal. The list does not have that name, so
+        // only the denial shows that the node was revoked.
+        let is_denied_as_revoked = exclusion == Exclusion::Denied(Denial::Revoked);
         let code = exclusion.refusal().code;
         let (kind, state) = match self.members.list() {
-            Some(list) if list.is_revoked(hello.name) || succeeds_revoked => {
+            Some(list) if list.is_revoked(hello.name) || is_denied_as_revoked => {
                 (ReasonKind::Revoked(code), "was revoked")
             }
             Some(_) => (ReasonKind::Refused(code), "is not a member of this locked mesh"),

@@ -17,12 +17,7 @@ impl Topology {
         now: Instant,
     ) -> Result<(), RejectedGossip> {
         let from = self.links.by_id(link).map(Link::peer).ok_or(RejectedGossip::NoSuchLink)?;
-        let is_first_link = self.links.to(from).is_none();
-        let is_first_message = self.links.confirm(link, now);
-        if is_first_message {
-            self.on_link_confirmed(link, is_first_link);
-            self.examine_link(link, now);
-        }
+        self.confirm_link(link, from, now);
 
         let unexpected = |message| Err(RejectedGossip::Unexpected { from, message });
         match message {
@@ -59,8 +54,10 @@ impl Topology {
             }
             Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
             Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
+            // The connection's own code handles these two.
             Message::Hello(_) => return unexpected(UnexpectedMessage::Hello),
             Message::Refusal(_) => return unexpected(UnexpectedMessage::Refusal),
+            // The caller passes these to other modules.
             Message::Ipam(_) | Message::Donations(_) => {
                 return unexpected(UnexpectedMessage::Ipam);
             }
@@ -68,6 +65,7 @@ impl Topology {
                 return unexpected(UnexpectedMessage::Directory);
             }
             Message::Members(_) => return unexpected(UnexpectedMessage::Members),
+            // These are valid only inside a `Message::Routed`.
             Message::Admission(_)
             | Message::Handshake(_)
             | Message::Introduction(_)

@@ -20,8 +20,10 @@ impl Topology {
         let local = self.advertisement(peer)?.signature?.local;
         let mut seen = self.snapshot.read_addresses(peer, &self.peers);
         seen.extend(self.links.to(peer).and_then(Link::udp_addr));
+        // Neighbours on the same side of the NAT see the untranslated address.
         seen.retain(|&addr| Some(addr) != local);
-        // Of two families, IPv4 is the translated one.
+        // IPv6 is rarely translated. So if the peer is seen in both families, the NAT is taken to be for
+        // IPv4.
         if seen.iter().any(SocketAddr::is_ipv4) {
             seen.retain(SocketAddr::is_ipv4);
         }
@@ -33,10 +35,13 @@ impl Topology {
 
 /// Classifies a NAT by the addresses at which neighbours have `seen` a peer that sends from `local`.
 fn nat_kind(local: Option<SocketAddr>, seen: &[SocketAddr]) -> NatKind {
+    // A peer that has dialled no link publishes no local address, so nothing shows a change of its port.
+    let Some(local) = local else { return NatKind::KeepsPorts };
+
     // One match is enough: a router that keeps ports gives another one to a flow whose port is taken.
-    let may_keep_port = seen.iter().any(|addr| local.is_none_or(|local| local.port() == addr.port()));
+    let has_kept_port = seen.iter().any(|addr| addr.port() == local.port());
     let has_one_public_port = seen.windows(2).all(|pair| pair[0].port() == pair[1].port());
-    if may_keep_port {
+    if has_kept_port {
         NatKind::KeepsPorts
     } else if has_one_public_port {
         NatKind::ChangesPorts

@@ -30,17 +30,18 @@ impl Topology {
     /// Returns what is between this peer and another. `None` if they use UDP, and can dial each other's own
     /// address.
     pub fn obstacle(&self, peer: PeerName) -> Option<Obstacle> {
-        let is_own_end_closed = if let Some(link) = self.links.to(peer) {
-            if link.is_tcp() {
-                return Some(Obstacle::Tcp);
-            }
-            self.is_translated(link) || self.is_filtered(link)
-        } else if self.connector.own_network.contains(&peer) {
-            false
-        } else if self.either_has_feature(peer, Features::USES_TCP) {
+        let link = self.links.to(peer);
+        if link.is_some_and(Link::is_tcp) {
+            return Some(Obstacle::Tcp);
+        }
+        let is_same_network = self.connector.own_network.contains(&peer);
+        if link.is_none() && !is_same_network && self.either_has_feature(peer, Features::USES_TCP) {
             return Some(Obstacle::NoUdp);
-        } else {
-            is_behind_router(self.own.features())
+        }
+
+        let is_own_end_closed = match link {
+            Some(link) => self.is_translated(link) || self.is_filtered(link),
+            None => !is_same_network && is_behind_router(self.own.features()),
         };
         let is_other_end_closed = self.is_behind_other_router(peer);
 
@@ -59,7 +60,9 @@ impl Topology {
     pub(super) fn is_filtered(&self, link: &Link) -> bool {
         let is_test_conclusive =
             link.peer_port == Some(PortState::Open) || is_behind_router(self.own.features());
-        link.is_own_port_closed && is_test_conclusive && self.translation(link) == Translation::Absent
+        link.own_port == PortState::Closed
+            && is_test_conclusive
+            && self.translation(link) == Translation::Absent
     }
 
     /// Returns whether a NAT or a firewall is in front of a peer, as seen from this one.
@@ -75,10 +78,15 @@ impl Topology {
             None => !self.connector.own_network.contains(&peer),
         };
         let is_translated = match (saved.underlay, self.peers.local_address(peer)) {
-            // The peer publishes its own address in only one family.
+            // The peer publishes its own address in only one family. Addresses of two families cannot be
+            // compared, so a NAT is assumed wherever the peer's port may be closed.
             (Some(seen), Some(local)) if !is_same_family(seen, local) => may_be_closed,
-            // Two peers behind the same NAT use their own addresses.
-            (seen, local) => seen != local,
+            // Two peers behind the same NAT see each other at their own addresses.
+            (Some(seen), Some(local)) => seen != local,
+            // Nothing shows that this peer is on the same side.
+            (Some(_), None) | (None, Some(_)) => true,
+            // There is no address that a NAT could have translated.
+            (None, None) => false,
         };
 
         let is_nat_between = is_translated && saved.features.has(Features::BEHIND_NAT);
@@ -86,9 +94,12 @@ impl Topology {
         is_nat_between || is_firewall_between
     }
 
-    /// Returns whether the link with a peer crosses the internet, even if nothing is in its way. The nodes of
-    /// one cluster can have public addresses, too. So this is false between two Nodes of Kubernetes, and
-    /// without encryption. A large mesh has few links anyway.
+    /// Returns whether the link with a peer is taken to cross the internet, so that its idle traffic should
+    /// be kept low (docs/adr/0031). Both ends must have public addresses in different subnets.
+    ///
+    /// The nodes of one site can have such addresses too. Two Nodes of Kubernetes, and peers that do not
+    /// encrypt, are assumed to share a site. In a large mesh the result is always false, because its few
+    /// links cause little idle traffic.
     pub fn is_in_other_network(&self, peer: PeerName) -> bool {
         if self.is_large() {
             return false;
@@ -96,7 +107,7 @@ impl Topology {
         let Some(link) = self.links.to(peer) else { return false };
 
         let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
-        // Nodes of Kubernetes have neither of these two features.
+        // No feature marks a Node of Kubernetes. But a Node keeps no member list, and is no external node.
         let are_both_nodes = !self.either_has_feature(peer, Features::MEMBERS)
             && !self.either_has_feature(peer, Features::OUTSIDE);
         is_public && self.either_has_feature(peer, Features::ENCRYPT) && !are_both_nodes

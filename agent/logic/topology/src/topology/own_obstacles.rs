@@ -37,11 +37,12 @@ impl Topology {
 
     fn update_own_network(&mut self, features: Features) {
         let own_network = if is_hidden(features) { self.find_own_network() } else { BTreeSet::new() };
-        self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
-        if own_network != self.connector.own_network {
-            self.connector.invalidate();
+        if own_network == self.connector.own_network {
+            return;
         }
+        self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
         self.connector.own_network = own_network;
+        self.connector.invalidate();
     }
 
     /// Returns the configured features, with those that the links show.
@@ -65,7 +66,8 @@ impl Topology {
     /// Returns whether the mesh has agents of 0.2.0 that need a link with this hidden peer. Without one,
     /// their pods wait until VXLAN has failed.
     fn must_link_with_old_agents(&self) -> bool {
-        // A peer with several neighbours in its own network is a node in a cloud, not a remote machine.
+        // A peer with several neighbours in its own network is a node in a cloud, not a remote machine. VXLAN
+        // reaches it from that network, so old agents there need no link.
         if self.untranslated_links().count() >= MIN_LINKS {
             return false;
         }

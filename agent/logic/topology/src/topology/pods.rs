@@ -19,6 +19,7 @@ use weave_proto::peer::{AnnouncementNumber, FrameUnicast, Message, PodAddress, P
 use weave_proto::{PeerName, PeerUid, RateLimit, TokenBucket};
 
 use super::Topology;
+use super::signatures::Verification;
 use crate::{LinkId, Output, RejectedGossip};
 
 /// Limits the pods and messages from one neighbour. Otherwise, a member could make all others forward as much
@@ -47,17 +48,25 @@ impl Announcements {
         AnnouncementNumber { uid, count: self.sent }
     }
 
-    /// Counts an announcement. Returns false, and counts nothing, if it exceeds a limit.
-    fn accept(&mut self, from: PeerName, announcement: &PodAnnouncement, now: Instant) -> bool {
+    /// Counts an announcement against both limits. If it exceeds one, counts nothing and returns an error.
+    fn charge(
+        &mut self,
+        from: PeerName,
+        announcement: &PodAnnouncement,
+        now: Instant,
+    ) -> Result<(), RejectedGossip> {
+        // The message itself costs as much as a pod, so that empty ones are limited too.
         let cost = u32::try_from(1 + announcement.pods.len()).unwrap_or(u32::MAX);
+        // A full bucket equals a new one. Dropping these removes the neighbours that have left.
         self.neighbours.retain(|_, bucket| !bucket.is_full(now));
+
+        // The neighbour's bucket is a copy, which is stored only if the total limit allows the cost too.
         let mut bucket =
             self.neighbours.get(&from).copied().unwrap_or_else(|| TokenBucket::new(NEIGHBOUR_LIMIT));
-        let is_accepted = bucket.take(cost, now).is_ok() && self.total.take(cost, now).is_ok();
-        if is_accepted {
-            self.neighbours.insert(from, bucket);
-        }
-        is_accepted
+        bucket.take(cost, now).map_err(|_wait| RejectedGossip::TooManyPods { from })?;
+        self.total.take(cost, now).map_err(|_wait| RejectedGossip::TooManyPods { from })?;
+        self.neighbours.insert(from, bucket);
+        Ok(())
     }
 }
 
@@ -85,9 +94,7 @@ impl Topology {
         now: Instant,
     ) -> Result<(), RejectedGossip> {
         let src = announcement.src;
-        if !self.announcements.accept(from, &announcement, now) {
-            return Err(RejectedGossip::TooManyPods { from });
-        }
+        self.announcements.charge(from, &announcement, now)?;
 
         // A neighbour sends its announcements on its own link. While that link is new, a copy may still come
         // from another peer.
@@ -98,20 +105,33 @@ impl Topology {
 
         let me = self.me();
         if announcement.dst.contains(&me) {
-            if self.is_forged_announcement(&announcement) {
-                return Err(RejectedGossip::ForgedPods { from, about: src });
-            }
-            // A forwarded announcement may be a replay. It counts only if its peer is known, and no later one
-            // was accepted.
-            let is_new = self.peers.note_announcement(src, announcement.signature.number);
-            if is_new || src == from {
-                self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
-            }
+            self.deliver_announcement(from, &announcement)?;
             announcement.dst.retain(|&peer| peer != me);
         }
 
         if let Some(hops_left) = announcement.hops_left.checked_sub(1) {
             self.send_announcement(&PodAnnouncement { hops_left, ..announcement });
+        }
+        Ok(())
+    }
+
+    /// Passes the pods of an announcement for this peer to the caller, if they are known to be from its
+    /// source.
+    fn deliver_announcement(
+        &mut self,
+        from: PeerName,
+        announcement: &PodAnnouncement,
+    ) -> Result<(), RejectedGossip> {
+        let src = announcement.src;
+        let is_signed_and_new = match self.verify_announcement(announcement) {
+            Verification::Valid => self.peers.note_announcement(src, announcement.signature.number),
+            Verification::UnknownKey => false,
+            Verification::Forged => return Err(RejectedGossip::ForgedPods { from, about: src }),
+        };
+
+        // The link proves a neighbour's own announcement. A forwarded one may be invented or replayed.
+        if src == from || is_signed_and_new {
+            self.outputs.push_back(Output::PodAddresses { src, pods: announcement.pods.clone() });
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::Features;
 
 use super::Topology;
-use crate::{LinkId, Output, Watch};
+use crate::{ComparedLinks, LinkId, Output, Watch};
 
 impl Topology {
     /// Returns whether an obstacle or the internet is between this peer and another, and both can keep an
@@ -24,17 +24,22 @@ impl Topology {
 
     /// Returns the links in use that may carry a summary in this round
     /// ([`ComparisonPace`](crate::ComparisonPace)).
-    pub fn links_to_compare(&self, with_quiet: bool) -> Vec<LinkId> {
+    pub fn links_to_compare(&self, compared: ComparedLinks) -> Vec<LinkId> {
+        let with_quiet = compared == ComparedLinks::All;
         self.links.in_use().filter(|link| with_quiet || !link.is_quiet).map(|link| link.id).collect()
     }
 
-    /// Returns until when this peer may have been cut off without noticing it: the start of its oldest link.
-    /// New links can replace quiet ones before their failure shows. `None` if no link is quiet.
+    /// Returns the time in the past until which this peer may have been cut off from the mesh unnoticed.
+    ///
+    /// New links can replace failed quiet ones before their failure shows, so the peer never seems to be
+    /// alone. It is known to be connected only since the start of its oldest link, which is the result.
+    /// `None` if no link is quiet, because an outage is then noticed.
     pub const fn maybe_cut_off_until(&self) -> Option<Instant> {
         self.maybe_cut_off_until
     }
 
-    /// Handles the peers with which pods have exchanged packets. Returns true if there may be new outputs.
+    /// Notes that pods have exchanged packets with these peers. Those behind an obstacle are dialled on such
+    /// demand. Returns true if one of them had no recent traffic: only then can there be new outputs to poll.
     pub fn handle_traffic(&mut self, peers: &[PeerName], now: Instant) -> bool {
         let mut has_new = false;
         for &peer in peers {

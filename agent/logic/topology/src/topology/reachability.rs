@@ -22,6 +22,8 @@ impl Topology {
         let has_changed = link.peer_port.unwrap_or(PortState::Open) != state;
         link.peer_port = Some(state);
 
+        // The report travels on the link in use, and the other end applies it to that link. So the result for
+        // a duplicate link is not reported.
         if has_changed && self.links.to(peer).is_some_and(|in_use| in_use.id == id) {
             let message = match state {
                 PortState::Open => Reachability::PortOpen,
@@ -33,7 +35,8 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Starts the port test of a new link. If the peer has links of both families now, sends it both
+    /// Starts the port test of a new link, if it leaves the subnet and its peer has [`Features::QUIET`],
+    /// which agents of 0.2.0 lack. If the peer has links by IPv4 and IPv6 now, sends it both of its
     /// addresses.
     pub(super) fn examine_link(&mut self, id: LinkId, now: Instant) {
         let Some(link) = self.links.by_id(id) else { return };
@@ -42,8 +45,9 @@ impl Topology {
             self.outputs.push_back(Output::Watch(id, Watch::TestPort));
         }
         if let Some(addresses) = self.links.dual_address(peer) {
+            // The target sees both links too, and reports this peer's addresses in return.
             if self.connector.leads_to_target(link) {
-                self.connector.families.last_checked = Some(now);
+                self.connector.families.on_checked(now);
             }
             self.send_routed(peer, RoutedBody::Reachability(Reachability::ReceiverAt(addresses)));
         }
@@ -57,7 +61,7 @@ impl Topology {
         }
         match report {
             Reachability::SenderAt(addresses) => {
-                self.connector.families.insert(from, addresses, now);
+                self.connector.families.on_report(from, addresses, now);
                 self.connector.invalidate();
             }
             Reachability::ReceiverAt(addresses) => self.set_own_addresses(addresses),
@@ -91,7 +95,7 @@ impl Topology {
     /// Notes the result of the port test that the other end of a link has made.
     fn set_own_port(&mut self, id: LinkId, state: PortState) {
         let Some(link) = self.links.by_id_mut(id) else { return };
-        link.is_own_port_closed = state == PortState::Closed;
+        link.own_port = state;
         let peer = link.peer();
         self.on_ports_changed(peer);
     }

@@ -1,10 +1,20 @@
-//! Checks the signatures of what neighbours pass on for other peers.
+//! Signs this peer's announcements of new pods, and checks the signatures of other peers' announcements and
+//! advertisements. Neighbours forward both, so the link does not prove their author.
 
 use weave_proto::PeerName;
 use weave_proto::codec::{advertisement_text, pods_text};
 use weave_proto::peer::{Advertisement, AnnouncementSignature, PodAddress, PodAnnouncement};
 
 use super::Topology;
+
+/// The result of checking an announcement's signature.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Verification {
+    Valid,
+    Forged,
+    /// The peer's advertisement, which has its key, has not arrived.
+    UnknownKey,
+}
 
 impl Topology {
     /// Returns whether `from` forwards another peer's advertisement of which a later, signed version is
@@ -15,8 +25,9 @@ impl Topology {
         received.name != from && is_proven && known.stamp() > received.stamp()
     }
 
-    /// Returns whether the advertisement has a signature that its peer has not made.
-    pub(super) fn is_forged(&self, received: &Advertisement) -> bool {
+    /// Returns whether the advertisement has a signature that its peer has not made. An unsigned one
+    /// passes this check, so the caller must accept that only from its own peer.
+    pub(super) fn has_wrong_signature(&self, received: &Advertisement) -> bool {
         let Some(signature) = received.signature else { return false };
         // A known advertisement was verified when it arrived first.
         if self.advertisement(received.name) == Some(received) {
@@ -26,18 +37,21 @@ impl Topology {
         !self.own.signer().verify(received.name, &text, &signature.value.with_key(received.key))
     }
 
-    /// Returns the signature for the next announcement of this peer.
+    /// Takes the next number for an announcement of this peer, and signs it together with the pods.
     pub(super) fn sign_pods(&mut self, pods: &[PodAddress]) -> AnnouncementSignature {
         let number = self.announcements.next_number(self.own.advertisement().uid);
         AnnouncementSignature { number, value: self.own.signer().sign(&pods_text(pods, number)).into() }
     }
 
-    /// Returns whether an announcement has a signature that its peer has not made. Without the peer's
-    /// advertisement, which has its key, this cannot be known.
-    pub(super) fn is_forged_announcement(&self, announcement: &PodAnnouncement) -> bool {
+    /// Checks an announcement against the key in its peer's advertisement.
+    pub(super) fn verify_announcement(&self, announcement: &PodAnnouncement) -> Verification {
         let PodAnnouncement { src, signature, pods, .. } = announcement;
-        let Some(advertisement) = self.peers.advertisement(*src) else { return false };
+        let Some(advertisement) = self.peers.advertisement(*src) else { return Verification::UnknownKey };
         let text = pods_text(pods, signature.number);
-        !self.own.signer().verify(*src, &text, &signature.value.with_key(advertisement.key))
+        if self.own.signer().verify(*src, &text, &signature.value.with_key(advertisement.key)) {
+            Verification::Valid
+        } else {
+            Verification::Forged
+        }
     }
 }

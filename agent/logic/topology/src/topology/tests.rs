@@ -19,6 +19,7 @@ use weave_proto::{Nickname, PeerUid};
 
 use super::*;
 use crate::ReasonKind;
+use crate::gossip;
 use crate::sparse::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
 use crate::testing::{Named, addr, advertisement, key, link_up, name, now, signed};
 use crate::{Direction, connector};
@@ -269,11 +270,11 @@ fn changed_targets_are_persisted() {
     let start = now();
     let mut topology = Topology::new(Config { targets: vec![target(2)], ..config() }, 1, start);
     drain(&mut topology);
-    topology.connect(vec![target(3)], false, start);
+    topology.add_targets(vec![target(3)], start);
     assert!(drain(&mut topology).contains(&Output::PersistTargets(vec![target(2), target(3)])));
-    topology.connect(vec![target(4)], true, start);
+    topology.replace_targets(vec![target(4)], start);
     assert!(drain(&mut topology).contains(&Output::PersistTargets(vec![target(4)])));
-    topology.forget(&[target(4)], start);
+    topology.remove_targets(&[target(4)], start);
     assert!(drain(&mut topology).contains(&Output::PersistTargets(Vec::new())));
     assert!(topology.targets().is_empty());
 }
@@ -285,7 +286,7 @@ fn connect_resets_the_backoff() {
     drain(&mut topology);
     topology.handle_dial_failed(DialId(1), Reason::from("no answer"), start);
     assert!(!drain(&mut topology).iter().any(|output| matches!(output, Output::Dial { .. })));
-    topology.connect(vec![target(2)], false, start);
+    topology.add_targets(vec![target(2)], start);
     assert!(drain(&mut topology).iter().any(|output| matches!(output, Output::Dial { .. })));
 }
 
@@ -299,8 +300,8 @@ fn target_of_the_operator_is_dialled_whatever_the_sample_is() {
             ..config()
         };
         let (mut topology, now) = (Topology::new(config, 1, now()), now());
-        topology.insist(&[target(2)][..usize::from(is_insisted)]);
-        topology.connect(vec![target(2)], false, now);
+        topology.exempt_from_sample(&[target(2)][..usize::from(is_insisted)]);
+        topology.add_targets(vec![target(2)], now);
         let is_wanted = |(at, _): (SocketAddr, _)| at == addr(2);
         assert_eq!(topology.connector.addresses.entries().any(is_wanted), is_insisted);
     }
@@ -557,8 +558,9 @@ fn apply(topology: &mut Topology, event: Event, now: &mut Instant) {
                 if works { Ok(vec![addr(6)]) } else { Err(LookupError::Resolver("no such host".to_owned())) };
             topology.handle_resolved(&"node".parse().unwrap(), found, *now);
         }
-        Event::Connect { target: to, replace } => topology.connect(vec![target(to)], replace, *now),
-        Event::Forget { target: to } => topology.forget(&[target(to)], *now),
+        Event::Connect { target: to, replace: true } => topology.replace_targets(vec![target(to)], *now),
+        Event::Connect { target: to, replace: false } => topology.add_targets(vec![target(to)], *now),
+        Event::Forget { target: to } => topology.remove_targets(&[target(to)], *now),
         Event::Own { free, universe } => {
             let universe = universe.then_some(UniverseId(1));
             topology.set_local_info(LocalInfo { free, universe, ..LocalInfo::default() }, *now);

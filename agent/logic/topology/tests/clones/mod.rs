@@ -39,7 +39,7 @@ fn clone_that_all_peers_dial_is_refused() {
         let target = world.nodes[clone].addr.to_string().parse().expect("it is an address");
         let targets = vec![target];
         for at in [0, 1, ORIGINAL] {
-            world.with(at, |topology, now| topology.connect(targets.clone(), false, now));
+            world.with(at, |topology, now| topology.add_targets(targets.clone(), now));
         }
         world.run_for(SECOND / 10);
         assert_only_clone_stops(&mut world, clone);

@@ -127,8 +127,8 @@ impl Comparisons {
 
     /// Begins a comparison of this `summary`, on the link after the last one. `None` without a link to use.
     pub(super) fn begin(&mut self, summary: u64, topology: &Topology) -> Option<Comparison> {
-        let with_quiet = self.pace.start_round(summary);
-        let links = BTreeSet::from_iter(topology.links_to_compare(with_quiet));
+        let compared = self.pace.start_round(summary);
+        let links = BTreeSet::from_iter(topology.links_to_compare(compared));
         let later = links.iter().find(|&&link| Some(link) > self.last_link);
         let link = *later.or_else(|| links.first())?;
 
