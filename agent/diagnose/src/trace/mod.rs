@@ -179,7 +179,12 @@ impl Tracer {
 fn report(packet: &TestPacket, answered: Option<Answered>) -> TraceReport {
     let translated = protocol(packet.content).and_then(|protocol| {
         let number = u8::try_from(protocol.as_raw().get()).ok()?;
-        conntrack::translated_destination(number, packet.source, packet.destination())
+        conntrack::translated_destination(number, packet.source, packet.destination()).unwrap_or_else(
+            |error| {
+                tracing::debug!(%error, "cannot look up the connection of a test packet");
+                None
+            },
+        )
     });
     TraceReport {
         answer: answered.map_or(TraceAnswer::Missing, |answered| answered.answer),

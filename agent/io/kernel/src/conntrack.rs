@@ -1,4 +1,4 @@
-//! Deletes connection tracking entries of removed pods, and labels entries.
+//! Lists, deletes and labels the kernel's connection tracking entries.
 //!
 //! The kernel keeps an entry for minutes (UDP) or days (established TCP). If another pod gets the address in
 //! this time, packets of the old connections count as replies. They bypass network policies, and address
@@ -16,6 +16,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_nftables::uapi::{IPPROTO_UDP, NFPROTO_IPV4};
 use weave_nftables::{IpFamily, Message};
@@ -63,8 +64,8 @@ fn lists_for(addresses: &BTreeSet<IpAddr>) -> Vec<Vec<u8>> {
 
     if ipv4.len() <= MAX_FILTERED_ADDRESSES {
         for &address in &ipv4 {
-            requests.push(list_from(CTA_TUPLE_ORIG, CTA_FILTER_ORIG_FLAGS, address));
-            requests.push(list_from(CTA_TUPLE_REPLY, CTA_FILTER_REPLY_FLAGS, address));
+            requests.push(list_from(Direction::Original, address));
+            requests.push(list_from(Direction::Reply, address));
         }
     } else {
         requests.push(list_all(IpFamily::V4));
@@ -148,13 +149,11 @@ pub fn probe(netfilter: &Netlink) -> io::Result<()> {
 /// Returns the address and port to which the destination of a connection was translated. `None` if it was not
 /// translated, or the kernel does not know the connection. The kernel keeps a connection only if its first
 /// packet is not dropped on this node.
-///
-/// The result only adds a detail to a diagnosis, so a failed request counts as an unknown connection.
 pub fn translated_destination(
     protocol: u8,
     source: SocketAddr,
     destination: SocketAddr,
-) -> Option<SocketAddr> {
+) -> io::Result<Option<SocketAddr>> {
     let tuple = Tuple {
         source: source.ip(),
         destination: destination.ip(),
@@ -162,17 +161,17 @@ pub fn translated_destination(
         source_port: source.port(),
         destination_port: destination.port(),
     };
-    let netfilter = Netlink::open_netfilter().ok()?;
-    let Ok(Some(Connection { replies, .. })) = Connection::find(&netfilter, tuple) else { return None };
+    let netfilter = Netlink::open(NETLINK_NETFILTER)?;
+    let Some(Connection { replies, .. }) = Connection::find(&netfilter, tuple)? else { return Ok(None) };
 
     let translated = SocketAddr::new(replies.source, replies.source_port);
-    if translated == destination { None } else { Some(translated) }
+    Ok(if translated == destination { None } else { Some(translated) })
 }
 
 /// The result of [`set_label`].
 #[derive(Debug, Clone, Copy)]
 pub struct LabelChanges {
-    /// The number of connections that got the label.
+    /// The number of connections that lacked the label. Each has it now, or no longer has an entry.
     pub labelled: usize,
     /// The number of connections that lost it.
     pub cleared: usize,
@@ -196,11 +195,11 @@ pub fn set_label(
         match (is_labelled(original, replies), has_label(entry, label)) {
             (true, false) => {
                 to_label.push(Labelling {
-                    request: label_change(entry, label, label),
+                    request: label_change(entry, label, LabelAction::Set),
                     deletion: deletion(entry),
                 });
             }
-            (false, true) => to_clear.push(label_change(entry, [0; 16], label)),
+            (false, true) => to_clear.push(label_change(entry, label, LabelAction::Clear)),
             (true, true) | (false, false) => {}
         }
     })?;
@@ -232,15 +231,23 @@ fn label_or_delete(netfilter: &Netlink, entries: Vec<Labelling>) -> io::Result<(
     change(netfilter, &without_room)
 }
 
+#[derive(Clone, Copy)]
+enum Direction {
+    Original,
+    Reply,
+}
+
 /// Requests the entries that have this source address in one direction.
-fn list_from(tuple: u16, filter: u16, address: Ipv4Addr) -> Vec<u8> {
+fn list_from(direction: Direction, address: Ipv4Addr) -> Vec<u8> {
+    let (tuple, original_flags, reply_flags) = match direction {
+        Direction::Original => (CTA_TUPLE_ORIG, CTA_FILTER_F_CTA_IP_SRC, 0),
+        Direction::Reply => (CTA_TUPLE_REPLY, 0, CTA_FILTER_F_CTA_IP_SRC),
+    };
     let mut message = Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, NFPROTO_IPV4);
     message.nest(tuple, |tuple| tuple.nest(CTA_TUPLE_IP, |ip| ip.bytes(CTA_IP_V4_SRC, &address.octets())));
-    message.nest(CTA_FILTER, |flags| {
-        for direction in [CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS] {
-            let compared = if direction == filter { CTA_FILTER_F_CTA_IP_SRC } else { 0 };
-            flags.bytes(direction, &compared.to_ne_bytes());
-        }
+    message.nest(CTA_FILTER, |filter| {
+        filter.bytes(CTA_FILTER_ORIG_FLAGS, &original_flags.to_ne_bytes());
+        filter.bytes(CTA_FILTER_REPLY_FLAGS, &reply_flags.to_ne_bytes());
     });
     message.finish()
 }
@@ -250,10 +257,20 @@ fn deletion(entry: &[u8]) -> Vec<u8> {
     request_for(entry, IPCTNL_MSG_CT_DELETE).finish()
 }
 
-/// Returns the request that sets those labels of an entry that are in `mask`.
-fn label_change(entry: &[u8], labels: [u8; 16], mask: [u8; 16]) -> Vec<u8> {
+#[derive(Clone, Copy)]
+enum LabelAction {
+    Set,
+    Clear,
+}
+
+/// Returns the request that changes one label of an entry, and keeps its other labels.
+fn label_change(entry: &[u8], label: [u8; 16], action: LabelAction) -> Vec<u8> {
+    let value = match action {
+        LabelAction::Set => label,
+        LabelAction::Clear => [0; 16],
+    };
     let mut message = request_for(entry, IPCTNL_MSG_CT_NEW);
-    message.bytes(CTA_LABELS, &labels);
-    message.bytes(CTA_LABELS_MASK, &mask);
+    message.bytes(CTA_LABELS, &value);
+    message.bytes(CTA_LABELS_MASK, &label);
     message.finish()
 }

@@ -8,7 +8,7 @@ use weave_proto::local::cni::{CniError, ErrorCode};
 /// Why the kernel's state could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// A socket or a thread could not be created.
+    /// A socket could not be opened.
     #[error("cannot open a {what} socket: {error}")]
     Socket {
         /// The kind of socket.
@@ -16,7 +16,7 @@ pub enum KernelError {
         /// The kernel's error.
         error: io::Error,
     },
-    /// The kernel refused a step.
+    /// The kernel refused a *step*: one operation, such as adding a route.
     #[error("cannot {step}: {error}")]
     Step {
         /// The step, starting with a verb.

@@ -49,8 +49,9 @@ pub const PORT_GROUP: u32 = BRIDGE_GROUP + 2;
 
 /// The VXLAN network identifier. Any value would do, because no other program uses the port.
 pub const VXLAN_ID: u32 = 6784;
-/// The UDP source ports of [`VXLAN`]. They are enough to spread flows over routers' paths and cards' queues. And they are so few that
-/// short connections share the flow cache's leases for outer headers. Older kernels leave out the last one.
+/// The UDP source ports of [`VXLAN`]. They are enough to spread flows over ECMP paths and NIC queues. The
+/// eBPF fast path needs an entry per outer header, and with few ports, short connections share these entries.
+/// Older kernels never use the last port of the range.
 pub const VXLAN_SOURCE_PORTS: RangeInclusive<u16> = 49152..=49184;
 
 /// The network identifier of [`MULTICAST_VXLAN`].
@@ -82,12 +83,16 @@ pub const VXLAN_OVERHEAD6: u32 = 70;
 /// The EtherType of frames that probe a VXLAN path: "Local Experimental EtherType 1" of IEEE 802.
 pub const PROBE_ETHERTYPE: u16 = 0x88b5;
 
+/// The flags in the first byte of a MAC address (IEEE 802).
+const GROUP_BIT: u8 = 0x01;
+const LOCALLY_ADMINISTERED_BIT: u8 = 0x02;
+
 /// Returns the MAC address to which probes for a peer are sent: the peer's own without the bit "locally administered".
 /// All peers' names have this bit, so no peer has this address. Probes thus use their own FDB entry. So the time
 /// when the peer's main entry was last used shows whether pods send packets to the peer.
 pub const fn probe_mac(peer: weave_proto::PeerName) -> Mac {
     let mut mac = peer.mac();
-    mac[0] ^= 0x02;
+    mac[0] ^= LOCALLY_ADMINISTERED_BIT;
     Mac(mac)
 }
 
@@ -98,7 +103,7 @@ pub struct Mac(pub [u8; 6]);
 impl Mac {
     /// Returns whether one interface can have this address.
     pub fn is_unicast(self) -> bool {
-        self.0[0] & 1 == 0 && self.0 != [0; 6]
+        self.0[0] & GROUP_BIT == 0 && self.0 != [0; 6]
     }
 }
 

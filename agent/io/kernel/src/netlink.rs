@@ -97,9 +97,9 @@ impl Netlink {
         socket.connect(&SocketAddr::new(0, 0))?;
         // Newer kernels have error texts and filters in dumps. Without them errors lack a text, and dumps are
         // longer.
-        let _unsupported = socket.set_ext_ack(true);
-        let _unsupported = socket.set_cap_ack(true);
-        let _unsupported = socket.set_netlink_get_strict_chk(true);
+        ignore_unknown_option(socket.set_ext_ack(true))?;
+        ignore_unknown_option(socket.set_cap_ack(true))?;
+        ignore_unknown_option(socket.set_netlink_get_strict_chk(true))?;
         Self::from_fd(socket.as_fd().try_clone_to_owned()?)
     }
 
@@ -165,9 +165,11 @@ impl Netlink {
         let first = exchange.sequence.wrapping_add(1);
         let datagram = exchange.next_datagram(messages);
         if datagram.len() > SEND_BUFFER {
-            // Needs CAP_NET_ADMIN, as do changes of the tables. Without it, `send` reports that the message
-            // is too long.
-            let _not_permitted = sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len() * 2);
+            match sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len() * 2) {
+                // Without CAP_NET_ADMIN the buffer keeps its size. `send` fails if that is too small.
+                Ok(()) | Err(Errno::PERM) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         self.send(&datagram)?;
 
@@ -179,16 +181,22 @@ impl Netlink {
                 Err(error) => return Err(error),
             };
             if let Some(result) = transaction_result(replies, first, messages) {
-                self.discard_replies(&mut exchange);
+                self.discard_replies(&mut exchange)?;
                 return result;
             }
         }
     }
 
     /// Empties the socket's queue. After an overflow, the kernel drops all replies until it is empty.
-    fn discard_replies(&self, exchange: &mut Exchange) {
-        // An empty queue is reported as an error.
-        while self.receive(exchange, RecvFlags::DONTWAIT).is_ok() {}
+    fn discard_replies(&self, exchange: &mut Exchange) -> io::Result<()> {
+        loop {
+            let Err(error) = self.receive(exchange, RecvFlags::DONTWAIT) else { continue };
+            match errno(&error) {
+                Some(Errno::AGAIN) => return Ok(()),
+                Some(Errno::NOBUFS) => {}
+                _ => return Err(error),
+            }
+        }
     }
 
     /// Requests a list. `message` is a whole request with the dump flag.
@@ -272,7 +280,7 @@ impl Netlink {
 }
 
 impl Exchange {
-    /// Joins messages into one datagram, and numbers them.
+    /// Joins messages into one datagram, and numbers them. Panics if a message lacks its header.
     fn next_datagram(&mut self, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
         let mut datagram = Vec::new();
         for message in messages {
@@ -289,6 +297,14 @@ impl Exchange {
 impl AsFd for Netlink {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
+    }
+}
+
+/// Turns the error for a socket option that this kernel lacks into success.
+fn ignore_unknown_option(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if errno(&error) == Some(Errno::NOPROTOOPT) => Ok(()),
+        other => other,
     }
 }
 

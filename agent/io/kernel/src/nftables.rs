@@ -11,11 +11,11 @@ use weave_nftables::uapi::{
 };
 use weave_nftables::{Count, Element, Message, Object, SetId, TableFamily, kind};
 
-use crate::netlink::FAMILY_HEADER;
+use crate::netlink::{FAMILY_HEADER, ListEnd};
 use crate::{KernelError, Netlink, Reply, attribute, errno};
 
 /// Added to the type of the message that creates an object, this is the type of the request for such objects.
-const GET: u16 = NFT_MSG_GETTABLE - NFT_MSG_NEWTABLE;
+const NEW_TO_GET_OFFSET: u16 = NFT_MSG_GETTABLE - NFT_MSG_NEWTABLE;
 /// The attributes with the names of an object's table and chain. Other kinds of objects have their table, and
 /// elements their set (`NFTA_SET_ELEM_LIST_SET`), in attributes with the same values.
 const PARENT_NAMES: [u16; 2] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN];
@@ -27,11 +27,12 @@ pub fn generation(netfilter: &Netlink) -> Result<u32, KernelError> {
 }
 
 fn read_generation(netfilter: &Netlink) -> io::Result<u32> {
-    let request = Message::new(kind::SUBSYSTEM | NFT_MSG_GETGEN, NLM_F_REQUEST, 0);
+    let request = Message::new(kind::SUBSYSTEM | NFT_MSG_GETGEN, NLM_F_REQUEST, libc::NFPROTO_UNSPEC as u8);
     let reply = netfilter.get(&request.finish())?;
-    let value = attribute(reply.attributes(), NFTA_GEN_ID).unwrap_or_default();
-    let bytes = value.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-    Ok(u32::from_be_bytes(bytes))
+    match attribute(reply.attributes(), NFTA_GEN_ID).and_then(<[u8]>::first_chunk) {
+        Some(&bytes) => Ok(u32::from_be_bytes(bytes)),
+        None => Err(io::ErrorKind::InvalidData.into()),
+    }
 }
 
 /// Returns the number of packets of a counter in an inet table. 0 if it does not exist.
@@ -41,12 +42,15 @@ pub fn count_of(netfilter: &Netlink, table: &str, counter: &str) -> Result<u64, 
     message.text(NFTA_OBJ_TABLE, table);
     message.text(NFTA_OBJ_NAME, counter);
     message.number(NFTA_OBJ_TYPE, NFT_OBJECT_COUNTER);
-    match netfilter.get(&message.finish()) {
-        Ok(reply) => {
-            Ok(attribute(reply.attributes(), NFTA_OBJ_DATA).map_or(0, |data| Count::decode(data).packets))
-        }
-        Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(0),
-        Err(error) => Err(KernelError::Observe { what: "an nftables counter", error }),
+    let failed = |error| KernelError::Observe { what: "an nftables counter", error };
+    let reply = match netfilter.get(&message.finish()) {
+        Ok(reply) => reply,
+        Err(error) if errno(&error) == Some(Errno::NOENT) => return Ok(0),
+        Err(error) => return Err(failed(error)),
+    };
+    match attribute(reply.attributes(), NFTA_OBJ_DATA) {
+        Some(data) => Ok(Count::decode(data).packets),
+        None => Err(failed(io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -66,6 +70,9 @@ pub fn unsorted_elements(netfilter: &Netlink, id: SetId<'_>) -> Result<Vec<Eleme
 
 /// Calls `on_list` with the attributes of each reply that lists elements of a set. So a large set needs
 /// little memory. A set that does not exist has none.
+///
+/// Unlike [`elements`], this cannot start again if a transaction interrupts the list. Elements may then be
+/// missing or repeated.
 pub fn for_each_element_list(
     netfilter: &Netlink,
     id: SetId<'_>,
@@ -76,7 +83,7 @@ pub fn for_each_element_list(
         on_list(payload.get(FAMILY_HEADER..).unwrap_or_default());
     });
     match result {
-        Ok(_) => Ok(()),
+        Ok(ListEnd::Complete | ListEnd::Interrupted) => Ok(()),
         Err(error) if errno(&error) == Some(Errno::NOENT) => Ok(()),
         Err(error) => Err(KernelError::Observe { what: "an nftables set", error }),
     }
@@ -122,7 +129,8 @@ fn dump(
 }
 
 fn dump_request(kind: u16, table_family: TableFamily, within: &[&str]) -> Vec<u8> {
-    let mut message = Message::new(kind + GET, NLM_F_REQUEST | NLM_F_DUMP, table_family.number());
+    let mut message =
+        Message::new(kind + NEW_TO_GET_OFFSET, NLM_F_REQUEST | NLM_F_DUMP, table_family.number());
     for (parent, name) in PARENT_NAMES.into_iter().zip(within) {
         message.text(parent, name);
     }

@@ -29,8 +29,8 @@ const BIND: [u8; 4] = [NFQNL_CFG_CMD_BIND, 0, 0, 0];
 /// A `struct nfqnl_msg_config_params`: copy up to 65,535 bytes of each packet.
 const WHOLE_PACKETS: [u8; 5] = [0, 0, 0xff, 0xff, NFQNL_COPY_PACKET];
 
-/// The memory for packets that wait. This limits the queue, because the kernel reports an overflow of the
-/// socket.
+/// The memory for packets that wait. The queue's own length is unlimited: the kernel reports an overflow of
+/// the socket to the reader, but not one of the queue.
 const SOCKET_BUFFER: usize = 16 * 1024 * 1024;
 
 /// The reader's end of a queue. When it is dropped, the kernel drops the packets that it still holds.
@@ -61,8 +61,11 @@ impl PacketQueue {
     /// Returns an error if the kernel has no queues, or another program reads this one.
     pub fn bind(number: u16, timeout: Duration) -> io::Result<Self> {
         let queue = Self { socket: Netlink::open(NETLINK_NETFILTER)?, number };
-        // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
-        let _not_permitted = sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER);
+        match sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER) {
+            // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
+            Ok(()) | Err(Errno::PERM) => {}
+            Err(error) => return Err(error.into()),
+        }
 
         let mut message = queue.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
         message.bytes(NFQA_CFG_CMD, &BIND);
@@ -78,10 +81,11 @@ impl PacketQueue {
         Ok(queue)
     }
 
-    /// Returns the next packet. `None` after the timeout, and after the last packet before [`Self::close`].
+    /// Waits for the next packet. Returns `None` if the wait ends without one: at the timeout, or at the
+    /// kernel's reply to a request such as [`Self::close`].
     ///
     /// # Errors
-    /// Returns the error ENOBUFS once after packets have passed unread.
+    /// Returns ENOBUFS once after packets have passed unread, and `InvalidData` for a malformed message.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<HeldPacket>> {
         let received =
             rustix::io::retry_on_intr(|| rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty()));
@@ -94,9 +98,11 @@ impl PacketQueue {
         // A datagram has only one message.
         match each_message(&buffer[..length]).next() {
             Some((header, payload)) if header.kind == SUBSYSTEM | NFQNL_MSG_PACKET => {
-                Ok(HeldPacket::decode(payload))
+                let packet = HeldPacket::decode(payload).ok_or(io::ErrorKind::InvalidData)?;
+                Ok(Some(packet))
             }
-            _ => Ok(None),
+            Some(_reply) => Ok(None),
+            None => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
@@ -126,7 +132,8 @@ impl PacketQueue {
 
     fn message(&self, kind: u16, flags: u16) -> Message {
         let [high, low] = self.number.to_be_bytes();
-        Message::with_header(SUBSYSTEM | kind, flags, [0, 0, high, low])
+        let nfgenmsg = [libc::AF_UNSPEC as u8, libc::NFNETLINK_V0 as u8, high, low];
+        Message::with_header(SUBSYSTEM | kind, flags, nfgenmsg)
     }
 
     fn send(&self, message: Message) -> io::Result<()> {
@@ -142,6 +149,7 @@ impl HeldPacket {
         let (id, &[_, _, hook]) = attribute(attributes, NFQA_PACKET_HDR)?.split_first_chunk()? else {
             return None;
         };
+        // A packet without content must be released, too.
         let bytes = attribute(attributes, NFQA_PAYLOAD).unwrap_or_default().to_vec();
         Some(Self { id: u32::from_be_bytes(*id), hook, bytes })
     }

@@ -30,6 +30,7 @@ const TUN_F_USO4: u32 = 0x20;
 /// The kernel may pass GSO packets of UDP over IPv6 (Linux 6.2).
 const TUN_F_USO6: u32 = 0x40;
 
+const NO_OFFLOADS: u32 = 0;
 const TCP_OFFLOADS: u32 = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;
 const UDP_OFFLOADS: u32 = TUN_F_USO4 | TUN_F_USO6;
 
@@ -50,6 +51,14 @@ pub enum TunError {
     /// The kernel does not support or allow persistent devices.
     #[error("make device {name} persistent: {source}")]
     Persist {
+        /// The device.
+        name: String,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// The kernel supports offloads or steering, but has refused to set them.
+    #[error("configure device {name}: {source}")]
+    Configure {
         /// The device.
         name: String,
         /// The kernel's error.
@@ -120,16 +129,15 @@ impl Steering {
 }
 
 impl Tun {
-    /// Returns the handle for a program that chooses the queues. `None` if there is only one, or no file descriptor is free.
-    pub fn steering(&self) -> Option<Steering> {
-        let queues = u8::try_from(self.queues.len()).ok()?;
+    /// Returns the handle for a program that chooses the queues. `None` unless there are 2 to 255 queues.
+    pub fn steering(&self) -> io::Result<Option<Steering>> {
+        let Ok(queues @ 2..) = u8::try_from(self.queues.len()) else { return Ok(None) };
         // The program belongs to the device, so any queue can attach it.
-        let [_, second_queue, ..] = &self.queues[..] else { return None };
-        let state = SteeringState::Waiting(second_queue.file.try_clone().ok()?);
-        Some(Steering { state: Arc::new(Mutex::new(state)), queues })
+        let state = SteeringState::Waiting(self.queues[1].file.try_clone()?);
+        Ok(Some(Steering { state: Arc::new(Mutex::new(state)), queues }))
     }
 
-    /// Creates the device, or attaches to it if it exists.
+    /// Creates the device, or attaches to it if it exists. Opens at least one queue.
     ///
     /// # Errors
     /// Returns an error if the TUN driver or the permission is missing, or if another type of device has the name.
@@ -138,9 +146,10 @@ impl Tun {
         for queue in &queues {
             sys::tun_set_persistent(queue.as_fd(), true)
                 .map_err(|source| TunError::Persist { name: name.to_owned(), source })?;
-            queue.enable_offloads();
-            // The program of an earlier process may expect other queues. Removing it fails only if there can be none.
-            drop(sys::tun_set_steering(queue.as_fd(), None));
+            let not_configured = |source| TunError::Configure { name: name.to_owned(), source };
+            queue.enable_offloads().map_err(not_configured)?;
+            // The program of an earlier process may expect other queues.
+            queue.remove_steering().map_err(not_configured)?;
         }
         Ok(Self { queues })
     }
@@ -167,16 +176,31 @@ fn attach(name: &str) -> Result<Queue, TunError> {
     Ok(Queue { file: file.into() })
 }
 
+/// Returns whether an ioctl has failed because the kernel does not know it, or one of its flags.
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOTTY | libc::ENOSYS))
+}
+
 impl Queue {
-    /// Enables the offloads that the kernel supports for packets that are read. Writing GSO packets needs none.
-    ///
-    /// The smaller set is requested first, because a refused request leaves the previous one in force. That also replaces the
-    /// offloads of an earlier process.
-    fn enable_offloads(&self) {
-        let has_tcp = sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS).is_ok();
-        // The other offloads require checksum offload. Without it, the kernel segments and computes checksums.
-        let offloads = if has_tcp { TCP_OFFLOADS | UDP_OFFLOADS } else { 0 };
-        let _unsupported = sys::tun_set_offload(self.as_fd(), offloads);
+    /// Sets the largest set of offloads that the kernel supports for packets that are read. That replaces the
+    /// offloads of an earlier process. Writing GSO packets needs none.
+    fn enable_offloads(&self) -> io::Result<()> {
+        for offloads in [TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, NO_OFFLOADS] {
+            match sys::tun_set_offload(self.as_fd(), offloads) {
+                Err(error) if is_unsupported(&error) => {}
+                result => return result,
+            }
+        }
+        // Without offloads, the kernel segments packets and computes their checksums itself.
+        Ok(())
+    }
+
+    /// Removes the device's steering program, if it has one.
+    fn remove_steering(&self) -> io::Result<()> {
+        match sys::tun_set_steering(self.as_fd(), None) {
+            Err(error) if is_unsupported(&error) => Ok(()),
+            result => result,
+        }
     }
 
     /// Reads one packet with its virtio header.

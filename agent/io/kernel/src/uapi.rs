@@ -1,7 +1,7 @@
 //! The kernel's constants for rtnetlink, xfrm, connection tracking and packet queues.
 //!
-//! Each has its name from the kernel's headers, and the type of the field that carries it. The value comes
-//! from `libc` if that crate has it. [`weave_nftables::uapi`] has the constants for nftables.
+//! Each has its name from the kernel's headers, and the type of the field that carries it.
+//! [`weave_nftables::uapi`] has the constants for nftables.
 
 #![expect(missing_docs, reason = "the kernel's headers document these names")]
 

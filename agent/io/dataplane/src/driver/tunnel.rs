@@ -119,7 +119,12 @@ impl Tunnel {
 
 /// Moves the steering program of a deleted device to `tun`. Without one, returns the new device's own handle.
 fn take_over_steering(former: Option<Steering>, tun: &Tun) -> Option<Steering> {
-    let Some(steering) = former else { return tun.steering() };
+    let Some(steering) = former else {
+        return tun.steering().unwrap_or_else(|error| {
+            tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
+            None
+        });
+    };
     if let Err(error) = steering.move_to(tun) {
         tracing::warn!(%error, "requests in encrypted tunnels wait behind streams");
     }

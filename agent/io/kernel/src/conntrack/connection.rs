@@ -1,7 +1,7 @@
 //! Reads single connections, and prepares them for packets that bypass the tracking.
 //!
-//! The flow cache forwards most packets of a busy connection past connection tracking. The kernel then finds
-//! *gaps* in TCP's sequence numbers, and would treat the next packets as invalid.
+//! The eBPF fast path forwards most packets of a busy connection past connection tracking. The kernel then
+//! finds *gaps* in TCP's sequence numbers, and would treat the next packets as invalid.
 
 use std::io;
 
@@ -48,7 +48,7 @@ pub(super) struct Tcp {
 
 impl Tcp {
     /// Returns whether the connection was made to tolerate gaps, and later packets have set [`STRICT_FLAGS`] again.
-    const fn has_gaps(self) -> bool {
+    const fn is_strict_after_gaps(self) -> bool {
         let tolerates_gaps = self.flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0;
         let is_strict_again = self.flags & STRICT_FLAGS != 0;
         tolerates_gaps && is_strict_again
@@ -80,7 +80,7 @@ pub struct Connection {
     pub original: Tuple,
     /// The packets of the server, before translation.
     pub replies: Tuple,
-    /// Whether it is UDP or established TCP, without a mark, a label, a helper or a zone.
+    /// Whether it is UDP or established TCP, without sequence offsets, a mark, a label, a helper or a zone.
     pub is_plain: bool,
     tcp: Option<Tcp>,
     entry: Vec<u8>,
@@ -110,7 +110,7 @@ impl Connection {
         for family in [IpFamily::V4, IpFamily::V6] {
             for_each_entry(netfilter, &list_all(family), |entry| {
                 if let Some(connection) = Self::read(entry)
-                    && connection.tcp.is_some_and(Tcp::has_gaps)
+                    && connection.tcp.is_some_and(Tcp::is_strict_after_gaps)
                 {
                     found.push(connection);
                 }
@@ -150,6 +150,7 @@ impl Connection {
     /// packets.
     pub fn end_gaps(&self, netfilter: &Netlink) -> io::Result<()> {
         let Some(tcp) = self.tcp else { return Ok(()) };
+        // A reset after a gap shows only in the timeout, not in the state: see `end_after_reset`.
         let was_reset = tcp.timeout <= RESET_TIMEOUT;
         if was_reset {
             return Ok(());
@@ -215,11 +216,9 @@ fn is_used_by_others(entry: &[u8]) -> bool {
     if SEQUENCE_OFFSETS.into_iter().any(|kind| attribute(entry, kind).is_some()) {
         return true;
     }
-    for kind in [CTA_MARK, CTA_LABELS, CTA_HELP, CTA_ZONE] {
-        let value = attribute(entry, kind).unwrap_or_default();
-        if value.iter().any(|&byte| byte != 0) {
-            return true;
-        }
-    }
-    false
+    // The kernel may list an unset value, such as the mark, as zero.
+    [CTA_MARK, CTA_LABELS, CTA_HELP, CTA_ZONE]
+        .into_iter()
+        .filter_map(|kind| attribute(entry, kind))
+        .any(|value| value.iter().any(|&byte| byte != 0))
 }

@@ -94,12 +94,14 @@ pub(super) fn tuples(entry: &[u8]) -> Option<(Tuple, Tuple)> {
     Some((original, replies))
 }
 
+/// Returns whether an entry has one of the bits of `label`. The kernel keeps 128 such bits per connection.
 pub(super) fn has_label(entry: &[u8], label: [u8; 16]) -> bool {
     // The attribute is missing if the connection has no label.
     attribute(entry, CTA_LABELS)
         .is_some_and(|labels| labels.iter().zip(label).any(|(byte, bit)| byte & bit != 0))
 }
 
+/// Returns the request for all entries of a family.
 pub(super) fn list_all(family: IpFamily) -> Vec<u8> {
     Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, family.number()).finish()
 }
@@ -118,12 +120,14 @@ pub(super) fn for_each_entry(
 }
 
 /// Starts a request for exactly this entry. `kind` is one of `IPCTNL_MSG_CT_…`.
+///
+/// The entry must be one that [`tuples`] can read, because the request identifies it by its original tuple.
 pub(super) fn request_for(entry: &[u8], kind: u16) -> Message {
     let family = tuples(entry).map_or(IpFamily::V4, |(original, _)| IpFamily::of(original.source));
     let mut message = Message::new(SUBSYSTEM | kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
-    attributes(entry, |kind, value| match kind {
-        CTA_TUPLE_ORIG => message.nest(kind, |tuple| tuple.raw(value)),
-        CTA_ID | CTA_ZONE => message.bytes(kind, value),
+    attributes(entry, |field, value| match field {
+        CTA_TUPLE_ORIG => message.nest(field, |tuple| tuple.raw(value)),
+        CTA_ID | CTA_ZONE => message.bytes(field, value),
         _ => {}
     });
     message

@@ -29,7 +29,7 @@ pub struct OpenConnection {
     pub original: Tuple,
     /// The packets of the server, before translation.
     pub replies: Tuple,
-    /// The time since its last packet, in whole seconds.
+    /// The time since its last packet, in whole seconds. Zero if that time is unknown.
     pub idle: Duration,
     /// Whether both ends use it.
     pub is_assured: bool,
@@ -76,20 +76,27 @@ fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
     let is_assured = read_number(entry, CTA_STATUS)? & IPS_ASSURED != 0;
 
     let tcp = Tcp::read(entry);
-    // Where the timeout is not known, the connection counts as in use now.
-    let timeout = match tcp {
-        Some(tcp) if tcp.state != TCP_CONNTRACK_ESTABLISHED || !is_assured => return None,
-        Some(tcp) if may_have_short_timeout(tcp, left) => left,
-        Some(_) => timeouts.tcp,
-        None if original.protocol == IPPROTO_UDP && is_assured => timeouts.assured_udp,
-        None if original.protocol == IPPROTO_UDP => timeouts.udp,
-        None if is_assured => left,
-        None => return None,
+    let is_udp = original.protocol == IPPROTO_UDP;
+    let is_open = match tcp {
+        Some(tcp) => tcp.state == TCP_CONNTRACK_ESTABLISHED && is_assured,
+        None => is_udp || is_assured,
     };
+    if !is_open {
+        return None;
+    }
 
-    // The kernel rounds the time that is left down. A packet must not seem older than it is, or than the pod
-    // that sent it.
-    let idle = Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into());
+    let known_timeout = match tcp {
+        Some(tcp) if may_have_short_timeout(tcp, left) => None,
+        Some(_) => Some(timeouts.tcp),
+        None if is_udp && is_assured => Some(timeouts.assured_udp),
+        None if is_udp => Some(timeouts.udp),
+        None => None,
+    };
+    let idle = match known_timeout {
+        // The kernel rounds `left` down. Subtract a second, so that a packet never seems older than it is.
+        Some(timeout) => Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into()),
+        None => Duration::ZERO,
+    };
 
     let is_picked_up = tcp.is_some_and(lacks_handshake);
     Some(OpenConnection { original, replies, idle, is_assured, is_picked_up })

@@ -73,14 +73,15 @@ pub fn each_message(mut datagram: &[u8]) -> impl Iterator<Item = (Header, &[u8])
 
 /// Reads a 32-bit number in host byte order.
 pub fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..at + 4)?.try_into().ok().map(u32::from_ne_bytes)
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
 fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..at + 2)?.try_into().ok().map(u16::from_ne_bytes)
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
 }
 
-/// Reads the error number at the start of an error message, or at the end of a list.
+/// Reads the error number at the start of an error message, or of the `NLMSG_DONE` that ends a list. The
+/// kernel reports a failure as a negative number, so anything else counts as success.
 pub(super) fn error_number(payload: &[u8]) -> io::Result<()> {
     match read_u32(payload, 0).map(u32::cast_signed) {
         Some(code) if code < 0 => Err(io::Error::from_raw_os_error(-code)),

@@ -99,11 +99,11 @@ impl Netlink {
     /// Returns the one object that `request` asks for.
     pub fn find(&self, request: RouteNetlinkMessage) -> io::Result<RouteNetlinkMessage> {
         let reply = self.get(&encode(request, 0))?;
-        decode(reply.kind, &reply.payload).ok_or_else(|| io::ErrorKind::InvalidData.into())
+        decode(reply.kind, &reply.payload).ok_or_else(unexpected_reply)
     }
 
     /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers
-    /// with an error.
+    /// with an error. `None` if the route has no device.
     pub fn output_index(&self, from: Option<IpAddr>, to: IpAddr) -> io::Result<Option<u32>> {
         let mut request = RouteMessage::default();
         request.header.address_family = family_of(to);
@@ -115,7 +115,7 @@ impl Netlink {
         }
 
         let reply = self.find(RouteNetlinkMessage::GetRoute(request))?;
-        let RouteNetlinkMessage::NewRoute(route) = reply else { return Ok(None) };
+        let RouteNetlinkMessage::NewRoute(route) = reply else { return Err(unexpected_reply()) };
         Ok(output_index_of(&route))
     }
 
@@ -124,13 +124,24 @@ impl Netlink {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.to_owned()));
         request.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-        match self.find(RouteNetlinkMessage::GetLink(request)) {
-            Ok(RouteNetlinkMessage::NewLink(device)) => Ok(Some(device)),
-            Ok(_) => Ok(None),
-            Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(None),
-            Err(error) => Err(KernelError::Step { step: format!("look up the device {name}"), error }),
-        }
+        let error = match self.find(RouteNetlinkMessage::GetLink(request)) {
+            Ok(RouteNetlinkMessage::NewLink(device)) => return Ok(Some(device)),
+            Err(error) if errno(&error) == Some(Errno::NODEV) => return Ok(None),
+            Ok(_) => unexpected_reply(),
+            Err(error) => error,
+        };
+        Err(KernelError::Step { step: format!("look up the device {name}"), error })
     }
+}
+
+/// Returns whether [`Netlink::output_index`] has failed because there is no route, or one of the type
+/// `unreachable`, `prohibit` or `blackhole`.
+pub fn is_unroutable(error: &io::Error) -> bool {
+    matches!(errno(error), Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL))
+}
+
+fn unexpected_reply() -> io::Error {
+    io::ErrorKind::InvalidData.into()
 }
 
 /// Returns the index of a route's output device.
@@ -171,6 +182,7 @@ pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
 
 /// Decodes a message from its type and payload. `None` if this program does not know a part of it.
 pub fn decode(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
+    // `deserialize` expects a whole message, so put a header with the length and the type before the payload.
     let length = u32::try_from(HEADER + payload.len()).ok()?;
     let mut bytes = [&[0; HEADER], payload].concat();
     bytes[LENGTH_AT..KIND_AT].copy_from_slice(&length.to_ne_bytes());

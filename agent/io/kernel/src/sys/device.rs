@@ -8,13 +8,19 @@ use socket2::{Domain, Socket, Type};
 
 use super::call::{get_option, os_result};
 
+/// Refuses a name that no device can have. The kernel would shorten a long one, and find another device.
+fn check_name(name: &str) -> io::Result<()> {
+    if name.is_empty() || name.len() >= libc::IFNAMSIZ {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    Ok(())
+}
+
 /// Starts the argument of an ioctl for the device `name`.
 pub(super) fn request_for(name: &str) -> io::Result<libc::ifreq> {
+    check_name(name)?;
     // SAFETY: all-zero is a valid value of this plain C structure.
     let mut request: libc::ifreq = unsafe { zeroed() };
-    if name.is_empty() || name.len() >= request.ifr_name.len() {
-        return Err(io::Error::from(io::ErrorKind::InvalidInput));
-    }
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = from as libc::c_char;
     }
@@ -44,23 +50,32 @@ pub fn is_device_up(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
 
 /// Returns whether the network interface `name` accepts packets whose checksum is still to be computed.
 pub fn has_checksum_offload(socket: BorrowedFd<'_>, name: &str) -> io::Result<bool> {
-    const ETHTOOL_GTXCSUM: u32 = 0x16;
-    Ok(ethtool_value(socket, name, ETHTOOL_GTXCSUM, 0)? != 0)
+    Ok(ethtool_value(socket, name, EthtoolCommand::GetTxChecksum)? != 0)
 }
 
 /// Does what `ethtool -K NAME tx on` or `off` does. Segmentation offload depends on it.
 pub fn set_checksum_offload(socket: BorrowedFd<'_>, name: &str, is_on: bool) -> io::Result<()> {
-    const ETHTOOL_STXCSUM: u32 = 0x17;
-    ethtool_value(socket, name, ETHTOOL_STXCSUM, is_on.into()).map(drop)
+    ethtool_value(socket, name, EthtoolCommand::SetTxChecksum { is_on })?;
+    Ok(())
 }
 
-/// Runs a command that takes a `struct ethtool_value`, and returns its field `data`.
-fn ethtool_value(socket: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io::Result<u32> {
-    let mut value = [command, data];
+/// A command of linux/ethtool.h that takes a `struct ethtool_value`.
+enum EthtoolCommand {
+    GetTxChecksum,
+    SetTxChecksum { is_on: bool },
+}
+
+/// Runs a command, and returns the field `data` of its structure.
+fn ethtool_value(socket: BorrowedFd<'_>, name: &str, command: EthtoolCommand) -> io::Result<u32> {
+    const ETHTOOL_GTXCSUM: u32 = 0x16;
+    const ETHTOOL_STXCSUM: u32 = 0x17;
+    let mut value = match command {
+        EthtoolCommand::GetTxChecksum => [ETHTOOL_GTXCSUM, 0],
+        EthtoolCommand::SetTxChecksum { is_on } => [ETHTOOL_STXCSUM, u32::from(is_on)],
+    };
     let mut request = request_for(name)?;
     request.ifr_ifru.ifru_data = value.as_mut_ptr().cast();
-    // SAFETY: both callers' commands read and write only the ifreq and `value`, which live until the call
-    // returns.
+    // SAFETY: both commands read and write only the ifreq and `value`, which live until the call returns.
     os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) })?;
     Ok(value[1])
 }
@@ -71,8 +86,7 @@ fn ethtool_value(socket: BorrowedFd<'_>, name: &str, command: u32, data: u32) ->
 /// This binds a socket to the interface. With the usual ioctl, the kernel runs `modprobe` for each missing
 /// name (`dev_load`).
 pub fn device_index(name: &str) -> io::Result<u32> {
-    // The kernel would shorten a long name.
-    request_for(name)?;
+    check_name(name)?;
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     let mut index = [0; 4];
     socket.bind_device(Some(name.as_bytes()))?;

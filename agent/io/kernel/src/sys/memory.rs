@@ -9,8 +9,8 @@ const MMAP_THRESHOLD: libc::c_int = 512 * 1024;
 /// Makes glibc's allocator use one heap for all threads, and return large blocks to the kernel. Call it
 /// before threads start.
 ///
-/// By default, each thread keeps the memory that it has freed. A long list from the API server passes through
-/// all threads.
+/// By default, each thread keeps the memory that it has freed. A task that reads a long list from Kubernetes
+/// moves between the runtime's threads, so the heap of each would grow and stay large.
 pub fn share_heap_between_threads() {
     #[cfg(target_env = "gnu")]
     for (parameter, value) in [(libc::M_ARENA_MAX, 1), (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD)] {
@@ -33,7 +33,8 @@ pub fn release_free_memory() {
 /// Asks the kernel to use huge pages for memory that is not written yet. That saves page faults and misses of
 /// the TLB.
 pub fn prefer_huge_pages<T>(memory: &mut [MaybeUninit<T>]) {
-    const HUGE_PAGE: usize = 2 << 20;
+    /// The size of a transparent huge page on machines with pages of 4 KiB.
+    const HUGE_PAGE: usize = 2 * 1024 * 1024;
     let start = memory.as_mut_ptr().cast::<u8>();
     let len = size_of_val(memory);
     let skipped = start.align_offset(HUGE_PAGE);

@@ -49,8 +49,8 @@ pub fn packet_socket_for_mac(device: u32, mac: [u8; 6]) -> io::Result<AsyncFd<Ow
         DROP,
     ])?;
     set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
-    // The kernel would clone each sent frame without this option, and each received one for a socket of the
-    // type ETH_P_IP.
+    // For a socket of the type ETH_P_IP, the kernel would clone each received frame. ETH_P_ALL avoids that,
+    // but needs this option, or the kernel clones each sent frame.
     set_option(fd.as_fd(), libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
     register_for_reading(bind_packet_socket(fd, device, libc::ETH_P_ALL as u16)?)
 }
@@ -85,7 +85,7 @@ pub fn register_for_reading(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 /// Lets a packet socket receive only packets whose last 16 bytes start with `word`. It gets none from the
-/// interfaces `except`.
+/// interfaces `except`. Fails for more than 250 of these, because a jump in classic BPF has 8 bits.
 pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io::Result<()> {
     let check_trailer = [
         // The index register gets the offset of the trailer.
@@ -102,14 +102,16 @@ pub fn accept_packets_with(fd: BorrowedFd<'_>, word: u32, except: &[u32]) -> io:
     for (position, &index) in except.iter().enumerate() {
         let later_comparisons = except.len() - position - 1;
         let until_drop = later_comparisons + check_trailer.len();
-        program.push(skip_if_equal(index, until_drop as u8));
+        let jump = u8::try_from(until_drop).map_err(|_| io::ErrorKind::InvalidInput)?;
+        program.push(skip_if_equal(index, jump));
     }
     program.extend(check_trailer);
     program.push(DROP);
     SockRef::from(&fd).attach_filter(&program)
 }
 
-/// Lets a packet socket receive only ICMP messages, and packets from addresses that end like `source`.
+/// Lets a packet socket receive only ICMP messages, and packets whose source has the same last four bytes as
+/// `source`. For IPv6 that is only a preselection, so the reader must compare the whole address.
 pub fn accept_packets_from(fd: BorrowedFd<'_>, source: IpAddr) -> io::Result<()> {
     let filter = SourceFilter::new(source);
     let program = [

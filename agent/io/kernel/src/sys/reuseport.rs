@@ -36,9 +36,17 @@ enum Group {
     QuicFirst,
 }
 
-/// Returns the program. Its result is the position of a socket in the group.
+/// Returns the program. Its result is the position of a socket in the group:
+///
+/// ```text
+/// if payload[0] & quic_bits != 0 { return 0 }
+/// if payload[offset] == 0 { return first_socket }
+/// return first_socket + first_other + (payload[offset] - 1) % other_sockets
+/// ```
+/// A load beyond the end of a datagram ends a classic BPF program with the result 0.
 fn program(offset: u32, sockets: u32, group: Group) -> [libc::sock_filter; 10] {
     let (quic_bits, first_socket) = match group {
+        // No datagram matches an empty mask.
         Group::WithoutQuic => (0, 0),
         Group::QuicFirst => (QUIC_BITS, 1),
     };

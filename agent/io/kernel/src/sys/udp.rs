@@ -45,8 +45,8 @@ pub struct Received {
     pub truncated: bool,
 }
 
-/// Sends batches in order with one system call, and returns how many the kernel has accepted. If it refuses a
-/// batch, the error is returned by the next call, which starts with that batch.
+/// Sends up to [`MAX_BATCHES`] batches in order with one system call, and returns how many the kernel has
+/// accepted. Fails only if it refuses the first. The caller gets the error of a later batch by sending the rest.
 pub fn send(fd: BorrowedFd<'_>, to: &SocketAddr, batches: &[Batch<'_>]) -> io::Result<usize> {
     // SAFETY: all-zero is a valid value of this plain C structure.
     let mut messages: [libc::mmsghdr; MAX_BATCHES] = unsafe { zeroed() };
@@ -156,8 +156,8 @@ impl ReceiveBuffers {
         Self { bytes, max_run_len: max_run_len.min(STRIDE), slots }
     }
 
-    /// Receives up to `max` runs with one call, and returns their number. If it is less than `max`, the
-    /// socket is empty.
+    /// Receives the queued runs with one call, and returns their number. Fails with `WouldBlock` if there is
+    /// none. The limit `max` is clamped to the range from 1 to [`MAX_RUNS`].
     pub fn receive(&mut self, fd: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
         let max = max.clamp(1, MAX_RUNS);
         // SAFETY: all-zero is a valid value of this plain C structure.
@@ -199,6 +199,8 @@ impl ReceiveBuffers {
     }
 
     /// Returns a run of the last call, and its metadata. `None` if the sender's address family is unknown.
+    ///
+    /// `at` must be less than the result of [`Self::receive`]. Later positions hold runs of earlier calls.
     #[inline]
     pub fn run(&mut self, at: usize) -> Option<(Received, &mut [u8])> {
         let received = self.slots.get(at)?.received?;
@@ -227,6 +229,7 @@ fn read_message(message: &libc::mmsghdr, name: &libc::sockaddr_storage) -> Optio
             match (head.cmsg_level, head.cmsg_type) {
                 (libc::SOL_UDP, libc::UDP_GRO) => {
                     let segment = data.cast::<libc::c_int>().read_unaligned();
+                    // Callers split the run by this length, so it must not be 0.
                     received.segment = usize::try_from(segment).unwrap_or(0).clamp(1, len.max(1));
                 }
                 (libc::IPPROTO_IP, libc::IP_TOS) => received.traffic_class = data.read(),
