@@ -27,14 +27,15 @@ pub(super) struct ReconcilerChannels {
     pub(super) health: watch::Sender<NodeHealth>,
 }
 
-/// A spec in two parts. Specs that differ only in their pods share the large part. So an ADD does not wait while the
-/// reconciler compares the peers.
+/// A spec in two parts. Specs that differ only in their pods share the large part. So a new pod does not
+/// wait while the reconciler compares the peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedSpec {
     pub(super) without_pods: Arc<NodeSpec>,
     pub(super) pods: Vec<PodPort>,
 }
 
+/// Each variant is sent and documented by the method of [`super::NodeNetwork`] with the same name.
 #[derive(Debug)]
 pub(super) enum Request {
     Attach(AttachRequest),

@@ -2,18 +2,20 @@
 //!
 //! Some network cards, real and virtual ones, compute wrong checksums for TCP inside of VXLAN. Then pings
 //! between pods arrive, but connections are not established. The kernel passes intact packets to the VXLAN
-//! device at once. Its socket also drops packets without a VNI, and those that an IPsec policy forbids. Both
-//! are rare, because the agent's firewall accepts only packets of peers.
+//! device at once, so the drops of its UDP socket approximate the damaged packets.
+//!
+//! These drops also include packets without a VNI, and those that an IPsec policy forbids. Both are rare,
+//! because the agent's firewall accepts only packets of peers.
 
-use std::fs;
+use super::proc_net;
 
-/// The sockets of the network namespace, with their drops in the last column.
-const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
+/// The tables of UDP sockets, with their drops in the last column.
+const SOCKET_TABLES: [&str; 2] = ["udp", "udp6"];
 
 /// Returns the number of dropped packets. It starts again at 0 if the VXLAN device is replaced.
 pub fn count(vxlan_port: u16) -> u64 {
     // A kernel without IPv6 lacks the second table.
-    let tables = SOCKETS.iter().filter_map(|table| fs::read_to_string(table).ok());
+    let tables = SOCKET_TABLES.into_iter().filter_map(proc_net::read_or_log);
     tables.map(|table| drops(&table, vxlan_port)).sum()
 }
 
@@ -25,7 +27,10 @@ fn drops(table: &str, vxlan_port: u16) -> u64 {
         let Some(local_address) = fields.nth(1) else { continue };
         let Some(drops) = fields.next_back() else { continue };
         if local_address.ends_with(&port) {
-            total += drops.parse::<u64>().unwrap_or(0);
+            match drops.parse::<u64>() {
+                Ok(count) => total += count,
+                Err(error) => tracing::debug!(%error, line, "cannot read the drops of the VXLAN socket"),
+            }
         }
     }
     total

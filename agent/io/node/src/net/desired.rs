@@ -101,16 +101,19 @@ fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
         peer.underlay = peer.underlay.filter(|&address| is_valid_underlay(spec, address));
     }
 
-    usable.peers.retain(|peer| {
-        let Err(error) = check_peer(spec, peer) else { return true };
-        skipped.push(Problem::of_node(&error));
-        false
-    });
-    usable.pods.retain(|pod| {
-        let Err(error) = check_pod(spec, pod) else { return true };
-        skipped.push(Problem { port: Some(pod.host_interface.clone()), text: error.to_string() });
-        false
-    });
+    for peer in std::mem::take(&mut usable.peers) {
+        match check_peer(spec, &peer) {
+            Ok(()) => usable.peers.push(peer),
+            Err(error) => skipped.push(Problem::of_node(&error)),
+        }
+    }
+    for pod in std::mem::take(&mut usable.pods) {
+        match check_pod(spec, &pod) {
+            Ok(()) => usable.pods.push(pod),
+            Err(error) => skipped.push(Problem { port: Some(pod.host_interface), text: error.to_string() }),
+        }
+    }
+    // Any process of this node can send from a loopback address, and could pose as a peer.
     usable.vxlan_from.retain(|&address| is_valid_underlay(spec, address) && !address.is_loopback());
     (usable, skipped)
 }
@@ -130,6 +133,7 @@ fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
         devices.insert(VXLAN6, device(DeviceKind::Vxlan6));
     }
     if spec.has_tun {
+        // A TUN device has no MAC address, so this one is neither compared nor written.
         devices.insert(TUN, Device { mac: Mac([0; 6]), ..device(DeviceKind::Tun) });
     }
     devices
@@ -175,6 +179,7 @@ fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
             let device = vxlan_device(underlay).to_owned();
             Route::Via { device, gateway: peer.overlay, source, mtu }
         }
+        // `check_peer` has ensured that a peer without an underlay address uses the TUN device.
         _ => Route::Direct { device: TUN.to_owned(), source: Some(source), mtu },
     }
 }

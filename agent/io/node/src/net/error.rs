@@ -1,5 +1,7 @@
 //! Errors, and the problems that the status lists.
 
+use std::sync::Arc;
+
 use weave_kernel::KernelError;
 
 /// Why the node's network could not be changed.
@@ -11,10 +13,10 @@ pub enum NetError {
     /// The reconciler's thread or its runtime could not be created.
     #[error("cannot start the thread for the node's network: {0}")]
     Start(std::io::Error),
-    /// Pods could not be added to the guard.
-    #[error("{0}")]
-    Firewall(String),
-    /// The spec is invalid, or the kernel's state does not match it.
+    /// Pods could not be added to the anti-spoofing filter. All pods of one transaction share the error.
+    #[error(transparent)]
+    Firewall(Arc<KernelError>),
+    /// The desired network is invalid, or the kernel's state does not match it. The text is for the operator.
     #[error("cannot build the node's network: {0}")]
     NotApplied(String),
     /// A pod's port is not configured completely.
@@ -25,7 +27,7 @@ pub enum NetError {
         /// What is missing.
         missing: String,
     },
-    /// There is no spec yet.
+    /// The desired network is not known yet, or the node still lacks its address or its bridge.
     #[error("the node's network is not set up yet: the agent waits for its own address range")]
     NotReady,
     /// The reconciler's thread has ended.

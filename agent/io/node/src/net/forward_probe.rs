@@ -45,6 +45,7 @@ const TTL: u8 = 2;
 const CLIENT_PORT: u16 = 50_000;
 const DNS_PORT: u16 = 53;
 
+/// What has happened to the test packets, by their kind of destination.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Verdicts {
     pub(super) dns: Verdict,
@@ -69,6 +70,9 @@ impl Addresses {
         let node = in_family(spec, spec.address?, family)?;
         let mut pods: Vec<_> =
             spec.peers.iter().filter_map(|peer| in_family(spec, peer.overlay, family)).collect();
+        // An invalid peer can have announced an address of another family.
+        pods.retain(|&pod| IpFamily::of(pod) == family);
+        // The stand-in pod also serves as the destination on this node.
         pods.push(source);
         let outside = match family {
             IpFamily::V4 => OUTSIDE.into(),
@@ -99,7 +103,7 @@ pub(super) fn probe(kernel: &mut Kernel, spec: &NodeSpec, family: IpFamily) -> R
     let address = unused_address(spec).ok_or(NetError::NotReady)?;
     let pod = stand_in_pod(kernel.options.names, address.into());
     let addresses = Addresses::new(spec, pod.address, family).ok_or(NetError::NotReady)?;
-    let bridge = observe::device_by_name(&kernel.route, kernel.options.names.bridge)?;
+    let bridge = observe::device_by_name(&kernel.rtnetlink, kernel.options.names.bridge)?;
     let gateway = bridge.and_then(|bridge| bridge.mac).ok_or(NetError::NotReady)?;
 
     let verdicts = connect_and_send(kernel, &pod, gateway, &addresses);
@@ -115,7 +119,7 @@ fn log_cleanup_error(result: Result<(), KernelError>) {
     }
 }
 
-/// Returns the pod that the temporary veth pair stands for.
+/// Returns the pod that the temporary veth pair stands for. It has no network namespace of its own.
 pub(super) fn stand_in_pod(names: &Names, address: IpAddr) -> PodPort {
     let host_interface = names.probe_port.to_owned();
     PodPort { host_interface, mac: MAC.0, address, netns: String::new(), pod: None }
@@ -159,9 +163,8 @@ fn send_and_count(addresses: &Addresses, gateway: Mac) -> io::Result<Verdicts> {
     let counters = HookCounters::new(PROBE_TABLE, hook_tests(addresses))?;
     let socket = sys::sending_packet_socket(sys::device_index(SENDING_END)?)?;
     for destination in addresses.destinations() {
-        if let Some(frame) = test_frame(addresses, destination, gateway)? {
-            rustix::net::send(&socket, &frame, SendFlags::empty())?;
-        }
+        let frame = test_frame(addresses, destination, gateway)?;
+        rustix::net::send(&socket, &frame, SendFlags::empty())?;
     }
 
     let [dns, between_pods, to_outside] = counters.wait_for_verdicts()?;
@@ -181,13 +184,12 @@ fn hook_tests(addresses: &Addresses) -> [HookTest; 3] {
     ]
 }
 
-/// Returns the frame for one destination. The packet to the node goes to its DNS port. `None` if the destination
-/// has another family than the source.
-fn test_frame(addresses: &Addresses, destination: IpAddr, gateway: Mac) -> io::Result<Option<Vec<u8>>> {
+/// Returns the frame for one destination. The packet to the node goes to its DNS port.
+fn test_frame(addresses: &Addresses, destination: IpAddr, gateway: Mac) -> io::Result<Vec<u8>> {
     let (kind, header) = match (addresses.source, destination) {
         (IpAddr::V4(from), IpAddr::V4(to)) => (IPV4, PacketBuilder::ipv4(from.octets(), to.octets(), TTL)),
         (IpAddr::V6(from), IpAddr::V6(to)) => (IPV6, PacketBuilder::ipv6(from.octets(), to.octets(), TTL)),
-        _ => return Ok(None),
+        _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "the addresses differ in their family")),
     };
     let mut frame = [&gateway.0[..], &MAC.0, &kind].concat();
     let written = if destination == addresses.node {
@@ -196,5 +198,5 @@ fn test_frame(addresses: &Addresses, destination: IpAddr, gateway: Mac) -> io::R
         header.write(&mut frame, IpNumber(PROTOCOL), PAYLOAD)
     };
     written.map_err(io::Error::other)?;
-    Ok(Some(frame))
+    Ok(frame)
 }

@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_kernel::KernelError;
 use weave_nftables::IpFamily;
 
 use self::findings::Findings;
@@ -101,33 +102,41 @@ impl ForeignFirewalls {
 
     /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
-        let Ok(chains) = foreign_chains(kernel) else {
-            // Transactions of another program can interrupt the listing. The next check repeats it.
-            self.is_outdated = true;
-            return;
+        let chains = match foreign_chains(kernel) {
+            Ok(chains) => chains,
+            Err(error) => {
+                // Transactions of another program can interrupt the listing. The next check repeats it.
+                tracing::debug!(%error, "cannot list the chains of other programs");
+                self.is_outdated = true;
+                return;
+            }
         };
         if spec.address.is_some() && self.needs_new_probe(&chains, Instant::now()) {
             self.probe(kernel, spec, chains);
         }
     }
 
-    /// Probes in any case. `None` if it stays unknown what the firewalls do: their chains cannot be listed, or
-    /// test packets were lost.
-    pub(super) fn snapshot(&mut self, kernel: &mut Kernel, spec: &NodeSpec) -> Option<FirewallSnapshot> {
-        let chains = foreign_chains(kernel).ok()?;
+    /// Probes and repairs as [`Self::update`] does, even if nothing has changed. Returns `None` if the test
+    /// packets were lost or could not be sent.
+    pub(super) fn probe_now(
+        &mut self,
+        kernel: &mut Kernel,
+        spec: &NodeSpec,
+    ) -> Result<Option<FirewallSnapshot>, KernelError> {
+        let chains = foreign_chains(kernel)?;
         self.probe(kernel, spec, chains);
 
-        let input_chains = foreign::input_chains(&kernel.netfilter).ok()?;
+        let input_chains = foreign::input_chains(&kernel.netfilter)?;
         if !self.findings.is_pod_verdict_known() {
-            return None;
+            return Ok(None);
         }
         let untested = self.findings.untested_blockages(spec);
-        Some(FirewallSnapshot {
+        Ok(Some(FirewallSnapshot {
             blockages: self.findings.blockages.clone(),
             closes_node: input_chains.iter().any(ForeignChain::drops_by_default),
             test_address: if untested.is_empty() { None } else { forward_probe::unused_address(spec) },
             untested,
-        })
+        }))
     }
 
     fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
@@ -138,7 +147,8 @@ impl ForeignFirewalls {
         self.findings = findings;
 
         self.probed_at = Some(Instant::now());
-        // The probe may have met a reload, after which the table looks as it did before.
+        // Compare at once. A reload of the legacy table may have falsified the probe, and once the reload is
+        // complete, the table looks as it did before.
         self.is_outdated = self.has_legacy_firewall_changed(kernel);
     }
 }

@@ -65,7 +65,8 @@ fn twin_mtu(mtu: Option<u32>) -> Option<u32> {
     mtu.map(|mtu| mtu.max(IPV6_MIN_MTU))
 }
 
-/// Returns the IPv6 twin of a route. `None` for the route to a single pod, which the route for the own range replaces.
+/// Returns the IPv6 twin of a route. `None` for the route to a single pod, which the route for the own range
+/// replaces, and if the gateway or its source address has no twin.
 fn twin_route(names: &Names, route: &Route, range: Ipv6Range, is_own_range: bool) -> Option<Route> {
     Some(match route {
         Route::Direct { device, .. } if names.is_port(device) && !is_own_range => return None,
@@ -95,9 +96,10 @@ pub fn obstacle(sysctl_root: &Path, mtu: u32) -> Option<String> {
     if !sysctls.has_ipv6() {
         return Some("the kernel has no IPv6: boot it without ipv6.disable=1".to_owned());
     }
-    // A setting that cannot be read is no known obstacle.
-    if sysctls.is_ipv6_disabled().unwrap_or(false) {
-        return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned());
+    match sysctls.is_ipv6_disabled() {
+        Ok(true) => return Some("IPv6 is disabled: set net.ipv6.conf.all.disable_ipv6 to 0".to_owned()),
+        Ok(false) => {}
+        Err(error) => tracing::debug!(%error, "cannot read whether IPv6 is disabled"),
     }
     if mtu < IPV6_MIN_MTU {
         return Some(format!(

@@ -26,7 +26,7 @@ mod pods;
 
 /// Access to the network namespace in which it was opened.
 pub(super) struct Kernel {
-    pub(super) route: Netlink,
+    pub(super) rtnetlink: Netlink,
     pub(super) netfilter: Netlink,
     sysctls: Sysctls,
     indices: Indices,
@@ -41,6 +41,7 @@ pub(super) struct Kernel {
 /// The failed steps of a plan on which later steps depend.
 #[derive(Default)]
 struct Failures {
+    /// Whether the *guard*, the anti-spoofing filter of the pods' ports, may be incomplete.
     lacks_guard: bool,
     missing_devices: BTreeSet<&'static str>,
 }
@@ -64,7 +65,7 @@ impl Failures {
 impl Kernel {
     pub(super) fn open(sysctls: Sysctls) -> Result<Self, KernelError> {
         Ok(Self {
-            route: Netlink::open_route()?,
+            rtnetlink: Netlink::open_route()?,
             netfilter: Netlink::open_netfilter()?,
             sysctls,
             indices: Indices::new(),
@@ -80,7 +81,7 @@ impl Kernel {
         desired: &DesiredState,
         scope: Scope,
     ) -> Result<ObservedState, KernelError> {
-        let mut observed = observe::observe(&self.route, &self.sysctls, desired, scope)?;
+        let mut observed = observe::observe(&self.rtnetlink, &self.sysctls, desired, scope)?;
         observed.firewall = match scope {
             Scope::Local => firewall::observe::observe_local(&self.netfilter, &desired.firewall)?,
             Scope::Complete => firewall::observe::observe(&self.netfilter)?,
@@ -125,7 +126,7 @@ impl Kernel {
         let failed =
             |error| KernelError::Step { step: format!("create the devices {name} and {peer}"), error };
         let requests = messages::create_veth(name, peer, self.sysctls.has_ipv6());
-        let results = self.route.requests(&requests).map_err(failed)?;
+        let results = self.rtnetlink.requests(&requests).map_err(failed)?;
         results.into_iter().collect::<io::Result<()>>().map_err(failed)?;
         self.update_index(name)?;
         self.update_index(peer)
@@ -133,12 +134,8 @@ impl Kernel {
 
     /// Deletes a device if it exists.
     pub(super) fn delete_device(&mut self, name: &str) -> Result<(), KernelError> {
-        let Ok(index) = self.look_up_index(name) else {
-            // A failed lookup counts as a missing device. If it does exist, the next `create_veth` replaces or
-            // reports it.
-            return Ok(());
-        };
-        self.indices.insert(name.to_owned(), index);
+        let Some(device) = self.rtnetlink.device(name)? else { return Ok(()) };
+        self.indices.insert(name.to_owned(), device.header.index);
         let result =
             self.send(&Step::DeleteDevice { name: name.to_owned(), reason: "no longer needed".to_owned() });
         self.indices.remove(name);
@@ -197,7 +194,7 @@ impl Kernel {
     }
 
     fn send(&self, step: &Step) -> Result<(), KernelError> {
-        send_messages(&self.route, step, &self.messages(step)?)
+        send_messages(&self.rtnetlink, step, &self.messages(step)?)
     }
 
     fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
@@ -211,20 +208,15 @@ impl Kernel {
         )
     }
 
-    /// Asks the kernel for the index of a device. A missing device is an error.
-    fn look_up_index(&self, name: &str) -> Result<u32, KernelError> {
-        match self.route.device(name)? {
-            Some(device) => Ok(device.header.index),
-            None => {
-                Err(KernelError::Step { step: format!("find the device {name}"), error: Errno::NODEV.into() })
-            }
-        }
-    }
-
-    /// Looks up the index of a device, and notes it for later messages.
+    /// Looks up the index of a device, and notes it for later messages. A missing device is an error.
     fn update_index(&mut self, name: &str) -> Result<(), KernelError> {
-        let index = self.look_up_index(name)?;
-        self.indices.insert(name.to_owned(), index);
+        let Some(device) = self.rtnetlink.device(name)? else {
+            return Err(KernelError::Step {
+                step: format!("find the device {name}"),
+                error: Errno::NODEV.into(),
+            });
+        };
+        self.indices.insert(name.to_owned(), device.header.index);
         Ok(())
     }
 
@@ -254,19 +246,24 @@ impl Kernel {
     }
 }
 
-/// Executes a step that deletes an object, without a [`Kernel`]. Its messages depend neither on `Names` nor on
-/// a port's IPv6, so any values will do.
-pub(super) fn delete_alone(route: &Netlink, step: &Step, indices: &Indices) -> Result<(), KernelError> {
+/// Executes a step that deletes an object. Succeeds if the object or its device is already gone.
+pub(super) fn execute_deletion(
+    rtnetlink: &Netlink,
+    step: &Step,
+    indices: &Indices,
+) -> Result<(), KernelError> {
+    debug_assert!(step.is_deletion());
+    // The names and a port's IPv6 matter only to steps that create a device or add a port.
     let port_has_ipv6 = false;
     match messages::messages(&USUAL, step, indices, port_has_ipv6) {
-        Ok(messages) => send_messages(route, step, &messages),
+        Ok(messages) => send_messages(rtnetlink, step, &messages),
         // Without its device, the object is already gone.
         Err(NoSuchDevice(_)) => Ok(()),
     }
 }
 
-fn send_messages(route: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {
-    let results = route.requests(messages).map_err(|error| step_error(step, error))?;
+fn send_messages(rtnetlink: &Netlink, step: &Step, messages: &[Vec<u8>]) -> Result<(), KernelError> {
+    let results = rtnetlink.requests(messages).map_err(|error| step_error(step, error))?;
     results.into_iter().try_for_each(|result| interpret(step, result))
 }
 

@@ -9,8 +9,7 @@ use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::uapi::RT_TABLE_LOCAL;
 use weave_nftables::IpFamily;
 
-/// The kernel's table with the node's own addresses. The networks of these addresses are in the main table as
-/// well.
+/// The kernel's table with the node's own addresses.
 pub(super) const LOCAL_TABLE: u32 = RT_TABLE_LOCAL as u32;
 
 /// Requests all devices, without their statistics, which are most of the data.

@@ -1,12 +1,12 @@
-//! Follows pods that use another MAC address than ADD gave them.
+//! Follows pods that use another MAC address than they got at their creation (the CNI command ADD).
 //!
 //! This happens in two cases. A later CNI plugin such as `tuning` changes the MAC address of the pod's
 //! interface. Or a virtual machine behind a bridge in the pod has its own MAC address.
 //!
-//! In both cases, the pod sends ARP with its IP address and the new MAC address. The guard drops that message
-//! and notes the MAC address, which is then *announced*. If no other pod or device has it, the reconciler
-//! replaces the old one in the guard, the neighbours and the forwarding entries. So a port has one MAC
-//! address at a time, and no two ports share one.
+//! In both cases, the pod sends ARP with its IP address and the new MAC address. The *guard*, the agent's
+//! anti-spoofing filter, drops that message and notes the MAC address, which is then *announced*. If no other
+//! pod or device has it, the reconciler replaces the old one in the guard, the neighbours and the forwarding
+//! entries. So a port has one MAC address at a time, and no two ports share one.
 //!
 //! The addresses are not stored. A restarted agent reads them from the kernel's entries.
 

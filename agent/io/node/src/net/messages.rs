@@ -21,7 +21,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::{
-    MAX_GROUPS_PER_POD, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS,
+    MAX_GROUPS_PER_POD, MAX_PORTS, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS,
 };
 use weave_kernel::netlink::route::{self, family_of};
 use weave_kernel::uapi::RTAX_MTU;
@@ -37,7 +37,7 @@ const LOCK_MTU: u32 = 1 << RTAX_MTU;
 /// The size of the bridge's multicast database. When it is full, the kernel switches snooping off. Half of it
 /// holds the groups of all ports. The rest is for the joins that a port's limit refuses: many kernels keep an
 /// entry for each until the bridge is deleted.
-pub(super) const MAX_BRIDGE_GROUPS: u32 = 2 * 1024 * MAX_GROUPS_PER_POD;
+pub(super) const MAX_BRIDGE_GROUPS: u32 = 2 * (MAX_PORTS as u32).next_power_of_two() * MAX_GROUPS_PER_POD;
 
 /// Interface indices by name.
 pub(super) type Indices = BTreeMap<String, u32>;
@@ -69,6 +69,7 @@ pub(super) fn messages(
         Step::AddRoute { key, route } => create(NewRoute(route_message(*key, route, &index)?)),
         Step::ReplaceRoute { key, route, .. } => put(NewRoute(route_message(*key, route, &index)?)),
         Step::DeleteRoute { key, route } => {
+            // In a deletion, this type and this scope match any route.
             let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
             // Another pod may have the address now. Its route uses another device.
             if let Some(device) = route.device() {
@@ -142,6 +143,7 @@ fn by_index(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> 
 
 /// Starts a message about the device with this name.
 pub(crate) fn by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    // The index 0 makes the kernel look for the name.
     by_index(0, [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes))
 }
 
@@ -193,8 +195,8 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
 }
 
 /// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the
-/// pods for their groups. VLAN filtering is off by default. Kernels without it refuse the attribute, so it is
-/// set only if it is on.
+/// pods for their groups. VLAN filtering is off by default. Kernels without it refuse the attribute, so
+/// [`set_attributes`] sends it only to a bridge that filters.
 fn bridge_settings(mode: BridgeMode) -> Vec<InfoBridge> {
     let has_multicast = mode == BridgeMode::Multicast;
     let mut settings = vec![
@@ -248,7 +250,7 @@ fn inherit_tos(index: u32) -> Vec<u8> {
 /// Changes attributes of an existing device, and sets it up.
 fn set_attributes(index: u32, change: &DeviceChange) -> Vec<u8> {
     let mut bridge = change.bridge_mode.map(bridge_settings).unwrap_or_default();
-    if change.stops_vlan_filter {
+    if change.disable_vlan_filter {
         bridge.push(InfoBridge::VlanFiltering(false));
     }
 

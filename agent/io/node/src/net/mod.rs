@@ -58,6 +58,7 @@ mod node;
 mod plan;
 mod pod_packet;
 mod pods;
+mod proc_net;
 mod raw;
 mod reconciler;
 mod rules;

@@ -8,15 +8,19 @@
 //! by netlink. Such a list waits for the kernel's lock, and another program may hold that lock until the
 //! links time out.
 
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 
+use rustix::io::Errno;
 use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{VXLAN_OVERHEAD, VXLAN_OVERHEAD6, is_own_device};
-use weave_kernel::{KernelError, Netlink, sys};
+use weave_kernel::netlink::route::is_unroutable;
+use weave_kernel::{KernelError, Netlink, errno, sys};
 use weave_nftables::IpFamily;
 use weave_proto::Names;
 
+use super::proc_net;
 use super::validate::MIN_MTU;
 
 /// The MTU of Ethernet, unless it is configured differently.
@@ -51,7 +55,7 @@ impl Underlay {
 }
 
 /// Returns the underlay with the smallest MTU towards `peers`. Ignores peers without a route. Without peers,
-/// returns the underlay of the default route.
+/// returns the underlay of the default route. Without that, assumes IPv4 over Ethernet.
 pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError> {
     let lookup = UnderlayLookup::new()?;
     if let Some(narrowest) = lookup.narrowest(names, peers) {
@@ -68,13 +72,13 @@ pub fn underlay(names: &Names, peers: &[IpAddr]) -> Result<Underlay, KernelError
 /// Finds the underlay towards many addresses.
 #[derive(Debug)]
 pub struct UnderlayLookup {
-    route: Netlink,
+    rtnetlink: Netlink,
 }
 
 impl UnderlayLookup {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn new() -> Result<Self, KernelError> {
-        Ok(Self { route: Netlink::open_route()? })
+        Ok(Self { rtnetlink: Netlink::open_route()? })
     }
 
     /// Returns the MTU of the overlay towards an address, or else on the default route.
@@ -88,7 +92,11 @@ impl UnderlayLookup {
 
     /// Returns the underlay that allows the smallest MTU towards `peers`. `None` if no peer has a route.
     fn narrowest(&self, names: &Names, peers: &[IpAddr]) -> Option<Underlay> {
-        let smallest_mtu = self.smallest_device_mtu(names);
+        let smallest_mtu = self.smallest_device_mtu(names).unwrap_or_else(|error| {
+            // Without this bound, each peer needs a lookup.
+            tracing::debug!(%error, "cannot read the MTUs of the node's devices");
+            None
+        });
         let mut underlays = Vec::new();
         // The overhead depends on the family, so each needs its own search.
         for family in [IpFamily::V4, IpFamily::V6] {
@@ -113,39 +121,63 @@ impl UnderlayLookup {
         if is_own { None } else { Some(underlay) }
     }
 
-    /// Returns `None` if a lookup fails: there is no route, or its device has just been removed.
+    /// Like [`Self::try_towards`], but logs an error. Callers then go on with other addresses.
     fn towards(&self, address: IpAddr) -> Option<Underlay> {
-        let Ok(Some(index)) = self.route.output_index(None, address) else { return None };
-        let device = index_to_name(&self.route, index).ok()?;
-        let mtu = sys::device_mtu(self.route.as_fd(), &device).ok()?;
-        Some(Underlay::new(Some(device), mtu, address))
+        self.try_towards(address).unwrap_or_else(|error| {
+            tracing::debug!(%error, %address, "cannot find the device towards an address");
+            None
+        })
     }
 
-    /// Returns the smallest MTU of the devices that may lead to a peer. Skips a device that is removed meanwhile.
-    /// `None` if the devices cannot be listed, which only costs the caller a lookup for each peer.
-    fn smallest_device_mtu(&self, names: &Names) -> Option<u32> {
-        let socket = self.route.as_fd();
-        let table = std::fs::read("/proc/thread-self/net/dev").ok()?;
+    /// Returns the underlay towards an address. `None` if no route leads to a device.
+    fn try_towards(&self, address: IpAddr) -> io::Result<Option<Underlay>> {
+        let index = match self.rtnetlink.output_index(None, address) {
+            Ok(Some(index)) => index,
+            Ok(None) => return Ok(None),
+            Err(error) if is_unroutable(&error) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let device = index_to_name(&self.rtnetlink, index)?;
+        let mtu = sys::device_mtu(self.rtnetlink.as_fd(), &device)?;
+        Ok(Some(Underlay::new(Some(device), mtu, address)))
+    }
+
+    /// Returns the smallest MTU of the devices that may lead to a peer. `None` if the kernel shows none.
+    fn smallest_device_mtu(&self, names: &Names) -> io::Result<Option<u32>> {
+        let Some(table) = proc_net::read("dev")? else { return Ok(None) };
 
         let mut mtus = Vec::new();
-        for line in String::from_utf8_lossy(&table).lines() {
+        for line in table.lines() {
             // The headings have no colon.
             let Some((name, _counters)) = line.split_once(':') else { continue };
             let name = name.trim();
             if name == LOOPBACK || is_own_device(names, name) {
                 continue;
             }
-            if let Ok(true) = sys::is_device_up(socket, name)
-                && let Ok(mtu) = sys::device_mtu(socket, name)
-            {
-                mtus.push(mtu);
+            match self.mtu_if_up(name) {
+                Ok(mtu) => mtus.extend(mtu),
+                // The device was removed meanwhile.
+                Err(error) if errno(&error) == Some(Errno::NODEV) => {}
+                Err(error) => return Err(error),
             }
         }
-        mtus.into_iter().min()
+        Ok(mtus.into_iter().min())
+    }
+
+    fn mtu_if_up(&self, device: &str) -> io::Result<Option<u32>> {
+        let socket = self.rtnetlink.as_fd();
+        if sys::is_device_up(socket, device)? { sys::device_mtu(socket, device).map(Some) } else { Ok(None) }
     }
 }
 
-/// Returns the name of the device by which the node reaches an address. `None` if it has no route.
+/// Returns the name of the device by which the node reaches an address. `None` if it has no route, or after
+/// an error, which is logged.
 pub fn output_device(address: IpAddr) -> Option<String> {
-    UnderlayLookup::new().ok()?.towards(address)?.device
+    match UnderlayLookup::new() {
+        Ok(lookup) => lookup.towards(address)?.device,
+        Err(error) => {
+            tracing::debug!(%error, %address, "cannot find the device towards an address");
+            None
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! The handle by which other modules configure the node's network.
 //!
 //! It passes specs and requests to the *reconciler*, the thread that makes all changes. A *spec* describes
-//! the whole desired network.
+//! the whole desired network. The *guard* is the anti-spoofing filter of the pods' ports.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ use super::sysctl::{self, Sysctls};
 use crate::firewall::{Counters, DroppedPods};
 use crate::spec::NodeSpec;
 
-/// Most requests in the queue. Each ADD has one. Further requests wait until there is room.
+/// Most requests in the queue. Each starting pod has one. Further requests wait until there is room.
 const MAX_QUEUED_REQUESTS: usize = 256;
 
 /// The reconciler's configuration.
@@ -81,8 +81,8 @@ impl NodeNetwork {
         publish(&self.spec, Some(SharedSpec { without_pods, pods }));
     }
 
-    /// Returns the address of the interface to which a further address of a container leads. `None` for all
-    /// other addresses.
+    /// Returns the address to which the node translates `address`. A container can have additional addresses,
+    /// which NAT maps to that of its interface. `None` for all other addresses.
     pub fn translation(&self, address: IpAddr) -> Option<IpAddr> {
         let spec = self.spec.borrow();
         let translations = spec.as_ref()?.without_pods.options.translations.as_ref()?;
@@ -146,15 +146,19 @@ impl NodeNetwork {
     /// time at which the packet was sent.
     ///
     /// # Errors
-    /// Returns an error if the kernel refuses a step. Nothing stays behind.
+    /// Returns an error if the kernel refuses a step. Also fails if no pod has the address.
     pub async fn send_as_pod(&self, pod: IpAddr, packet: Vec<u8>) -> Result<Instant, NetError> {
         self.request(|reply| Request::SendAsPod { pod, packet, reply }).await?
     }
 
-    /// Sends test packets through the firewalls of other programs. `None` if they cannot be sent, or are lost
-    /// on their way there.
+    /// Sends test packets through the firewalls of other programs. `None` if the result is unknown: the
+    /// packets could not be sent or were lost, or the firewalls could not be listed.
     pub async fn probe_firewalls(&self) -> Option<FirewallSnapshot> {
-        self.request(|reply| Request::ProbeFirewalls { reply }).await.ok()?
+        let probed = self.request(|reply| Request::ProbeFirewalls { reply }).await;
+        probed.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot probe the firewalls of other programs");
+            None
+        })
     }
 
     /// Returns the bridge's state. `None` until the bridge exists.

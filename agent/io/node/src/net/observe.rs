@@ -45,6 +45,7 @@ pub(super) enum Scope {
     Complete,
 }
 
+/// The kernel's objects. With [`Scope::Local`], those of peers are copied from the desired state, not read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ObservedState {
     /// All devices of the node, by name.
@@ -280,6 +281,7 @@ fn parse_address(device: &'static str, message: &AddressMessage) -> Option<Obser
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(address) => local = Some(*address),
+            // For IPv6, the kernel sends `IFA_LOCAL` only if `IFA_ADDRESS` is the far end of the link.
             AddressAttribute::Address(address @ IpAddr::V6(_)) => local = local.or(Some(*address)),
             AddressAttribute::Flags(flags) => no_prefix_route = flags.contains(AddressFlags::Noprefixroute),
             _ => {}

@@ -60,8 +60,10 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
     // The device whose offloads the last change has turned off.
     let mut revertible = None;
     loop {
-        // A blocking call is cancelled only while the agent stops. The warning no longer matters then.
-        let warning = spawn_blocking(check_devices).await.unwrap_or(None);
+        let warning = run_blocking(refresh_devices).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot read the offloads of the VXLAN devices");
+            None
+        });
         let is_off = warning.is_some();
         notes.set(ProblemKind::VxlanOffload, warning);
 
@@ -71,8 +73,7 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
         };
         let Some(change) = change else { return };
 
-        let Ok(result) = spawn_blocking(move || apply(change, revertible)).await else { return };
-        revertible = match result {
+        revertible = match run_blocking(move || apply(change, revertible)).await {
             Ok(turned_off) => turned_off,
             Err(error) => {
                 // The test of the path then fails again, and the status reports that.
@@ -83,52 +84,61 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
     }
 }
 
-/// Returns the device whose offloads this call has turned off.
+/// Runs a function on a thread that may block. A panic or a cancellation becomes an error.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    spawn_blocking(work).await?
+}
+
+/// Applies a change. Returns the device whose offloads this call has turned off.
 fn apply(change: Change, revertible: Option<&'static str>) -> io::Result<Option<&'static str>> {
-    let route = Netlink::open_route().map_err(io::Error::other)?;
+    let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
     match change {
         Change::TurnOff { device, nic } => {
-            if !sys::has_checksum_offload(route.as_fd(), device)? {
+            if !sys::has_checksum_offload(rtnetlink.as_fd(), device)? {
                 return Ok(None);
             }
-            set_alias(&route, device, format!("{ALIAS_PREFIX}{nic}"))?;
-            sys::set_checksum_offload(route.as_fd(), device, false)?;
+            set_alias(&rtnetlink, device, format!("{ALIAS_PREFIX}{nic}"))?;
+            sys::set_checksum_offload(rtnetlink.as_fd(), device, false)?;
             Ok(Some(device))
         }
         Change::Revert => {
+            // The next `refresh_devices` removes the alias.
             if let Some(device) = revertible {
-                sys::set_checksum_offload(route.as_fd(), device, true)?;
+                sys::set_checksum_offload(rtnetlink.as_fd(), device, true)?;
             }
             Ok(None)
         }
     }
 }
 
-fn set_alias(route: &Netlink, device: &str, alias: String) -> io::Result<()> {
+fn set_alias(rtnetlink: &Netlink, device: &str, alias: String) -> io::Result<()> {
     let request = messages::set_alias(sys::device_index(device)?, alias);
-    route.requests(&[request])?.into_iter().collect()
+    rtnetlink.requests(&[request])?.into_iter().collect()
 }
 
 /// Returns a warning about the first device whose offloads an agent has turned off. Removes outdated aliases.
-fn check_devices() -> Option<String> {
+fn refresh_devices() -> io::Result<Option<String>> {
+    let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
     for device in [VXLAN, VXLAN6] {
-        // A device that cannot be read causes no warning.
-        if let Ok(Some(nic)) = check_device(device) {
-            return Some(warning(device, &nic));
+        match refresh_device(&rtnetlink, device) {
+            Ok(Some(nic)) => return Ok(Some(warning(device, &nic))),
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, device, "cannot read the offloads of a VXLAN device"),
         }
     }
-    None
+    Ok(None)
 }
 
 /// Returns the NIC because of which the device's offloads are off. If they are on again, removes the alias.
-fn check_device(device: &str) -> io::Result<Option<String>> {
-    let route = Netlink::open_route().map_err(io::Error::other)?;
+fn refresh_device(rtnetlink: &Netlink, device: &str) -> io::Result<Option<String>> {
     // The device is missing until the node is configured, and on most nodes for IPv6.
-    let Some(found) = route.device(device).map_err(io::Error::other)? else { return Ok(None) };
+    let Some(found) = rtnetlink.device(device).map_err(io::Error::other)? else { return Ok(None) };
     let Some(nic) = nic_in_alias(&found) else { return Ok(None) };
 
-    if sys::has_checksum_offload(route.as_fd(), device)? {
-        set_alias(&route, device, String::new())?;
+    if sys::has_checksum_offload(rtnetlink.as_fd(), device)? {
+        set_alias(rtnetlink, device, String::new())?;
         return Ok(None);
     }
     Ok(Some(nic.to_owned()))

@@ -1,8 +1,8 @@
 //! Finds routes of other programs that overlap the range of the overlay.
 //!
 //! Such a route is a conflict. Either the node cannot reach the hosts behind the route, or the route diverts
-//! packets for pods. So at its first start, an agent refuses to run and names the route. After the first
-//! split the range cannot be changed. Then the agent only warns, for as long as the route exists.
+//! packets for pods. So at its first start, an agent refuses to run and names the route. Once the peers
+//! have divided the range, it cannot be changed. Then the agent only warns, for as long as the route exists.
 //!
 //! Default routes, and the two halves by which VPN programs override them, are ignored. So are routes on the
 //! agent's own devices or with its protocol number.
@@ -13,14 +13,14 @@ use std::fmt;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteMessage, RouteType};
 use weave_kernel::names::is_own_device;
-use weave_kernel::netlink::route::decode;
+use weave_kernel::netlink::route::{decode, is_unroutable};
 use weave_kernel::uapi::RT_TABLE_MAIN;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
 
 use super::listings::{self, LOCAL_TABLE};
-use super::observe::{self, ObservedDevice, RouteAttributes};
+use super::observe::{self, RouteAttributes};
 use super::raw;
 
 /// The longest prefix of a route that counts as a default route.
@@ -104,13 +104,13 @@ pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, Ker
 
 /// Returns all routes of other programs that overlap the mesh's range, with their effects.
 pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
-    let route = Netlink::open_route()?;
-    let overlaps = list_overlaps(&route, names, mesh_range)?;
-    let devices = observe::devices(&route)?;
+    let rtnetlink = Netlink::open_route()?;
+    let overlaps = list_overlaps(&rtnetlink, names, mesh_range)?;
+    let by_index = observe::names_by_index(&observe::devices(&rtnetlink)?);
 
     let mut routes = Vec::new();
     for overlap in overlaps {
-        let diverts_pods = diverts_pods(&route, names, &devices, &overlap);
+        let diverts_pods = diverts_pods(&rtnetlink, names, &by_index, &overlap)?;
         routes.push(OverlappingRoute { overlap, diverts_pods });
     }
     Ok(routes)
@@ -118,28 +118,30 @@ pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap
 
 /// Asks the kernel where it sends an address that is in both the route and the mesh's range.
 fn diverts_pods(
-    route: &Netlink,
+    rtnetlink: &Netlink,
     names: &Names,
-    devices: &BTreeMap<String, ObservedDevice>,
+    by_index: &BTreeMap<u32, String>,
     overlap: &Overlap,
-) -> bool {
+) -> Result<bool, KernelError> {
     let is_inside = overlap.destination.prefix() >= overlap.mesh_range.prefix();
     let address = if is_inside { overlap.destination.first() } else { overlap.mesh_range.last() };
-    if let Ok(Some(index)) = route.output_index(None, address)
-        && let Some((name, _)) = devices.iter().find(|(_, device)| device.index == index)
-    {
-        return !is_own_device(names, name);
-    }
-
-    // The lookup fails if an `unreachable` route or a similar one applies. It is the other program's if that one is more specific
-    // than the mesh's range and has no device. Otherwise it is the agent's.
-    is_inside && overlap.device.is_none()
+    let device = match rtnetlink.output_index(None, address) {
+        Ok(index) => index.and_then(|index| by_index.get(&index)),
+        Err(error) if is_unroutable(&error) => None,
+        Err(error) => return Err(KernelError::Step { step: format!("find the route to {address}"), error }),
+    };
+    Ok(match device {
+        Some(device) => !is_own_device(names, device),
+        // An `unreachable` route or a similar one applies. It is the other program's if that one is at least as
+        // specific as the mesh's range, and has no device. Otherwise it is the agent's.
+        None => is_inside && overlap.device.is_none(),
+    })
 }
 
-fn list_overlaps(route: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
-    let by_index = observe::names_by_index(&observe::devices(route)?);
+fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
+    let by_index = observe::names_by_index(&observe::devices(rtnetlink)?);
     let request = listings::list_routes(None, IpFamily::of(mesh_range.first()));
-    route.list_with("routes", request, |kind, payload| {
+    rtnetlink.list_with("routes", request, |kind, payload| {
         if raw::is_our_route(payload) {
             return None;
         }

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteType;
+use rustix::io::Errno;
 use weave_kernel::names::{BRIDGE_MAC, Mac, is_own_device};
-use weave_kernel::{KernelError, Netlink, sys};
+use weave_kernel::{KernelError, Netlink, errno, sys};
 use weave_nftables::IpFamily;
 use weave_proto::Names;
 
@@ -14,7 +15,7 @@ use super::observe::{self, RouteAttributes};
 
 /// Returns the node's IPv4 addresses at which others can reach it, so not those on the agent's own devices.
 pub fn addresses(names: &Names) -> Result<Vec<IpAddr>, KernelError> {
-    local_routes(|device| device != "lo" && !is_own_device(names, device), &[IpFamily::V4])
+    local_addresses(|device| device != "lo" && !is_own_device(names, device), &[IpFamily::V4])
 }
 
 /// Returns the node's IPv4 addresses on all devices, and with `has_ipv6` also its IPv6 addresses.
@@ -22,16 +23,19 @@ pub fn addresses(names: &Names) -> Result<Vec<IpAddr>, KernelError> {
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
 pub fn all_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, KernelError> {
-    local_routes(|_| true, IpFamily::enabled(has_ipv6))
+    local_addresses(|_| true, IpFamily::enabled(has_ipv6))
 }
 
 /// Returns the node's addresses on these devices. Each is a route of the kernel's local table.
-fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Result<Vec<IpAddr>, KernelError> {
-    let route = Netlink::open_route()?;
-    let by_index = observe::names_by_index(&observe::devices(&route)?);
+fn local_addresses(
+    is_wanted: impl Fn(&str) -> bool,
+    families: &[IpFamily],
+) -> Result<Vec<IpAddr>, KernelError> {
+    let rtnetlink = Netlink::open_route()?;
+    let by_index = observe::names_by_index(&observe::devices(&rtnetlink)?);
     let mut addresses = Vec::new();
     for &family in families {
-        for reply in route.list_objects("routes", listings::list_routes(Some(LOCAL_TABLE), family))? {
+        for reply in rtnetlink.list_objects("routes", listings::list_routes(Some(LOCAL_TABLE), family))? {
             let RouteNetlinkMessage::NewRoute(message) = reply else { continue };
             let attributes = RouteAttributes::new(&message, &by_index);
             let is_own = attributes.table == LOCAL_TABLE && message.header.kind == RouteType::Local;
@@ -43,9 +47,16 @@ fn local_routes(is_wanted: impl Fn(&str) -> bool, families: &[IpFamily]) -> Resu
     Ok(addresses)
 }
 
-/// Returns whether the node has a device with this name.
+/// Returns whether the node has a device with this name. A failed lookup is logged, and finds no device.
 pub fn has_device(name: &str) -> bool {
-    sys::device_index(name).is_ok()
+    match sys::device_index(name) {
+        Ok(_) => true,
+        Err(error) if errno(&error) == Some(Errno::NODEV) => false,
+        Err(error) => {
+            tracing::debug!(%error, device = name, "cannot look up a device");
+            false
+        }
+    }
 }
 
 /// Returns the MAC address that the bridge must have. Pods have it as a permanent neighbour entry. So a

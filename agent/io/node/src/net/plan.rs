@@ -4,7 +4,7 @@
 //! # Order
 //!
 //! 1. The unreachable route, so that no later step can let a packet bypass the overlay.
-//! 2. The firewall: the guard before ports, the rules that accept a peer before the routes to it.
+//! 2. The firewall: the anti-spoofing filter before ports, the rules that accept a peer before its routes.
 //! 3. Devices, their settings and addresses.
 //! 4. Neighbours and forwarding entries, then the routes that need them, and the routing rule.
 //! 5. Ports of pods, each with the route to it.
@@ -57,17 +57,17 @@ impl From<DeviceConflict> for KernelError {
 /// Returns the steps from the observed to the desired state.
 pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     let mut planner = Planner::new(desired, observed);
-    planner.unreachable_routes();
+    planner.ensure_unreachable_routes();
     planner.push_firewall(firewall::replacement_or_additions(&desired.firewall, &observed.firewall));
-    planner.devices();
-    planner.sysctls();
-    planner.addresses();
-    planner.neighbours();
-    planner.tunnels();
-    planner.routes();
-    planner.rules();
-    planner.ports();
-    planner.removals();
+    planner.ensure_devices();
+    planner.ensure_sysctls();
+    planner.ensure_addresses();
+    planner.ensure_neighbours();
+    planner.ensure_tunnels();
+    planner.ensure_routes();
+    planner.ensure_rules();
+    planner.ensure_ports();
+    planner.remove_obsolete();
     planner.push_firewall(firewall::removals_unless_replaced(&desired.firewall, &observed.firewall));
     planner.plan
 }
@@ -90,10 +90,10 @@ pub(crate) fn plan_update(applied: &DesiredState, desired: &DesiredState) -> Opt
     };
     let mut planner = Planner::new(desired, observed);
     planner.push_firewall(firewall::element_additions(&desired.firewall, &observed.firewall));
-    planner.neighbours();
-    planner.tunnels();
-    planner.routes();
-    planner.removals();
+    planner.ensure_neighbours();
+    planner.ensure_tunnels();
+    planner.ensure_routes();
+    planner.remove_obsolete();
     planner.push_firewall(firewall::element_removals(&desired.firewall, &observed.firewall));
     Some(planner.plan.steps)
 }
@@ -110,6 +110,9 @@ pub(super) fn steps_on_existing_devices<'a>(names: &Names, steps: &'a [Step]) ->
 }
 
 /// Collects the steps. Each method adds those for one kind of object.
+///
+/// [`Self::ensure_devices`] records which devices are new or unusable. So it must precede the methods for
+/// objects on devices, unless all devices are known to be right.
 struct Planner<'a> {
     desired: &'a DesiredState,
     observed: &'a ObservedState,
@@ -132,13 +135,13 @@ impl<'a> Planner<'a> {
         self.plan.steps.push(step);
     }
 
-    fn unreachable_routes(&mut self) {
+    fn ensure_unreachable_routes(&mut self) {
         for (&key, route) in self.desired.routes.iter().filter(|(_, route)| **route == Route::Unreachable) {
             self.put_route(key, route);
         }
     }
 
-    fn devices(&mut self) {
+    fn ensure_devices(&mut self) {
         for (&device, desired) in &self.desired.devices {
             match self.observed.devices.get(device) {
                 None if desired.kind == DeviceKind::Tun => {
@@ -176,7 +179,7 @@ impl<'a> Planner<'a> {
         !self.plan.conflicts.iter().any(|conflict| conflict.device == name)
     }
 
-    fn sysctls(&mut self) {
+    fn ensure_sysctls(&mut self) {
         let all_reverse_path = self.observed.sysctls.get(sysctl::ALL_REVERSE_PATH).map(String::as_str);
         for (key, desired) in &self.desired.sysctls {
             let value = desired.value(all_reverse_path);
@@ -201,7 +204,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn addresses(&mut self) {
+    fn ensure_addresses(&mut self) {
         for &(device, address) in &self.desired.addresses {
             let is_same = |found: &ObservedAddress| {
                 found.device == device && found.address == address && found.has_our_form()
@@ -213,7 +216,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn neighbours(&mut self) {
+    fn ensure_neighbours(&mut self) {
         for (&(device, address), &mac) in &self.desired.neighbours {
             let exists =
                 self.is_kept(device) && self.observed.neighbours.get(&(device, address)) == Some(&Some(mac));
@@ -223,7 +226,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn tunnels(&mut self) {
+    fn ensure_tunnels(&mut self) {
         for (&(device, mac), &underlay) in &self.desired.tunnels {
             let exists = self.is_kept(device) && self.observed.tunnels.get(&(device, mac)) == Some(&underlay);
             if !exists && self.is_usable(device) {
@@ -232,7 +235,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn routes(&mut self) {
+    fn ensure_routes(&mut self) {
         let mut routes: Vec<_> =
             self.desired.routes.iter().filter(|(_, route)| **route != Route::Unreachable).collect();
         // For each new route, the kernel searches all gateways of the device, the newest first
@@ -247,12 +250,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn rules(&mut self) {
+    fn ensure_rules(&mut self) {
         let ObservedState { rules, ipv6_rules, .. } = self.observed;
         self.plan.steps.extend(rules.steps(self.desired.mesh_range));
         match self.desired.ipv6 {
             Some(range) => self.plan.steps.extend(ipv6_rules.steps(range.cidr())),
-            None => self.plan.steps.extend(ipv6_rules.removals(None)),
+            None => self.plan.steps.extend(ipv6_rules.removals()),
         }
     }
 
@@ -266,7 +269,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn ports(&mut self) {
+    fn ensure_ports(&mut self) {
         let bridge = self.desired.names.bridge;
         if !self.is_usable(bridge) {
             return;
@@ -299,15 +302,15 @@ impl<'a> Planner<'a> {
 
     /// Removes the agent's objects that are no longer desired. Objects on a device that this plan creates
     /// again need no step.
-    fn removals(&mut self) {
-        self.obsolete_routes();
-        self.obsolete_neighbours();
-        self.obsolete_forwarding_entries();
-        self.obsolete_addresses();
-        self.obsolete_devices();
+    fn remove_obsolete(&mut self) {
+        self.remove_obsolete_routes();
+        self.remove_obsolete_neighbours();
+        self.remove_obsolete_forwarding_entries();
+        self.remove_obsolete_addresses();
+        self.remove_obsolete_devices();
     }
 
-    fn obsolete_routes(&mut self) {
+    fn remove_obsolete_routes(&mut self) {
         for (&key, route) in &self.observed.routes {
             let stays = route.device().is_none_or(|device| self.is_kept(device));
             if stays && !self.desired.routes.contains_key(&key) {
@@ -316,9 +319,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn obsolete_neighbours(&mut self) {
+    fn remove_obsolete_neighbours(&mut self) {
         for (&(device, address), permanent_mac) in &self.observed.neighbours {
-            // An IPv6 neighbour may be that of an earlier prefix.
+            // Any IPv6 neighbour counts, because an earlier run may have used another prefix.
             let is_in_overlay = self.desired.mesh_range.contains(address) || address.is_ipv6();
             let is_own = is_in_overlay && permanent_mac.is_some();
             let is_desired = self.desired.neighbours.contains_key(&(device, address));
@@ -328,7 +331,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn obsolete_forwarding_entries(&mut self) {
+    fn remove_obsolete_forwarding_entries(&mut self) {
         for &(device, mac) in self.observed.tunnels.keys() {
             if self.is_kept(device) && !self.desired.tunnels.contains_key(&(device, mac)) {
                 self.push(Step::DeleteTunnel { device, mac });
@@ -344,10 +347,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn obsolete_addresses(&mut self) {
+    fn remove_obsolete_addresses(&mut self) {
         for found in &self.observed.addresses {
             let &ObservedAddress { device, address, prefix, .. } = found;
-            // An IPv6 address may be that of an earlier prefix.
+            // An IPv6 address is recognised by its form, because an earlier run may have used another prefix.
             let is_own =
                 self.desired.mesh_range.contains(address) || (address.is_ipv6() && found.has_our_form());
             let is_desired = self.desired.addresses.contains(&(device, address)) && found.has_our_form();
@@ -357,7 +360,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn obsolete_devices(&mut self) {
+    fn remove_obsolete_devices(&mut self) {
         for name in TUNNEL_DEVICES {
             let Some(found) = self.observed.devices.get(name) else { continue };
             let is_own = matches!(found.shape, Shape::Vxlan { .. } | Shape::Tun);

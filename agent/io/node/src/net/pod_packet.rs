@@ -5,8 +5,9 @@
 //!                                         the pod's port <────────────────────────────────────── answer
 //! ```
 //! The agent cannot enter the pod's namespace. So a temporary port of the bridge takes the place of the pod's
-//! port, and the guard accepts the pod's address there, too. The temporary port has another MAC address, so
-//! the pod still gets all its packets. The veth pair is the one that [`super::forward_probe`] uses.
+//! port. The *guard*, the agent's anti-spoofing filter, accepts the pod's address there, too. The temporary
+//! port has another MAC address, so the pod still gets all its packets. The veth pair is the one that
+//! [`super::forward_probe`] uses.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -31,7 +31,9 @@ impl Pods {
         let listed = pods.iter().map(|pod| (pod.host_interface.clone(), pod.clone())).collect();
         let before = std::mem::replace(&mut self.listed, listed);
         // If the previous spec listed a pod and this one does not, the specs have caught up with its detaching.
-        self.detached.retain(|port, _| self.listed.contains_key(port) || !before.contains_key(port));
+        for port in before.keys().filter(|&port| !self.listed.contains_key(port)) {
+            self.detached.remove(port);
+        }
         self.attached.retain(|port, _| !self.listed.contains_key(port));
         self.expire_detached(now);
     }

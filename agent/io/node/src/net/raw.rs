@@ -35,6 +35,7 @@ pub(super) fn destination(payload: &[u8]) -> Option<IpAddr> {
     address_from(attribute(payload, RTA_DST)?)
 }
 
+/// Returns the destination of a route. `None` for a default route, which lacks the attribute.
 pub(super) fn route_destination(payload: &[u8]) -> Option<Cidr> {
     Cidr::new(destination(payload)?, *payload.get(ROUTE_PREFIX_AT)?).ok()
 }
@@ -64,6 +65,7 @@ pub(super) fn is_unresolved_neighbour(payload: &[u8]) -> bool {
     payload.get(NEIGHBOUR_STATE) == Some(&NUD_INCOMPLETE.to_ne_bytes())
 }
 
+/// Returns the name in a message about a device. `None` if it is missing or not UTF-8.
 pub(super) fn device_name(payload: &[u8]) -> Option<&str> {
     let name = weave_kernel::attribute(payload.get(DEVICE_HEADER_LEN..)?, IFLA_IFNAME)?;
     Some(std::str::from_utf8(name).ok()?.trim_end_matches('\0'))

@@ -1,7 +1,7 @@
 //! The reconciler: the thread that makes the node's kernel state match a [`NodeSpec`], the *spec*.
 //!
 //! A *pass* compares the kernel's objects with the spec, and corrects them. A *check* only finds out whether
-//! a pass is needed.
+//! a pass is needed. The *guard* is the anti-spoofing filter of the pods' ports.
 //!
 //! # What triggers a pass
 //!
@@ -145,7 +145,7 @@ impl Reconciler {
         let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, &kernel.netfilter)?;
         Ok(Self {
             channels,
-            route_watch: RouteWatch::open(&kernel.route)?,
+            route_watch: RouteWatch::open(&kernel.rtnetlink)?,
             foreign_rule_watch: ForeignRuleWatch::open(&kernel.netfilter)?,
             kernel,
             watch_filter: WatchFilter::default(),
@@ -186,7 +186,10 @@ impl Reconciler {
         }
         if self.schedule.next_mac_check() <= Instant::now() {
             self.schedule.on_mac_check(Instant::now());
-            self.follow_macs();
+            // An announcement stays for some seconds, so the next MAC check tries again.
+            if let Err(error) = self.follow_macs() {
+                tracing::debug!(%error, "cannot read the MAC addresses that pods have announced");
+            }
             self.kernel.learn_narrow_paths();
         }
     }
@@ -208,7 +211,7 @@ impl Reconciler {
         if scope == Scope::Complete {
             self.known.routes = false;
         }
-        self.schedule.on_route_change(Instant::now());
+        self.schedule.request_pass(Instant::now());
     }
 
     fn on_firewall_change(&mut self) {
@@ -246,7 +249,12 @@ impl Reconciler {
         // After a report about the agent's tables, compare only these first. That is much cheaper than a
         // complete pass.
         if has_new_transaction && !self.known.elements && !self.schedule.is_pass_due(now) {
-            self.known.elements = self.firewall_matches();
+            match self.firewall_matches() {
+                Ok(matches) => self.known.elements = matches,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot compare the nftables tables, so a pass follows")
+                }
+            }
         }
 
         let firewall_differs = has_new_transaction && !self.known.elements;
@@ -260,7 +268,9 @@ impl Reconciler {
     /// Returns the number of the last nftables transaction. `None` if it cannot be read, so that the next number
     /// counts as new.
     fn read_generation(&self) -> Option<u32> {
-        generation(&self.kernel.netfilter).ok()
+        generation(&self.kernel.netfilter)
+            .inspect_err(|error| tracing::debug!(%error, "cannot check for nftables transactions"))
+            .ok()
     }
 
     /// Finds out whether another program's firewall has begun or ceased to drop the packets of pods.
@@ -275,24 +285,19 @@ impl Reconciler {
     }
 
     /// Runs a pass if a pod has announced a new MAC address that is free.
-    fn follow_macs(&mut self) {
-        let announced = match dynamic_sets::announced_macs(&self.kernel.netfilter) {
-            Ok(announced) => announced,
-            Err(error) => {
-                return tracing::debug!(%error, "cannot read the MAC addresses that pods have announced");
-            }
-        };
+    fn follow_macs(&mut self) -> Result<(), NetError> {
+        let announced = dynamic_sets::announced_macs(&self.kernel.netfilter)?;
         if self.macs.has_accepted(&announced) {
-            return;
+            return Ok(());
         }
 
-        // The announcement stays for some seconds, so the next MAC check tries again.
-        let Ok(devices) = observe::devices(&self.kernel.route) else { return };
+        let devices = observe::devices(&self.kernel.rtnetlink)?;
         let of_node = devices.into_values().filter_map(|device| device.mac).collect();
         let has_new_mac = self.macs.accept_free(&announced, &self.pods.current(), &of_node);
         if has_new_mac {
             self.apply_own_change();
         }
+        Ok(())
     }
 
     /// Deletes the connections of pods that are gone, because their addresses may be given to other pods.
@@ -303,14 +308,12 @@ impl Reconciler {
 
     /// Returns whether the agent's nftables tables are the desired ones. They often are after lost
     /// notifications, because most of these are about the tables of other programs, such as kube-proxy.
-    ///
-    /// An error counts as a difference. The pass that follows reports it.
-    fn firewall_matches(&self) -> bool {
-        let Some(spec) = self.current_spec(Scope::Complete) else { return false };
-        let Ok(DesiredState { firewall: desired, .. }) = desired::desired(&spec) else { return false };
-        let Ok(observed) = firewall::observe::observe(&self.kernel.netfilter) else { return false };
-        firewall::replacement_or_additions(&desired, &observed).is_none()
-            && firewall::removals_unless_replaced(&desired, &observed).is_none()
+    fn firewall_matches(&self) -> Result<bool, NetError> {
+        let spec = self.current_spec(Scope::Complete).ok_or(NetError::NotReady)?;
+        let DesiredState { firewall: desired, .. } = desired::desired(&spec)?;
+        let observed = firewall::observe::observe(&self.kernel.netfilter)?;
+        Ok(firewall::replacement_or_additions(&desired, &observed).is_none()
+            && firewall::removals_unless_replaced(&desired, &observed).is_none())
     }
 
     /// Returns the pods that the node has now, with the MAC addresses that they use.

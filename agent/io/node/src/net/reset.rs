@@ -1,16 +1,17 @@
 //! Removes all kernel objects of the agent.
 //!
-//! Removes devices first, then routes, the nftables tables, and the `unreachable` route last. So no packet of
-//! a pod bypasses the overlay in between. A failed step does not stop the others.
+//! The nftables tables and the `unreachable` routes keep the packets of pods from bypassing the overlay. So
+//! they are removed last, and only if all devices are gone. No other failure stops a later step.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::{Batch, IpFamily};
 use weave_proto::Names;
 
-use super::kernel::delete_alone;
+use super::kernel::execute_deletion;
 use super::messages::Indices;
 use super::observe::{self, ObservedDevice};
 use super::rules::{OwnRule, RoutingRules};
@@ -32,7 +33,7 @@ pub struct ResetReport {
 
 impl ResetReport {
     /// Returns the objects of a listing. If that has failed, notes the error and returns none.
-    fn value_or_default<T: Default>(&mut self, listed: Result<T, KernelError>) -> T {
+    fn listed_or_note_error<T: Default>(&mut self, listed: Result<T, KernelError>) -> T {
         match listed {
             Ok(value) => value,
             Err(error) => {
@@ -47,32 +48,39 @@ impl ResetReport {
 /// because other programs may rely on them. The agent must not run, or it restores everything.
 ///
 /// # Errors
-/// Returns an error if the kernel's devices cannot be listed. Then nothing was removed.
+/// Returns an error if a socket cannot be opened or the devices cannot be listed. Then nothing was removed.
 pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
-    let route = Netlink::open_route()?;
+    let rtnetlink = Netlink::open_route()?;
     let netfilter = Netlink::open_netfilter()?;
-    let devices = observe::devices(&route)?;
+    let devices = observe::devices(&rtnetlink)?;
     let indices = devices.iter().map(|(name, device)| (name.clone(), device.index)).collect();
-    let remover = Remover { route: &route, names, indices };
+    let remover = Remover { rtnetlink: &rtnetlink, names, indices };
     let mut report = ResetReport::default();
 
     for name in own_devices(names, &devices) {
         remover.remove_device(name, &mut report);
     }
+    let are_devices_gone = report.errors.is_empty();
 
     let unreachable = remover.remove_routing(&mut report);
-    remove_tables(&netfilter, &mut report);
-    remove_accept_rules(&netfilter, &mut report);
-
-    for key in unreachable {
-        remover.remove_route(key, Route::Unreachable, &mut report);
+    if are_devices_gone {
+        remove_tables(&netfilter, &mut report);
+        for key in unreachable {
+            remover.remove_route(key, Route::Unreachable, &mut report);
+        }
+    } else {
+        report.errors.push(KernelError::Step {
+            step: "remove the nftables tables and the unreachable routes".to_owned(),
+            error: io::Error::other("they protect the remaining devices; run `weave reset` again"),
+        });
     }
+    remove_accept_rules(&netfilter, &mut report);
     Ok(report)
 }
 
 /// Executes the steps that delete devices, routes and routing rules.
 struct Remover<'a> {
-    route: &'a Netlink,
+    rtnetlink: &'a Netlink,
     names: &'a Names,
     indices: Indices,
 }
@@ -82,15 +90,16 @@ impl Remover<'_> {
     fn remove_routing(&self, report: &mut ResetReport) -> Vec<RouteKey> {
         let mut unreachable = Vec::new();
         for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
-            let routes = observe::own_routes(self.route, &BTreeMap::new(), &[], family);
-            for (key, route) in report.value_or_default(routes) {
+            // A route's key is enough to delete it, so the names of devices are not needed.
+            let routes = observe::own_routes(self.rtnetlink, &BTreeMap::new(), &[], family);
+            for (key, route) in report.listed_or_note_error(routes) {
                 if route == Route::Unreachable {
                     unreachable.push(key);
                 } else {
                     self.remove_route(key, route, report);
                 }
             }
-            let rules = report.value_or_default(RoutingRules::observe(self.route, family));
+            let rules = report.listed_or_note_error(RoutingRules::observe(self.rtnetlink, family));
             for &OwnRule { destination, priority } in rules.own() {
                 let object = format!("routing rule {priority} to {destination}");
                 self.remove(&Step::DeleteRule { destination, priority }, object, report);
@@ -111,7 +120,7 @@ impl Remover<'_> {
 
     /// Executes a step. `object` names what it deletes, for the operator.
     fn remove(&self, step: &Step, object: String, report: &mut ResetReport) {
-        match delete_alone(self.route, step, &self.indices) {
+        match execute_deletion(self.rtnetlink, step, &self.indices) {
             Ok(()) => report.removed.push(object),
             Err(error) => report.errors.push(error),
         }
@@ -138,8 +147,8 @@ fn own_devices<'a>(names: &Names, devices: &'a BTreeMap<String, ObservedDevice>)
 
 /// Deletes a device. Succeeds if it does not exist.
 pub fn delete_device(name: &str, index: u32) -> Result<(), KernelError> {
-    let route = Netlink::open_route()?;
-    delete_alone(&route, &device_deletion(name), &Indices::from([(name.to_owned(), index)]))
+    let rtnetlink = Netlink::open_route()?;
+    execute_deletion(&rtnetlink, &device_deletion(name), &Indices::from([(name.to_owned(), index)]))
 }
 
 fn device_deletion(name: &str) -> Step {

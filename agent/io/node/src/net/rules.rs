@@ -42,11 +42,17 @@ pub(super) struct OwnRule {
     pub(super) priority: u32,
 }
 
+impl OwnRule {
+    const fn deletion(&self) -> Step {
+        Step::DeleteRule { destination: self.destination, priority: self.priority }
+    }
+}
+
 impl RoutingRules {
-    pub(super) fn observe(route: &Netlink, family: IpFamily) -> Result<Self, KernelError> {
+    pub(super) fn observe(rtnetlink: &Netlink, family: IpFamily) -> Result<Self, KernelError> {
         let mut request = RuleMessage::default();
         request.header.family = address_family(family);
-        let replies = match route.list_objects("routing rules", RouteNetlinkMessage::GetRule(request)) {
+        let replies = match rtnetlink.list_objects("routing rules", RouteNetlinkMessage::GetRule(request)) {
             // The kernel was built without policy routing.
             Err(error) if matches!(error.errno(), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT)) => Vec::new(),
             replies => replies?,
@@ -68,6 +74,7 @@ impl RoutingRules {
 
     fn add(&mut self, message: &RuleMessage) {
         let mut destination = None;
+        // The kernel leaves the attribute out for priority 0.
         let mut priority = 0;
         let mut is_own = false;
         for attribute in &message.attributes {
@@ -92,29 +99,30 @@ impl RoutingRules {
         }
     }
 
-    /// Returns the steps after which the agent has exactly one rule, before those of other programs. If other
-    /// programs have no rules, the steps remove the agent's.
+    /// Returns the steps after which the agent has exactly one rule, before those of other programs. Only rules
+    /// that the agent's can precede, and that apply before the main table, count. Without such a rule, the
+    /// steps remove the agent's.
     pub(super) fn steps(&self, mesh_range: Cidr) -> Vec<Step> {
-        // Lower numbers apply first. The agent's rule must not precede the rule for the local table.
+        // Lower numbers apply first. The agent's rule must not precede the rule for the local table,
+        // nor take priority 0, which is the kernel's own place for that rule.
         let lowest = self.local.unwrap_or(0).max(1);
         let before_main =
             self.foreign.iter().copied().filter(|&other| other > lowest && other < MAIN_PRIORITY);
-        let Some(first_foreign) = before_main.min() else { return self.removals(None).collect() };
+        let Some(first_foreign) = before_main.min() else { return self.removals().collect() };
 
         for &rule in &self.own {
             if rule.destination == mesh_range && (lowest..first_foreign).contains(&rule.priority) {
-                return self.removals(Some(rule)).collect();
+                return self.own.iter().filter(|&&other| other != rule).map(OwnRule::deletion).collect();
             }
         }
 
         let mut steps = vec![Step::AddRule { destination: mesh_range, priority: first_foreign - 1 }];
-        steps.extend(self.removals(None));
+        steps.extend(self.removals());
         steps
     }
 
-    /// Returns the steps that delete the agent's rules except `kept`.
-    pub(super) fn removals(&self, kept: Option<OwnRule>) -> impl Iterator<Item = Step> {
-        let obsolete = self.own.iter().filter(move |&&rule| Some(rule) != kept);
-        obsolete.map(|&OwnRule { destination, priority }| Step::DeleteRule { destination, priority })
+    /// Returns the steps that delete the agent's rules.
+    pub(super) fn removals(&self) -> impl Iterator<Item = Step> {
+        self.own.iter().map(OwnRule::deletion)
     }
 }

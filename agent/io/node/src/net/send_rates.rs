@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use weave_proto::Names;
 
+use super::proc_net;
+
 /// Slower pods are left out, so that the status of a quiet node does not change.
 const MIN_BITS_PER_SECOND: u64 = 1_000_000;
 /// The most pods that are listed.
@@ -24,11 +26,10 @@ pub struct SendRates {
 
 impl SendRates {
     /// Returns the ports of the pods that have sent the most since the last call, each with its bits per
-    /// second.
+    /// second. Empty at the first call, and if the counters cannot be read.
     pub fn measure(&mut self, names: &Names, now: Instant) -> BTreeMap<String, u64> {
-        // Unlike a request by netlink, this file does not wait for the kernel's lock for devices.
-        let Ok(devices) = std::fs::read("/proc/thread-self/net/dev") else { return BTreeMap::new() };
-        self.update(names, &String::from_utf8_lossy(&devices), now)
+        let Some(devices) = proc_net::read_or_log("dev") else { return BTreeMap::new() };
+        self.update(names, &devices, now)
     }
 
     fn update(&mut self, names: &Names, devices: &str, now: Instant) -> BTreeMap<String, u64> {
@@ -42,6 +43,7 @@ impl SendRates {
 
         let mut rates = Vec::new();
         for (port, bytes) in &self.bytes {
+            // A new port has counted from zero. So has a replaced one, whose counter may now be lower.
             let sent = bytes.saturating_sub(before.get(port).copied().unwrap_or(0));
             if let Some(rate) = bits_per_second(sent, now - since)
                 && rate >= MIN_BITS_PER_SECOND

@@ -18,7 +18,7 @@ use weave_nftables::IpFamily;
 
 pub use self::reassembly::ReassemblyTimeouts;
 use super::sysctl::Sysctls;
-use super::{listings, raw};
+use super::{listings, proc_net, raw};
 use crate::firewall::FIRST_CLIENT_PORT;
 
 /// How many ephemeral source ports masquerading has for one destination.
@@ -53,22 +53,30 @@ pub enum Shortage {
 /// the others.
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
-    // The kernel lacks this setting until it tracks connections.
-    let connections = read_number(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
+    let mut found = Vec::new();
+    let connections = match read_number(&sysctls, "net/netfilter/nf_conntrack_count") {
+        // The kernel lacks this setting until it tracks connections.
+        Ok(count) => count.unwrap_or(0),
+        Err(error) => {
+            found.push(Err(error));
+            0
+        }
+    };
     let checks = [
-        Ok(connection_shortage(&sysctls, connections, percent)),
+        connection_shortage(&sysctls, connections, percent),
         port_shortage(connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V4, connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V6, connections, percent),
-        Ok(fragment_shortage(&sysctls, percent)),
+        fragment_shortage(&sysctls, percent),
     ];
-    checks.into_iter().filter_map(Result::transpose).collect()
+    found.extend(checks.into_iter().filter_map(Result::transpose));
+    found
 }
 
 /// Checks the table of tracked connections. `None` also if the kernel does not show its size.
-fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> Option<Shortage> {
-    let max = read_number(sysctls, "net/netfilter/nf_conntrack_max")?;
-    if is_nearly_full(connections, max, percent) { Some(Shortage::Connections { max }) } else { None }
+fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> io::Result<Option<Shortage>> {
+    let Some(max) = read_number(sysctls, "net/netfilter/nf_conntrack_max")? else { return Ok(None) };
+    Ok(is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max }))
 }
 
 /// Checks the source ports for masquerading. Each has a tracked connection, so the slow listing is skipped if
@@ -98,7 +106,7 @@ fn neighbour_shortage(
     };
     // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it
     // is left to them.
-    let max = read_number(sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
+    let max = read_number(sysctls, limit)?.unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
     if !is_nearly_full(connections, max, percent) {
         return Ok(None);
     }
@@ -110,17 +118,19 @@ fn neighbour_shortage(
 }
 
 /// Checks the memory for IPv4 fragments. `None` also if the kernel does not show it.
-fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> Option<Shortage> {
-    let max = read_number(sysctls, "net/ipv4/ipfrag_high_thresh")?;
-    // Without the statistic, no use of the memory is known.
-    let used = fragment_memory().unwrap_or(0);
-    if is_nearly_full(used, max, percent) { Some(Shortage::Fragments) } else { None }
+fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> io::Result<Option<Shortage>> {
+    let Some(max) = read_number(sysctls, "net/ipv4/ipfrag_high_thresh")? else { return Ok(None) };
+    let Some(used) = fragment_memory()? else { return Ok(None) };
+    Ok(is_nearly_full(used, max, percent).then_some(Shortage::Fragments))
 }
 
-/// Returns `None` if the setting is missing or unreadable. It only serves a warning, so each caller has a fallback.
-fn read_number(sysctls: &Sysctls, key: &str) -> Option<u64> {
-    let Ok(Some(value)) = sysctls.read(key) else { return None };
-    value.parse().ok()
+/// Reads a numeric setting. `None` if the kernel lacks it.
+fn read_number(sysctls: &Sysctls, key: &str) -> io::Result<Option<u64>> {
+    sysctls.read(key)?.as_deref().map(parse_number).transpose()
+}
+
+fn parse_number(text: &str) -> io::Result<u64> {
+    text.trim().parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 const fn is_nearly_full(used: u64, max: u64, percent: u64) -> bool {
@@ -162,8 +172,8 @@ fn unresolved_neighbours(family: IpFamily) -> io::Result<BTreeSet<IpAddr>> {
 }
 
 /// Returns the bytes of waiting IPv4 fragments, from a line such as `FRAG: inuse 2 memory 4608`.
-fn fragment_memory() -> Option<u64> {
-    let statistics = std::fs::read_to_string("/proc/thread-self/net/sockstat").ok()?;
-    let line = statistics.lines().find(|line| line.starts_with("FRAG:"))?;
-    line.split(' ').next_back()?.parse().ok()
+fn fragment_memory() -> io::Result<Option<u64>> {
+    let Some(statistics) = proc_net::read("sockstat")? else { return Ok(None) };
+    let Some(line) = statistics.lines().find(|line| line.starts_with("FRAG:")) else { return Ok(None) };
+    line.split_whitespace().next_back().map(parse_number).transpose()
 }

@@ -41,6 +41,7 @@ pub(crate) struct DesiredState {
     pub skipped: Vec<Problem>,
 }
 
+/// The addresses of the pod behind a port of the bridge: the part of a [`PodPort`] that the kernel needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PortPod {
     pub mac: Mac,
@@ -57,7 +58,8 @@ impl From<&PodPort> for PortPod {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Device {
     pub kind: DeviceKind,
-    /// The MAC address. A VXLAN device has this peer's name as its address, and the bridge has `NodeSpec::bridge_mac`.
+    /// A VXLAN device has this peer's name as its address, and the bridge has `NodeSpec::bridge_mac`. The field
+    /// is ignored for a TUN device.
     pub mac: Mac,
     pub mtu: u32,
     /// Whether it is a bridge that carries multicast.
@@ -81,7 +83,7 @@ impl DeviceKind {
         match self {
             Self::Bridge => BRIDGE_GROUP,
             Self::Vxlan | Self::Vxlan6 => TUNNEL_GROUP,
-            // The data plane has checked the source of these packets, so no rule matches them.
+            // The data plane has checked the source of these packets, so the device stays in the default group.
             Self::Tun => 0,
         }
     }
@@ -137,7 +139,7 @@ impl Route {
         if let Self::Via { gateway, .. } = self { Some(*gateway) } else { None }
     }
 
-    /// Returns the route's output device. `None` for an unreachable route.
+    /// Returns the route's output device. `None` for [`Self::Unreachable`] and [`Self::Other`].
     pub(crate) fn device(&self) -> Option<&str> {
         match self {
             Self::Direct { device, .. } | Self::Via { device, .. } => Some(device),

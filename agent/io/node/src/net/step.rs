@@ -84,7 +84,8 @@ impl Step {
         )
     }
 
-    /// Returns the device that must exist for this step, if it is one of the agent's.
+    /// Returns the device that must exist for this step, or that it creates. For a setting of a port, that is
+    /// the bridge. `None` for the firewall, routing rules, and the deletion of a device or a route.
     pub(crate) fn device(&self, names: &Names) -> Option<&str> {
         match self {
             Self::CreateDevice { name, .. } | Self::AdjustDevice { name, .. } => Some(name),
@@ -108,8 +109,8 @@ impl Step {
         }
     }
 
-    /// Returns whether this step only adds or removes a part of a pod's port. Others may affect the objects
-    /// of peers.
+    /// Returns whether this step changes a pod's port, a neighbour on the bridge, or elements of nftables sets.
+    /// Unlike other steps, these cannot make the kernel remove the routes or neighbours of peers.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps for pods name their port")]
     pub(crate) fn is_for_pod(&self, names: &Names) -> bool {
         match self {
@@ -147,7 +148,8 @@ pub(crate) struct DeviceChange {
     pub group: Option<u32>,
     /// The settings that a bridge must get.
     pub bridge_mode: Option<BridgeMode>,
-    pub stops_vlan_filter: bool,
+    /// Whether a bridge must stop filtering VLANs. [`Self::bridge_mode`] is then set, too.
+    pub disable_vlan_filter: bool,
     /// Whether a VXLAN device must begin to copy the DSCP to the outer header.
     pub inherit_tos: bool,
 }

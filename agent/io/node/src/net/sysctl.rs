@@ -122,7 +122,7 @@ fn ipv6_key(device: &str, setting: &str) -> String {
     format!("net/ipv6/conf/{device}/{setting}")
 }
 
-/// Returns the device to which a setting belongs. `None` for a setting outside `conf`.
+/// Returns the device to which a setting belongs, which can be `all`. `None` for a setting outside `conf`.
 pub(super) fn device_of(key: &str) -> Option<&str> {
     let device_setting = key.strip_prefix("net/ipv4/conf/").or_else(|| key.strip_prefix("net/ipv6/conf/"));
     device_setting?.split('/').next()
@@ -152,7 +152,8 @@ impl Sysctls {
         }
     }
 
-    /// Writes a setting.
+    /// Writes a setting. Before it switches IPv6 forwarding, it also changes `accept_ra` on the devices of other
+    /// programs: see [`Self::keep_router_advertisements`].
     ///
     /// # Errors
     /// Returns an error if the setting cannot be written. If `/proc/sys` is read-only, the text has the remedy.
@@ -160,6 +161,10 @@ impl Sysctls {
         if is_ipv6_forwarding(key) {
             self.keep_router_advertisements(names)?;
         }
+        self.write_file(key, value)
+    }
+
+    fn write_file(&self, key: &str, value: &str) -> io::Result<()> {
         let path = self.root.join(key);
         std::fs::write(&path, value).map_err(|error| {
             if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
@@ -178,7 +183,7 @@ impl Sysctls {
             let device = entry?.file_name().to_string_lossy().into_owned();
             let is_foreign = !["all", "lo"].contains(&device.as_str()) && !is_own_device(names, &device);
             if is_foreign && self.would_lose_advertisements(&device)? {
-                self.write(names, &ipv6_key(&device, "accept_ra"), ACCEPT_RA_ALWAYS)?;
+                self.write_file(&ipv6_key(&device, "accept_ra"), ACCEPT_RA_ALWAYS)?;
             }
         }
         Ok(())

@@ -127,7 +127,7 @@ pub(super) fn check_pod(spec: &NodeSpec, pod: &PodPort) -> Result<(), InvalidPod
     check_port_name(spec.options.names.port_prefix, &pod.host_interface)
 }
 
-/// Checks the name of a pod's host interface. The guard recognises pods' ports by their names' prefix.
+/// Checks the name of a pod's host interface. The firewall recognises pods' ports by their names' prefix.
 pub(super) fn check_port_name(prefix: &'static str, name: &str) -> Result<(), InvalidPod> {
     let extends_prefix = name.starts_with(prefix) && name.len() > prefix.len();
     let is_printable =
@@ -139,8 +139,8 @@ pub(super) fn check_port_name(prefix: &'static str, name: &str) -> Result<(), In
     }
 }
 
-/// Returns whether another node can have this address. Otherwise a pod or a process of this node could pose
-/// as a peer.
+/// Returns whether an address is a unicast address outside the overlay. With one inside, a pod could pose as
+/// a peer.
 pub(super) fn is_valid_underlay(spec: &NodeSpec, address: IpAddr) -> bool {
     let is_overlay = spec.mesh_range.contains(address)
         || spec.options.ipv6.is_some_and(|range| range.cidr().contains(address));

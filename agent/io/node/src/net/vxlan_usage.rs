@@ -21,13 +21,13 @@ const UPDATED_AT: usize = 8;
 
 /// Reads the forwarding entries of VXLAN devices.
 pub struct VxlanUsage {
-    route: Netlink,
+    rtnetlink: Netlink,
 }
 
 impl VxlanUsage {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open() -> Result<Self, KernelError> {
-        Ok(Self { route: Netlink::open_route()? })
+        Ok(Self { rtnetlink: Netlink::open_route()? })
     }
 
     /// Returns the peers to which a device sent packets within the last `span`. A missing device has none.
@@ -40,7 +40,7 @@ impl VxlanUsage {
         };
         let max_age = u32::try_from(span.as_millis() / MILLIS_PER_TICK).unwrap_or(u32::MAX);
         let parse = |_, entry: &[u8]| recently_used_peer(entry, max_age);
-        self.route.list_with("tunnel forwarding entries", listings::list_tunnels(index), parse)
+        self.rtnetlink.list_with("tunnel forwarding entries", listings::list_tunnels(index), parse)
     }
 }
 
@@ -53,7 +53,7 @@ fn recently_used_peer(entry: &[u8], max_age: u32) -> Option<PeerName> {
     let updated = read_u32(ages, UPDATED_AT)?;
 
     let peer = PeerName::from_bits(mac);
-    // No peer has the MAC address of a probe entry.
+    // `from_bits` sets the bit "locally administered", which the address of a probe entry lacks.
     let is_probe_entry = peer.mac() != mac;
     let was_used = used != updated && used <= max_age;
     if was_used && !is_probe_entry { Some(peer) } else { None }

@@ -64,10 +64,10 @@ mod tests {
             |packets| firewall::Counters::from([(DropReason::ForgedMac, Count { packets, bytes: 0 })]);
         let mut counters = Counters::default();
         counters.drops.update(Ok(drops(7)));
-        counters.drops.update(Err(NetError::Firewall("no buffer space".to_owned())));
+        counters.drops.update(Err(NetError::Ended));
         counters.dropped_pods.update(Ok(firewall::DroppedPods::new()));
         assert_eq!(counters.drops.value, drops(7));
-        assert!(counters.warning().unwrap().ends_with("outdated: no buffer space"));
+        assert!(counters.warning().unwrap().ends_with(&format!("outdated: {}", NetError::Ended)));
         counters.drops.update(Ok(drops(9)));
         assert_eq!((counters.warning(), counters.drops.value), (None, drops(9)));
     }

@@ -1,5 +1,7 @@
 //! Sends test packets through other programs' firewalls, and adds or removes the agent's accept rules.
 
+use std::io;
+
 use weave_kernel::KernelError;
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
@@ -22,8 +24,10 @@ pub(super) fn inspect_and_repair(
     chains: Vec<ForeignChain>,
 ) -> Findings {
     let mut findings = Findings { chains, ..Findings::default() };
-    if spec.options.forward_accept == ForwardAccept::Never {
-        findings.warnings.extend(remove_accept_rules(kernel));
+    if spec.options.forward_accept == ForwardAccept::Never
+        && let Err(error) = remove_accept_rules(kernel)
+    {
+        findings.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
     }
     for range in spec.pod_ranges() {
         if let Err(error) = inspect_range(kernel, spec, range, &mut findings) {
@@ -51,7 +55,8 @@ fn inspect_range(
 
     let mut verdicts = forward_probe::probe(kernel, spec, family)?;
     let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
-    // A firewall that drops only packets between pods does so by an explicit rule, which must hold.
+    // A firewall that drops only packets between pods does so by an explicit rule of the operator. Accept
+    // rules would override it, so they are added only if packets to other networks are dropped.
     if verdicts.to_outside == Verdict::Dropped && may_add_rules {
         let has_added = add_accept_rules(kernel, family, &findings.chains);
         if has_added {
@@ -65,15 +70,14 @@ fn inspect_range(
     Ok(())
 }
 
-/// Removes the accept rules. Returns a warning if that fails.
-fn remove_accept_rules(kernel: &Kernel) -> Option<String> {
+/// Removes the accept rules. Logs each removed one, even if a later one fails.
+fn remove_accept_rules(kernel: &Kernel) -> io::Result<()> {
     let mut removed = Vec::new();
     let result = accept_rules::remove_accepts(&kernel.netfilter, &mut removed);
     for rule in removed {
         tracing::info!(%rule, "removed an accept rule from another program's firewall");
     }
-    let error = result.err()?;
-    Some(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"))
+    result
 }
 
 /// Returns a warning if the agent's accept rules override a rule of the operator.

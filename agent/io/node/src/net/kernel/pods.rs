@@ -1,4 +1,6 @@
 //! Changes the kernel objects of single pods, without reading the kernel's state first.
+//!
+//! The *guard* is the anti-spoofing filter of the pods' ports. Each pod has elements in its nftables sets.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,7 +10,7 @@ use weave_kernel::names::Mac;
 use weave_kernel::{KernelError, conntrack};
 use weave_proto::local::cni::PodPort;
 
-use super::{Kernel, interpret, send_messages};
+use super::{Kernel, execute_deletion, interpret};
 use crate::firewall::{self, Change};
 use crate::net::plan;
 use crate::net::step::Step;
@@ -41,15 +43,14 @@ impl Kernel {
 
     fn detach_port(&mut self, pod: &PodPort) -> Result<(), KernelError> {
         let port = &pod.host_interface;
-        if self.update_index(port).is_err() {
+        if let Some(device) = self.rtnetlink.device(port)? {
+            self.indices.insert(port.clone(), device.header.index);
+        } else {
             // Most pods are detached after their interface was deleted. Another device may have its index now.
             self.indices.remove(port);
         }
         for step in plan::detach_port(&self.options, pod) {
-            // A step for a missing device has no messages, and is not needed.
-            if let Ok(messages) = self.messages(&step) {
-                send_messages(&self.route, &step, &messages)?;
-            }
+            execute_deletion(&self.rtnetlink, &step, &self.indices)?;
         }
         Ok(())
     }
@@ -107,7 +108,7 @@ impl Kernel {
 
     /// Returns one result per message. If the socket fails, each gets a copy of that error.
     fn send_each(&self, messages: &[Vec<u8>]) -> Vec<io::Result<()>> {
-        match self.route.requests(messages) {
+        match self.rtnetlink.requests(messages) {
             Ok(results) => results,
             Err(error) => {
                 messages.iter().map(|_| Err(io::Error::new(error.kind(), error.to_string()))).collect()

@@ -18,7 +18,7 @@ use crate::net::{listings, messages};
 pub struct ObservedDevice {
     /// The interface index.
     pub index: u32,
-    /// The kernel's name for this kind of device.
+    /// The kind of device, such as `veth`. Empty if the kernel names none, as for a physical NIC.
     pub kind: String,
     /// The MAC address, if the device has one.
     pub mac: Option<Mac>,
@@ -75,8 +75,11 @@ pub enum Snooping {
 pub enum Shape {
     /// A bridge.
     Bridge {
-        /// Whether it has no spanning tree and no VLAN filtering, and is the querier exactly if it has
-        /// multicast snooping. With snooping, it must also have room for the groups of all ports.
+        /// Whether it has the settings of a bridge that the agent creates:
+        ///
+        /// - Spanning tree and VLAN filtering are off.
+        /// - Multicast snooping and the querier are both on, or both off.
+        /// - With snooping, the multicast database has room for the groups of all ports.
         plain: bool,
         /// Whether it filters VLANs.
         filters_vlans: bool,
@@ -85,7 +88,7 @@ pub enum Shape {
     Vxlan {
         /// The UDP port.
         port: u16,
-        /// Another difference from the agent's devices that cannot be changed on an existing device.
+        /// Describes a setting that the agent's devices lack, and that only a new device can correct.
         difference: Option<String>,
         /// Whether the outer header gets the DSCP of the inner packet.
         inherits_tos: bool,
@@ -151,7 +154,7 @@ fn add_device_info(device: &mut ObservedDevice, info: &LinkInfo) {
         LinkInfo::Data(InfoData::Bridge(list)) => {
             let filters_vlans = list.contains(&InfoBridge::VlanFiltering(true));
             device.snooping = snooping(list);
-            device.shape = Shape::Bridge { plain: is_plain(list, device.snooping), filters_vlans };
+            device.shape = Shape::Bridge { plain: has_agent_settings(list, device.snooping), filters_vlans };
         }
         LinkInfo::Data(InfoData::Vxlan(list)) => device.shape = vxlan_shape(list),
         LinkInfo::PortData(InfoPortData::BridgePort(list)) => device.port_flags = port_flags(list),
@@ -176,7 +179,7 @@ fn snooping(list: &[InfoBridge]) -> Snooping {
     }
 }
 
-fn is_plain(list: &[InfoBridge], snooping: Snooping) -> bool {
+fn has_agent_settings(list: &[InfoBridge], snooping: Snooping) -> bool {
     let has_multicast = snooping == Snooping::On;
     list.iter().all(|info| match info {
         InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,

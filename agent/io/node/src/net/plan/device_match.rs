@@ -30,7 +30,7 @@ impl DeviceMatch {
                 if !plain || has_multicast != desired.has_multicast {
                     change.bridge_mode = Some(BridgeMode::of(desired));
                 }
-                change.stops_vlan_filter = *filters_vlans;
+                change.disable_vlan_filter = *filters_vlans;
             }
             (DeviceKind::Vxlan | DeviceKind::Vxlan6, Shape::Vxlan { port, difference, inherits_tos }) => {
                 if let Some(difference) = difference {

@@ -26,6 +26,7 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
         Step::EnslavePort { port: port.clone(), bridge },
         Step::SetPortFlags { port: port.clone(), has_multicast: options.multicast_rate.is_some() },
         Step::PutPortMac { port: port.clone(), mac },
+        // The route below uses the port. Without it, the route for the node's range leads to the bridge.
         Step::PutNeighbour { device: bridge.to_owned(), address, mac },
         Step::PutNeighbour { device: port.clone(), address, mac },
         Step::AddRoute { key: RouteKey::host(address), route: Route::on_device(port, source) },
@@ -36,13 +37,14 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
     steps
 }
 
-/// Returns the steps that remove what is left of a pod's port, except its elements in the guard's sets. If
+/// Returns the steps that remove what is left of a pod's port, except its elements in nftables sets. If
 /// the interface is deleted, the kernel has removed most of it.
 pub(crate) fn detach_port(options: &HostOptions, pod: &PodPort) -> Vec<Step> {
     let port = &pod.host_interface;
     let address = pod.address;
     let bridge = options.names.bridge;
     let mut steps = vec![
+        // A deletion matches a route by its key and its device, so it needs no source address.
         Step::DeleteRoute { key: RouteKey::host(address), route: Route::on_device(port, None) },
         Step::DeleteNeighbour { device: bridge, address },
         Step::DeletePortMac { port: port.clone(), mac: Mac(pod.mac) },

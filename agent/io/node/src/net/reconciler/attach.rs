@@ -3,6 +3,11 @@
 //! A container runtime waits for each pod. So a request changes only what its pod needs, without reading the
 //! kernel's state first. If that fails, the reconciler runs a *pass*: it reads the kernel's state and repairs
 //! whatever differs from the *spec*, the desired network. Then the change is tried again.
+//!
+//! The *guard* is the anti-spoofing filter of the pods' ports. An *external* pod has its address from another
+//! IPAM plugin, outside the overlay's range.
+
+use std::sync::Arc;
 
 use tokio::time::Instant;
 use weave_kernel::KernelError;
@@ -55,7 +60,7 @@ impl Reconciler {
         for (pod, result) in pods.iter().zip(results) {
             if result.is_ok() {
                 self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
-                self.watch_filter.neighbours.insert(pod.address);
+                self.watch_filter.pod_addresses.insert(pod.address);
             } else {
                 self.pods.detach(&pod.host_interface, Instant::now());
             }
@@ -78,9 +83,8 @@ impl Reconciler {
         };
 
         if let Err(error) = self.add_to_guard(&spec, pods) {
-            // A kernel error cannot be cloned, so each requester gets its text.
-            let text = error.to_string();
-            return pods.iter().map(|_| Err(NetError::Firewall(text.clone()))).collect();
+            let error = Arc::new(error);
+            return pods.iter().map(|_| Err(NetError::Firewall(Arc::clone(&error)))).collect();
         }
         self.configure_ports(&spec, pods).into_iter().map(|result| result.map_err(NetError::Kernel)).collect()
     }
@@ -121,11 +125,17 @@ impl Reconciler {
             return;
         }
         self.apply_own_change();
+
+        let mut needs_cleanup = false;
         for (pod, result) in pods.iter().zip(results).filter(|(_, result)| result.is_ok()) {
             *result = self.check_port(pod);
             if result.is_err() {
                 self.pods.detach(&pod.host_interface, Instant::now());
+                needs_cleanup = true;
             }
+        }
+        if needs_cleanup {
+            self.apply_own_change();
         }
     }
 
@@ -157,10 +167,13 @@ impl Reconciler {
         Err(incomplete(format!("still to do: {}", missing.join(", "))))
     }
 
-    /// Removes the kernel objects of pods. Returns false if a pass is needed for that, which reports the error.
-    fn try_remove_pods(&mut self, pods: &[PodPort]) -> bool {
-        let Some(spec) = &self.spec else { return false };
-        self.kernel.remove_pods(pods, spec.bridge_mac).is_ok()
+    /// Removes the kernel objects of pods.
+    fn remove_pods(&mut self, pods: &[PodPort]) -> Result<(), NetError> {
+        if pods.is_empty() {
+            return Ok(());
+        }
+        let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
+        Ok(self.kernel.remove_pods(pods, spec.bridge_mac)?)
     }
 
     pub(super) fn detach(&mut self, requests: Vec<DetachRequest>) {
@@ -175,8 +188,10 @@ impl Reconciler {
 
         // The next check deletes their connections. The requesters need not wait for that.
         self.released_addresses.extend(gone.iter().map(|pod| pod.address));
-        let is_removed = gone.is_empty() || self.try_remove_pods(&gone);
-        if !is_removed || self.has_external_pod(&gone) {
+        if let Err(error) = self.remove_pods(&gone) {
+            tracing::debug!(%error, "cannot remove pods without a pass");
+            self.apply_own_change();
+        } else if self.has_external_pod(&gone) {
             self.apply_own_change();
         } else {
             // A pass after the deletion of a pod's device may have reported that the port is incomplete.

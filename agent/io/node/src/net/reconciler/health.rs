@@ -1,4 +1,7 @@
 //! Records and logs the results of the reconciler's passes, for the operator.
+//!
+//! In a *pass*, the reconciler compares the kernel's state with the desired one, and corrects it in *steps*.
+//! A *repair* is a correction of what another program has changed.
 
 use std::time::Instant;
 
@@ -55,7 +58,8 @@ impl Health {
             return log_steps(steps);
         }
         self.repairs += 1;
-        if observed.firewall.objects.is_empty() {
+        let are_tables_gone = observed.firewall.objects.is_empty();
+        if are_tables_gone {
             self.tables_lost_at = Some(Instant::now());
         }
         log_repair(steps);
@@ -103,7 +107,7 @@ impl Health {
 }
 
 /// Limits the problems that concern no pod, because each peer can have several. Those of pods all stay,
-/// because DEL reports them.
+/// because a request to detach a pod (CNI DEL) returns that pod's problem.
 fn abridge(all: Vec<Problem>) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut of_node = 0;

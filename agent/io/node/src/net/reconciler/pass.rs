@@ -53,6 +53,7 @@ impl Reconciler {
         let may_be_local =
             self.known.needed_scope() == Scope::Local && !self.schedule.is_complete_pass_due(Instant::now());
         let mut scope = if may_be_local { Scope::Local } else { Scope::Complete };
+        // This repeats at most once, because a complete pass never ends early.
         while let Err(NeedsCompletePass) = self.run_pass(scope) {
             scope = Scope::Complete;
         }
@@ -119,10 +120,11 @@ impl Reconciler {
         }
 
         let mut errors = Vec::new();
-        for attempt in 1..=MAX_ATTEMPTS {
+        let mut attempt = 1;
+        loop {
             // The following observation includes all changes in its scope that were reported before it.
             self.read_notifications(&[]);
-            if scope < self.known.needed_scope() {
+            if scope == Scope::Local && self.known.needed_scope() == Scope::Complete {
                 return Err(NeedsCompletePass);
             }
             let observed = match self.observe(desired, scope) {
@@ -148,8 +150,8 @@ impl Reconciler {
 
             self.health.on_steps(&plan.steps, &observed);
             errors = self.kernel.execute(&plan.steps);
+            attempt += 1;
         }
-        Ok(errors)
     }
 
     /// Reads the kernel's state, and from now on watches for changes of that state.
@@ -180,7 +182,7 @@ impl Reconciler {
             names: desired.names,
             devices: names.filter_map(|name| self.kernel.index(name)).collect(),
             tunnels: TUNNEL_DEVICES.iter().filter_map(|name| self.kernel.index(name)).collect(),
-            neighbours: desired.ports.values().map(|pod| pod.address).collect(),
+            pod_addresses: desired.ports.values().map(|pod| pod.address).collect(),
             mesh_range: Some(desired.mesh_range),
             ipv6: desired.ipv6,
         };

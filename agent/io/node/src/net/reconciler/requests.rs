@@ -66,9 +66,12 @@ impl Reconciler {
 
     fn probe_firewalls(&mut self) -> Option<FirewallSnapshot> {
         let spec = self.spec_for_probes()?;
-        let snapshot = self.foreign_firewalls.snapshot(&mut self.kernel, &spec);
+        let probed = self.foreign_firewalls.probe_now(&mut self.kernel, &spec);
         self.publish_health();
-        snapshot
+        probed.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot list the chains of other programs");
+            None
+        })
     }
 
     fn dropped_pods(&self) -> Result<DroppedPods, NetError> {

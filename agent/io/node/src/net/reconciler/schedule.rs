@@ -4,7 +4,7 @@
 //! compares the kernel's objects with the desired ones, if one is due or the firewall has changed.
 //!
 //! A *complete* pass also reads the objects of all peers, which other passes skip. The *generation* is the number of the last
-//! nftables transaction. A *MAC check* reads the new MAC addresses that the guard has seen pods use.
+//! nftables transaction. A *MAC check* reads the new MAC addresses that pods have begun to use.
 //!
 //! The reconciler sleeps until `next_check` or `next_mac_check`.
 
@@ -29,8 +29,8 @@ const ROUTE_DELAY: Duration = Duration::from_millis(250);
 const FIREWALL_DELAY: Duration = Duration::from_millis(20);
 /// Least time between two checks after changes of the tables. It limits the load if another program keeps changing them.
 const MIN_FIREWALL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two reads of the MAC addresses that a new pod may announce. A later plugin changes the address just after
-/// ADD. At other times the addresses are read together with the number of the last transaction.
+/// Time between two reads of the MAC addresses that a new pod may announce. A later CNI plugin changes the
+/// address just after the pod is attached. At other times the addresses are read together with the generation.
 const MAC_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a pod counts as new.
 const NEW_POD_LIFETIME: Duration = Duration::from_secs(1);
@@ -94,7 +94,8 @@ impl Schedule {
         self.next_mac_check = if has_new_pod { now + MAC_INTERVAL } else { self.next_generation_check };
     }
 
-    pub(super) fn on_route_change(&mut self, now: Instant) {
+    /// Schedules a pass soon, but late enough to cover a burst of changes.
+    pub(super) fn request_pass(&mut self, now: Instant) {
         self.next_pass = self.next_pass.min(now + ROUTE_DELAY);
     }
 

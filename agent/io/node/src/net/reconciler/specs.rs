@@ -15,10 +15,26 @@ use super::Reconciler;
 use super::health::log_steps;
 use crate::net::channels::SharedSpec;
 use crate::net::desired::desired;
+use crate::net::error::{NetError, Problem};
 use crate::net::excerpt;
 use crate::net::observe::Scope;
 use crate::net::plan::plan_update;
 use crate::spec::NodeSpec;
+
+/// Why the change between two specs needs a pass that reads all objects.
+#[derive(Debug, thiserror::Error)]
+enum NeedsPass {
+    #[error("this is the first spec")]
+    FirstSpec,
+    #[error("the objects of peers may differ from the last spec")]
+    UnknownState,
+    #[error("more than the objects of peers and ranges has changed")]
+    OtherChanges,
+    #[error(transparent)]
+    InvalidSpec(#[from] NetError),
+    #[error("{}", .0.text)]
+    StepFailed(Problem),
+}
 
 impl Reconciler {
     pub(super) fn on_new_spec(&mut self) {
@@ -28,23 +44,27 @@ impl Reconciler {
         self.kernel.options.clone_from(&spec.options);
         self.watch_filter.names = spec.options.names;
 
-        let peers_match = match self.spec.replace(Arc::clone(&spec)) {
+        let updated = match self.spec.replace(Arc::clone(&spec)) {
+            // Specs that differ only in their pods share this part.
+            Some(before) if Arc::ptr_eq(&before, &spec) => Ok(()),
             Some(before) => {
                 self.release_extra_addresses(&before, &spec);
-                let differs_only_in_pods = Arc::ptr_eq(&before, &spec);
-                differs_only_in_pods || self.try_update_peers(&before, &spec)
+                self.update_peers(&before, &spec)
             }
-            // This is the first spec of this run.
             None => {
-                self.restore_macs();
-                false
+                if let Err(error) = self.restore_macs() {
+                    // The pods announce their addresses again.
+                    tracing::debug!(%error, "cannot restore the MAC addresses that pods have chosen");
+                }
+                Err(NeedsPass::FirstSpec)
             }
         };
 
-        if !peers_match {
+        if let Err(reason) = updated {
+            tracing::debug!(%reason, "a new spec needs a complete pass");
             self.known.routes = false;
-        }
-        if !peers_match || has_lost_pods {
+            self.apply_own_change();
+        } else if has_lost_pods {
             self.apply_own_change();
         }
     }
@@ -57,12 +77,12 @@ impl Reconciler {
     }
 
     /// Takes over the MAC addresses that pods have chosen during the agent's last run.
-    fn restore_macs(&mut self) {
-        // After an error, the pass that follows reports it, and the pods announce their addresses again.
-        let Some(spec) = self.spec_without_peers() else { return };
-        let Ok(desired) = desired(&spec) else { return };
-        let Ok(observed) = self.kernel.observe(&desired, Scope::Local) else { return };
+    fn restore_macs(&mut self) -> Result<(), NetError> {
+        let spec = self.spec_without_peers().ok_or(NetError::NotReady)?;
+        let desired = desired(&spec)?;
+        let observed = self.kernel.observe(&desired, Scope::Local)?;
         self.macs.restore(&desired, &observed, &self.pods.current());
+        Ok(())
     }
 
     /// Sets the pods of a new spec. Returns whether a pod is gone or has changed.
@@ -74,32 +94,35 @@ impl Reconciler {
         let addresses: BTreeSet<IpAddr> = after.iter().map(|pod| pod.address).collect();
         let released = before.iter().map(|pod| pod.address).filter(|address| !addresses.contains(address));
         self.released_addresses.extend(released);
+        // The lengths miss a pod that replaces another. But then one is gone, and the caller runs a pass anyway.
         if after.len() > before.len() {
-            // The ADD of a new pod is about to attach it, and must not wait for a pass.
+            // The request to attach the new pod follows, and must not wait for a pass.
             self.has_new_pods = true;
-            self.schedule.on_route_change(Instant::now());
+            self.schedule.request_pass(Instant::now());
         }
 
         !contains_in_order(&after, &before)
     }
 
     /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's
-    /// state. Returns false if a complete pass is needed.
-    fn try_update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> bool {
+    /// state.
+    fn update_peers(&mut self, before: &NodeSpec, after: &NodeSpec) -> Result<(), NeedsPass> {
         self.read_notifications(&[]);
         if self.known.needed_scope() == Scope::Complete {
-            return false;
+            return Err(NeedsPass::UnknownState);
         }
 
-        let Some([old, new]) = excerpt::of_change(before, after, &self.current_pods()) else { return false };
-        let Ok(applied) = desired(&old) else { return false };
-        let Ok(desired) = desired(&new) else { return false };
-        let Some(steps) = plan_update(&applied, &desired) else { return false };
+        let [old, new] =
+            excerpt::of_change(before, after, &self.current_pods()).ok_or(NeedsPass::OtherChanges)?;
+        let steps = plan_update(&desired(&old)?, &desired(&new)?).ok_or(NeedsPass::OtherChanges)?;
 
         log_steps(&steps);
         let errors = self.kernel.execute(&steps);
         self.read_notifications(&steps);
-        errors.is_empty()
+        match errors.into_iter().next() {
+            Some(problem) => Err(NeedsPass::StepFailed(problem)),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,9 +1,11 @@
 //! Estimates whether the kernel's memory for IPv6 fragments is full.
 
 use std::collections::VecDeque;
+use std::io;
 use std::time::{Duration, Instant};
 
-use super::Shortage;
+use super::{Shortage, parse_number};
+use crate::net::proc_net;
 
 /// How long the kernel keeps the fragments of an incomplete IPv6 packet, by default.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,10 +25,13 @@ impl ReassemblyTimeouts {
     /// Reads the kernel's counter. Returns a shortage if the incomplete packets of the last minute could fill
     /// the memory.
     pub fn check(&mut self, now: Instant) -> Option<Shortage> {
-        // The file is missing if the kernel has no IPv6.
-        let statistics = std::fs::read_to_string("/proc/thread-self/net/snmp6").ok()?;
-        let count = statistics.lines().find_map(|line| line.strip_prefix("Ip6ReasmTimeout"))?;
-        let count = count.trim().parse().ok()?;
+        let count = match read_counter() {
+            Ok(count) => count?,
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the timeouts of IPv6 reassembly");
+                return None;
+            }
+        };
 
         let recent = self.add(count, now);
         if recent >= MIN_INCOMPLETE_PACKETS { Some(Shortage::Ipv6Fragments) } else { None }
@@ -35,11 +40,19 @@ impl ReassemblyTimeouts {
     /// Stores a reading. Returns by how much the counter has risen within [`REASSEMBLY_TIMEOUT`].
     fn add(&mut self, count: u64, now: Instant) -> u64 {
         self.readings.push_back((now, count));
+        // Keep the newest of the expired readings, as the baseline.
         while self.readings.get(1).is_some_and(|&(at, _)| at + REASSEMBLY_TIMEOUT <= now) {
             self.readings.pop_front();
         }
         self.readings.front().map_or(0, |&(_, earlier)| count.saturating_sub(earlier))
     }
+}
+
+/// Returns how many reassemblies have timed out so far. `None` if the kernel has no IPv6.
+fn read_counter() -> io::Result<Option<u64>> {
+    let Some(statistics) = proc_net::read("snmp6")? else { return Ok(None) };
+    let count = statistics.lines().find_map(|line| line.strip_prefix("Ip6ReasmTimeout"));
+    count.map(parse_number).transpose()
 }
 
 #[cfg(test)]

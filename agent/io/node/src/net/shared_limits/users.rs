@@ -22,7 +22,7 @@ impl Shortage {
     /// whose fragments wait, so for them the result is each pod that has sent fragments recently.
     ///
     /// # Errors
-    /// Returns an error if the kernel does not list its connections, or the guard's set.
+    /// Returns an error if the kernel does not list its connections, or the nftables set of fragment senders.
     pub fn users(&self, pods: &[PodPort], ipv6: Option<Ipv6Range>) -> io::Result<Vec<PodPort>> {
         let netfilter = Netlink::open(NETLINK_NETFILTER)?;
         let busiest = match self {

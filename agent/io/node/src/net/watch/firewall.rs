@@ -36,7 +36,7 @@ impl FirewallWatch {
         Ok(Self { subscription, table, own_port: own.port()? })
     }
 
-    /// Waits until another program has changed the tables.
+    /// Waits until another program has changed the tables, or notifications were lost.
     pub(crate) async fn changed(&mut self) {
         self.subscription
             .wait_for(|header, payload| is_foreign_change(self.table, self.own_port, header, payload))
@@ -83,7 +83,7 @@ impl ForeignRuleWatch {
 }
 
 /// Returns the table of a notification about a rule or about the elements of a set. `None` if these are
-/// generated.
+/// in a table, chain or set that a program generates ([`is_generated`]), and for all other notifications.
 fn table_of_changed_rule(header: Header, payload: &[u8]) -> Option<&str> {
     let message_type = header.kind.checked_sub(kind::SUBSYSTEM)?;
     if !matches!(message_type, NFT_MSG_NEWRULE | NFT_MSG_DELRULE | NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {

@@ -42,8 +42,8 @@ pub(in crate::net) struct WatchFilter {
     pub(in crate::net) devices: BTreeSet<u32>,
     /// The indices of the tunnel devices.
     pub(in crate::net) tunnels: BTreeSet<u32>,
-    /// The addresses of the pods.
-    pub(in crate::net) neighbours: BTreeSet<IpAddr>,
+    /// On the bridge and its ports, only the neighbours with these addresses are reported.
+    pub(in crate::net) pod_addresses: BTreeSet<IpAddr>,
     /// Routes that overlap this range are reported whichever program adds them.
     pub(in crate::net) mesh_range: Option<Cidr>,
     /// Routes that overlap this IPv6 range are reported, too.
@@ -51,8 +51,8 @@ pub(in crate::net) struct WatchFilter {
 }
 
 impl WatchFilter {
-    /// Returns which objects may have changed. `None` unless the notification is about an object of the
-    /// agent, or about a route that overlaps the range.
+    /// Returns which objects may have changed. `None` if the notification cannot affect the agent's objects or
+    /// the routing of the overlay's range.
     ///
     /// `Scope::Complete` includes the objects of peers, and `Scope::Local` does not. A change of a tunnel
     /// device or of an address needs `Complete`, because the kernel silently removes routes together with
@@ -101,7 +101,7 @@ impl WatchFilter {
         } else if self.devices.contains(&index) {
             // Only the neighbours of pods count, because others change whenever a program scans the range.
             let address = raw::destination(payload).map(|address| to_ipv4(self.ipv6, address));
-            let is_pod = address.is_some_and(|address| self.neighbours.contains(&address));
+            let is_pod = address.is_some_and(|address| self.pod_addresses.contains(&address));
             if is_forwarding_entry || is_pod { Some(Scope::Local) } else { None }
         } else {
             None
@@ -154,7 +154,7 @@ impl RouteWatch {
     /// Waits for a notification that the filter matches. Returns which objects may have changed.
     pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Scope {
         let classify = &mut |header, payload: &[u8]| {
-            if is_own_route(self.own_port, header) { None } else { filter.scope(header, payload) }
+            if is_own_route_change(self.own_port, header) { None } else { filter.scope(header, payload) }
         };
         self.subscription.wait(Scope::Complete, classify).await
     }
@@ -164,14 +164,15 @@ impl RouteWatch {
     pub(in crate::net) fn drain(&mut self, filter: &WatchFilter, executed: &[Step]) -> Option<Scope> {
         let keys = executed.iter().filter_map(neighbour_key).collect();
         self.subscription.drain(Scope::Complete, &mut |header, payload| {
-            let is_own = is_own_route(self.own_port, header) || is_about_neighbour(&keys, header, payload);
+            let is_own =
+                is_own_route_change(self.own_port, header) || is_about_neighbour(&keys, header, payload);
             if is_own { None } else { filter.scope(header, payload) }
         })
     }
 }
 
 /// Returns whether a notification is about a route that the socket with this port number has changed.
-const fn is_own_route(own_port: u32, header: Header) -> bool {
+const fn is_own_route_change(own_port: u32, header: Header) -> bool {
     matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE) && header.sender == own_port
 }
 

@@ -30,9 +30,11 @@ impl Subscription {
     pub(super) fn open(protocol: isize, groups: &[u32]) -> Result<Self, KernelError> {
         let mut socket = TokioSocket::new(protocol).map_err(socket_error)?;
         socket.socket_mut().bind(&SocketAddr::new(0, 0)).map_err(socket_error)?;
-        // Needs CAP_NET_ADMIN. Without it, the socket overflows earlier.
-        let _not_permitted =
-            sockopt::set_socket_recv_buffer_size_force(socket.socket_ref(), MAX_QUEUED_BYTES);
+        match sockopt::set_socket_recv_buffer_size_force(socket.socket_ref(), MAX_QUEUED_BYTES) {
+            // Needs CAP_NET_ADMIN. Without it, the socket overflows earlier.
+            Ok(()) | Err(Errno::PERM) => {}
+            Err(error) => return Err(socket_error(error.into())),
+        }
         let mut subscription = Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER) };
         subscription.join(groups)?;
         Ok(subscription)
@@ -63,12 +65,16 @@ impl Subscription {
         loop {
             self.buffer.clear();
             let received = poll_fn(|context| self.socket.poll_recv(context, &mut self.buffer)).await;
-            let first = highest_class(&self.buffer, classify);
-            // The only error of this socket is an overflow.
-            let overflow = if received.is_err() { Some(lost) } else { None };
+            let first = match received {
+                Ok(()) => highest_class(&self.buffer, classify),
+                Err(error) => {
+                    tracing::debug!(%error, "lost notifications of the kernel");
+                    Some(lost)
+                }
+            };
             let queued = self.drain(lost, classify);
             // `None` is less than any class.
-            if let Some(found) = first.max(overflow).max(queued) {
+            if let Some(found) = first.max(queued) {
                 return found;
             }
         }
@@ -89,9 +95,12 @@ impl Subscription {
                 Err(Errno::AGAIN) => return found,
                 Err(Errno::INTR) => {}
                 // The queue has overflowed. Later notifications arrive again.
-                Err(Errno::NOBUFS) => found = Some(lost),
+                Err(Errno::NOBUFS) => found = found.max(Some(lost)),
                 // The socket cannot be read, so anything may have changed.
-                Err(_) => return Some(lost),
+                Err(error) => {
+                    tracing::debug!(%error, "lost notifications of the kernel");
+                    return found.max(Some(lost));
+                }
             }
         }
     }

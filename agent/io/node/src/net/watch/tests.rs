@@ -26,7 +26,7 @@ fn filter() -> WatchFilter {
     WatchFilter {
         devices: [7, 8].into(),
         tunnels: [8].into(),
-        neighbours: [IpAddr::from([10, 32, 0, 2])].into(),
+        pod_addresses: [IpAddr::from([10, 32, 0, 2])].into(),
         mesh_range: "10.32.0.0/12".parse().ok(),
         ..WatchFilter::default()
     }

@@ -32,16 +32,17 @@ impl UnderlayWatch {
         Ok(Self { subscription, mtus: devices.values().map(|device| (device.index, device.mtu)).collect() })
     }
 
-    /// Waits until the MTU of an existing device changes, or an address is added or removed.
+    /// Waits until the MTU of an existing device changes, or an address is added or removed. Also returns if
+    /// notifications were lost.
     pub async fn changed(&mut self) {
         self.subscription
-            .wait_for(|header, payload| is_underlay_change(&mut self.mtus, header, payload))
+            .wait_for(|header, payload| apply_notification(&mut self.mtus, header, payload))
             .await;
     }
 }
 
-/// Returns whether a notification is about an address, or a new MTU of a known device. Updates `mtus`.
-fn is_underlay_change(mtus: &mut BTreeMap<u32, u32>, header: Header, payload: &[u8]) -> bool {
+/// Updates `mtus`. Returns whether the notification is about an address, or a new MTU of a known device.
+fn apply_notification(mtus: &mut BTreeMap<u32, u32>, header: Header, payload: &[u8]) -> bool {
     let Some(index) = raw::device_index(payload) else { return false };
     match header.kind {
         RTM_NEWADDR | RTM_DELADDR => true,
