@@ -36,11 +36,11 @@ const MAX_QUERIES: usize = 512;
 const OPEN_PRECISION_MS: u64 = 2000;
 /// For at least this long, a node still names a pod that has left.
 const NAME_LIFETIME_MS: u64 = 120_000;
-/// For how long an answer also names later connections, per peer of the mesh. So even if all nodes connect to
-/// one, it gets about ten queries per second. Up to 600 peers, this is less than the minute for which a freed
-/// address stays unused.
+/// How long an answer is cached for later connections, per peer of the mesh. So even a node to which all others
+/// connect gets only about ten queries per second. Up to 600 peers, the cache expires within the minute for
+/// which a freed address stays unused.
 const TRUST_PER_PEER_MS: u64 = 100;
-/// In a mesh with up to this many peers, no answer names later connections.
+/// In a mesh with up to this many peers, answers are not cached for later connections.
 const SMALL_MESH: usize = 10;
 /// How many sightings are named in one step. The task that enforces policies explains their denials, and new
 /// pods wait meanwhile.
@@ -66,6 +66,13 @@ struct Pending {
     sighting: Sighting,
     domains: Vec<DomainName>,
     deadline_ms: u64,
+}
+
+/// What happens to a sighting if the name of an end is still pending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfPending {
+    Wait,
+    UseAddress,
 }
 
 /// What another agent is asked for.
@@ -197,7 +204,8 @@ impl Namer {
         queries
     }
 
-    /// Calls `add` with each pending sighting whose names are known now, or that can wait no longer.
+    /// Calls `add` with each pending sighting whose names are known now, or that can wait no longer. Drops
+    /// those between two nodes, and the open connections of pods that have left.
     pub(super) async fn name_pending(
         &mut self,
         snapshot: &NodeSnapshot,
@@ -212,7 +220,8 @@ impl Namer {
             let mut named = Vec::new();
             for pending in batch {
                 let may_wait = now_ms < pending.deadline_ms && self.pending.len() < MAX_PENDING;
-                let Some(key) = self.flow_key(&network, pending, may_wait) else {
+                let if_pending = if may_wait { IfPending::Wait } else { IfPending::UseAddress };
+                let Some(key) = self.flow_key(&network, pending, if_pending) else {
                     self.pending.push(pending.clone());
                     continue;
                 };
@@ -264,10 +273,10 @@ impl Namer {
     }
 
     /// Returns the flow of a sighting, without the name of a policy. `None` if it should wait for a name.
-    fn flow_key(&self, network: &Network<'_>, pending: &Pending, may_wait: bool) -> Option<FlowKey> {
+    fn flow_key(&self, network: &Network<'_>, pending: &Pending, if_pending: IfPending) -> Option<FlowKey> {
         let Pending { sighting, domains, .. } = pending;
         let SightingKey { source, destination, protocol, port, .. } = sighting.key;
-        let end = |address| self.flow_end(network, address, sighting.observation.time_ms, may_wait);
+        let end = |address| self.flow_end(network, address, sighting.observation.time_ms, if_pending);
 
         let mut destination_end = end(destination)?;
         if let End::Outside { address, .. } = *destination_end {
@@ -287,13 +296,13 @@ impl Namer {
         network: &Network<'_>,
         address: Option<IpAddr>,
         time_ms: u64,
-        may_wait: bool,
+        if_pending: IfPending,
     ) -> Option<Arc<End>> {
         let Some(address) = address else { return Some(Arc::new(End::Many)) };
         let address = to_ipv4(network.snapshot.ipv6, address);
         match self.holder_at(network, address, time_ms) {
             Naming::Known(end) => Some(end),
-            Naming::Pending if may_wait => None,
+            Naming::Pending if if_pending == IfPending::Wait => None,
             Naming::Pending | Naming::Nobody => {
                 Some(Arc::new(network.node(address).unwrap_or(End::Unnamed { address })))
             }
