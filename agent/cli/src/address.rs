@@ -33,17 +33,23 @@ impl FromStr for AddressArg {
     type Err = InvalidAddress;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text).ok_or(InvalidAddress)
+        let arg = match text.strip_prefix("net:") {
+            Some(subnet) => Self::parse_subnet(subnet),
+            None => Self::parse_fixed(text.strip_prefix("ip:").unwrap_or(text)),
+        };
+        arg.ok_or(InvalidAddress)
     }
 }
 
 impl AddressArg {
-    fn parse(text: &str) -> Option<Self> {
-        if let Some(subnet) = text.strip_prefix("net:") {
-            let subnet = if subnet == "default" { None } else { Some(subnet.parse().ok()?) };
-            return Some(Self { choice: AddressChoice::Any, subnet });
-        }
-        let text = text.strip_prefix("ip:").unwrap_or(text);
+    /// Parses `CIDR` or `default`.
+    fn parse_subnet(text: &str) -> Option<Self> {
+        let subnet = if text == "default" { None } else { Some(text.parse().ok()?) };
+        Some(Self { choice: AddressChoice::Any, subnet })
+    }
+
+    /// Parses `ADDRESS[/PREFIX]`.
+    fn parse_fixed(text: &str) -> Option<Self> {
         let Some((address, prefix)) = text.split_once('/') else {
             return Some(Self { choice: AddressChoice::Fixed(text.parse().ok()?), subnet: None });
         };
@@ -58,7 +64,7 @@ pub(super) fn choices(args: &[AddressArg], agent: &AgentClient) -> CommandResult
     let mut choices = Vec::new();
     for arg in args {
         if let Some(subnet) = arg.subnet {
-            ensure_is_range(subnet, agent)?;
+            ensure_is_pod_cidr(subnet, agent)?;
         }
         if !choices.contains(&arg.choice) {
             choices.push(arg.choice);
@@ -67,9 +73,9 @@ pub(super) fn choices(args: &[AddressArg], agent: &AgentClient) -> CommandResult
     Ok(choices)
 }
 
-/// Refuses another subnet than the agents' range. In Weave Net, subnets isolated containers. Here they do not
+/// Refuses any subnet but the pod CIDR. In Weave Net, subnets isolated containers. Here they do not
 /// (docs/adr/0015), and the operator must notice that.
-fn ensure_is_range(subnet: Cidr, agent: &AgentClient) -> CommandResult {
+fn ensure_is_pod_cidr(subnet: Cidr, agent: &AgentClient) -> CommandResult {
     match agent.status()?.ipam.map(|ipam| ipam.range) {
         Some(range) if range == subnet => Ok(()),
         Some(range) => Err(CommandError::usage(format!(
@@ -87,12 +93,16 @@ pub(super) fn print(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let mut texts = Vec::new();
-    for (address, details) in addresses {
-        texts.push(if output.json { serde_json::to_string(&details)? } else { address.to_string() });
+    if output.json {
+        for (_, details) in addresses {
+            writeln!(terminal.out, "{}", serde_json::to_string(&details)?)?;
+        }
+        return Ok(());
     }
+
+    let texts: Vec<_> = addresses.into_iter().map(|(address, _)| address.to_string()).collect();
     if !texts.is_empty() {
-        writeln!(terminal.out, "{}", texts.join(if output.json { "\n" } else { " " }))?;
+        writeln!(terminal.out, "{}", texts.join(" "))?;
     }
     Ok(())
 }

@@ -1,4 +1,7 @@
 //! Finds the options for the API server in a command line that the parser may refuse as a whole.
+//!
+//! An agent that fails to start reports the reason at its Kubernetes Node object. That must also work if the
+//! reason is an invalid option.
 
 use std::ffi::OsString;
 
@@ -7,7 +10,7 @@ use weave_settings::Settings;
 
 use crate::args::{self, Action, CommandLine};
 
-/// The options that the report at the Node needs. A mistake in any other option does not prevent it.
+/// The options that name the Node, and say how to reach the API server.
 const NEEDED_OPTIONS: [&str; 10] = [
     "node-name",
     "hostname",
@@ -22,6 +25,9 @@ const NEEDED_OPTIONS: [&str; 10] = [
 ];
 
 /// Parses only [`NEEDED_OPTIONS`] and their variables. All other settings have their defaults.
+///
+/// Returns `None` if one of these options is invalid itself. The parser of the whole command line runs
+/// afterwards, and prints the error.
 pub(super) fn needed_settings(words: &[OsString]) -> Option<Settings> {
     let parser =
         args::command().mut_subcommand("launch", |launch| launch.mut_args(without_unneeded_variable));
@@ -41,6 +47,7 @@ fn needed_words(words: &[OsString]) -> Vec<&str> {
         }
 
         kept.push(word);
+        // All needed options take a value. Without `=`, that is the next word.
         if !word.contains('=') {
             kept.extend(words.next_if(|value| !value.starts_with('-')));
         }
@@ -48,6 +55,7 @@ fn needed_words(words: &[OsString]) -> Vec<&str> {
     kept
 }
 
+/// Stops clap from reading the environment variable of an unneeded option, whose value may be invalid.
 fn without_unneeded_variable(arg: Arg) -> Arg {
     if is_needed(arg.get_long()) { arg } else { arg.env(None::<&'static str>) }
 }

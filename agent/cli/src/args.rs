@@ -233,11 +233,13 @@ pub(super) enum Action {
     },
 }
 
-/// Returns the parser of the command line. It ignores empty environment variables, because manifests often
-/// pass on empty ones.
+/// Returns the parser of the command line. Reads the settings file of the systemd unit for its defaults.
+///
+/// The parser also knows the options of Weave Net. It ignores empty environment variables, because manifests
+/// often pass on empty ones.
 pub(super) fn command() -> Command {
     let command = help::with_short_help(CommandLine::command());
-    // Help does not depend on the terminal and the machine on which the tests run.
+    // Tests compare the help with fixed texts, so it must not wrap at the width of their terminal.
     let command = if cfg!(test) { command.term_width(100) } else { command };
     let command = ServiceSettings::read().as_defaults(command);
     let command = values::with_common_rules(command);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::WeaveNetPaths;
+use weave_kernel::KernelError;
 use weave_proto::Names;
 use weave_settings::sources::Invocation;
 
@@ -14,22 +15,22 @@ pub(crate) trait Backend {
     fn is_privileged(&self) -> bool;
 
     /// Runs the agent until it is stopped. Logging is set up already.
-    fn launch(&self, own: Invocation) -> anyhow::Result<()>;
+    fn launch(&self, invocation: Invocation) -> anyhow::Result<()>;
 
     /// Checks whether the agent could run, and changes nothing. Returns its warnings.
-    fn check(&self, own: Invocation) -> anyhow::Result<Vec<String>>;
+    fn check(&self, invocation: Invocation) -> anyhow::Result<Vec<String>>;
 
     /// Removes the agent's kernel state and files while no agent runs. Continues after failures.
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem>;
 
     /// Returns the number of containers that have an interface of weave.
-    fn attached_containers(&self) -> usize;
+    fn attached_containers(&self) -> Result<usize, KernelError>;
 
     /// Finds what Weave Net left, and lists or removes it. Continues after failures.
     ///
     /// # Errors
     /// Returns an error if the search fails. Then nothing was removed.
-    fn weave_net(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>>;
+    fn handle_leftovers(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>>;
 
     /// Examines this node.
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;
@@ -58,7 +59,7 @@ pub(crate) struct ResetPaths {
 pub(crate) struct ResetItem {
     /// Its name for the user, such as `bridge weave`.
     pub what: String,
-    /// What happened to it, or why it could not be removed.
+    /// What happened to it, or why it could not be removed. The reason is only printed.
     pub outcome: Result<ResetOutcome, String>,
 }
 

@@ -1,8 +1,11 @@
 //! The part of `kubectl weave change-secret` that runs in an agent's pod, once per step.
 //!
-//! It reads the Secret from its standard input, waits until all agents use that list, and prints the next
-//! one. The plugin writes it with the operator's rights, because agents may not. The questions travel through
-//! the mesh, so they also reach outside machines, and Nodes whose kubelet the API server cannot reach.
+//! The Kubernetes Secret holds a list of mesh secrets, and each [`Step`] of a rotation changes that list. The
+//! command reads the Secret from its standard input, waits until all agents use its list, and prints the next
+//! one. The kubectl plugin writes that with the operator's rights, because agents may not.
+//!
+//! The queries travel through the mesh. So they also reach external nodes, and Nodes whose kubelet the API
+//! server cannot reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -59,7 +62,8 @@ enum Delay {
     OldAgent,
     NoAnswer,
     OtherSecrets,
-    OutsideMachine,
+    /// A node outside the cluster has other secrets.
+    ExternalNode,
 }
 
 impl Delay {
@@ -68,15 +72,15 @@ impl Delay {
             Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so upgrade it".to_owned(),
             Self::NoAnswer => {
                 "no answer. --without NODE skips a node that is down: a Node gets the new secret when it \
-                               returns, but an external node then needs a new token"
+                 returns, but an external node then needs a new token"
                     .to_owned()
             }
             Self::OtherSecrets => {
                 "the agent has other secrets than the Secret. It may not reach the API server, or may have \
-                                   its own --secret-file. If the node is no longer yours, add --without NODE"
+                 its own --secret-file. If the node is no longer yours, add --without NODE"
                     .to_owned()
             }
-            Self::OutsideMachine => format!(
+            Self::ExternalNode => format!(
                 "an external node cannot read the Secret. Copy this step's list to its secret file:\n  \
                  kubectl -n {namespace} get secret weave-net-secret -o jsonpath='{{.data.secrets}}' | base64 -d | \
                  ssh root@MACHINE 'cat > /var/lib/weave/cluster-secret'"
@@ -97,9 +101,7 @@ pub(super) fn run(
         ));
     };
 
-    // The parser's message could quote the secret.
-    let object = serde_json::from_reader(std::io::stdin().lock())
-        .map_err(|_| CommandError::usage("the standard input has no Secret in JSON"))?;
+    let object = serde_json::from_reader(std::io::stdin().lock()).map_err(input_error)?;
     let change = SecretChange::new(object).map_err(CommandError::Agent)?;
     let step = if args.wait_only {
         Step::NotStarted
@@ -114,6 +116,14 @@ pub(super) fn run(
         writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?)?;
     }
     Ok(())
+}
+
+fn input_error(error: serde_json::Error) -> CommandError {
+    if error.is_io() {
+        return CommandError::usage(format!("cannot read the standard input: {error}"));
+    }
+    // Leave out the parser's message, which could quote the secret.
+    CommandError::usage("the standard input has no Secret in JSON")
 }
 
 /// Says what all agents do once they have the list of this step.
@@ -232,7 +242,7 @@ fn print_new_notes(
 fn delay(status: &Status, answer: &PeerAnswer, fingerprint: u64) -> Option<Delay> {
     match &answer.result {
         Ok(reported) if reported.as_u64() == Some(fingerprint) => None,
-        Ok(_) if is_outside(status, answer.peer) => Some(Delay::OutsideMachine),
+        Ok(_) if is_outside(status, answer.peer) => Some(Delay::ExternalNode),
         Ok(_) => Some(Delay::OtherSecrets),
         Err(failure) if failure.code == FailureCode::Unsupported => Some(Delay::OldAgent),
         Err(_) => Some(Delay::NoAnswer),

@@ -50,6 +50,14 @@ pub(crate) enum ClientError {
     Refused(Failure),
 }
 
+impl ClientError {
+    /// Returns whether an agent that restarts can cause this error. A later request may then succeed.
+    pub(crate) const fn is_transient(&self) -> bool {
+        matches!(self, Self::NotRunning(_) | Self::NoAnswer(_) | Self::Broken { .. } | Self::Refused(_))
+    }
+}
+
+/// Returns the saved error of the last agent, or else says how to start one.
 fn why_not_running(socket: &Path) -> String {
     last_failure::read(socket).unwrap_or_else(|| {
         format!("is it running? Start it with `{}`, then wait for it with `weave prime`", start_command())
@@ -66,13 +74,14 @@ const fn means_no_policy_engine(code: FailureCode) -> bool {
 /// A client of the control socket. Each request has its own connection.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentClient {
+    run_dir: PathBuf,
     socket: PathBuf,
 }
 
 impl AgentClient {
     /// Returns a client for the agent with its sockets in `run_dir`. The agent need not run.
     pub(crate) fn at(run_dir: &Path) -> Self {
-        Self { socket: run_dir.join(SOCKET) }
+        Self { run_dir: run_dir.to_owned(), socket: run_dir.join(SOCKET) }
     }
 
     pub(crate) fn status(&self) -> Result<Status, ClientError> {
@@ -119,7 +128,8 @@ impl AgentClient {
         if let Answer::Migration(status) = answer { Ok(status) } else { Err(self.unexpected(&answer)) }
     }
 
-    /// Sends a request about the member list or the admin key.
+    /// Sends a request about the member list or the admin key. If the answer to a change is lost, the error is
+    /// [`ClientError::Unconfirmed`].
     pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
         use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
         let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
@@ -180,10 +190,12 @@ impl AgentClient {
         }
     }
 
+    /// Returns the error with which the last agent has ended, if it has saved one.
     pub(crate) fn last_failure(&self) -> Option<String> {
         last_failure::read(&self.socket)
     }
 
+    /// Returns whether an agent accepts a connection from this process. Waits for one that is restarting.
     pub(crate) fn is_running(&self) -> bool {
         self.connect().is_ok()
     }
@@ -192,12 +204,13 @@ impl AgentClient {
         self.across_restart(|| UnixStream::connect(&self.socket))
     }
 
+    /// Repeats `attempt` for as long as it fails while the agent restarts.
     fn across_restart<T, E>(&self, attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
         restart::retry(self.run_dir(), attempt)
     }
 
     pub(crate) fn run_dir(&self) -> &Path {
-        self.socket.parent().unwrap_or(&self.socket)
+        &self.run_dir
     }
 
     fn unexpected(&self, answer: &Answer) -> ClientError {
@@ -237,9 +250,10 @@ impl AgentClient {
         stream.set_read_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
         stream.set_write_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
         match stream.write_all(&line) {
-            // If the agent refuses the request early, its answer has the reason.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(self.transfer_error(error)),
-            Ok(()) | Err(_) => Ok(stream),
+            Ok(()) => Ok(stream),
+            // The agent has refused the request before its end. The answer has the reason.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(stream),
+            Err(error) => Err(self.transfer_error(error)),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The *second names* are the names and ports that `--second-names` selects, so that Weave Net can run on the
 //! same node. With the usual names, weave replaces Weave Net, and the installation removes Weave Net's
-//! plugins and network file.
+//! plugins and network file. The *shim* is weave's own CNI plugin, which passes each call on to the agent.
 
 mod drivers;
 mod network;
@@ -126,6 +126,7 @@ fn replaces_weave_net(names: &Names) -> bool {
 fn ensure_installable(args: &SetupCniArgs, names: &Names) -> CommandResult {
     if replaces_weave_net(names) {
         weave_net::ensure_stopped(&args.data_dir)?;
+        // The DaemonSet passes `--no-network`, and its rollout can replace Weave Net by accident.
         if args.no_network && !args.replace_weave_net {
             ensure_no_weave_net()?;
         }
@@ -142,9 +143,9 @@ fn ensure_installable(args: &SetupCniArgs, names: &Names) -> CommandResult {
 /// Returns the installed standard plugins, and prints a note for each missing one.
 fn find_chained_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult<Vec<ChainedPlugin>> {
     let (chained, missing) = conflist::find_standard_plugins(bin_dir);
-    // Docker does not use the standard plugins. Unit tests do not depend on the runtimes of their machine.
-    let are_needed = cfg!(test) || !doctor::has_only_docker(Path::new("/"));
-    if are_needed {
+    // Docker does not use the standard plugins. Unit tests expect the notes on any machine.
+    let has_only_docker = !cfg!(test) && doctor::has_only_docker(Path::new("/"));
+    if !has_only_docker {
         for consequence in missing {
             writeln!(terminal.err, "note: {consequence}")?;
         }
@@ -206,11 +207,12 @@ fn remove_legacy_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> Command
     Ok(())
 }
 
-/// Removes podman's driver, the network file unless it belongs to another plugin, and the plugins.
+/// Removes podman's driver, the network file and the plugins. Keeps the files that another network uses.
 pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> Vec<ResetItem> {
     let network = conflist::path(names, &dirs.conf_dir);
     let mut items: Vec<_> = netavark.remove(&dirs.bin_dir.join(names.plugin)).into_iter().collect();
-    if conflist::uses_shim(names, &network) || !network.exists() {
+    let is_foreign = network.exists() && !conflist::uses_shim(names, &network);
+    if !is_foreign {
         items.push(ResetItem::remove_file(&network));
     }
 
@@ -239,8 +241,10 @@ fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
 }
 
 fn plugin_next_to_this_program() -> CommandResult<PathBuf> {
-    let program =
-        std::env::current_exe().map_err(failed_to("find the directory of", Path::new("this program")))?;
+    let program = std::env::current_exe().map_err(|error| {
+        CommandError::failed(format!("cannot find the directory of this program: {error}"))
+    })?;
+    // The package has one plugin, under the usual name. Only its installed copy gets the second name.
     Ok(program.with_file_name(names::USUAL.plugin))
 }
 

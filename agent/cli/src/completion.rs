@@ -53,6 +53,12 @@ pub(super) fn run(
         return Ok(terminal.out.write_all(script(args.shell, &mut parser).as_bytes())?);
     };
 
+    // The values of settings are not completed.
+    if current.contains('=') {
+        return Ok(());
+    }
+
+    // Building passes the global options on to the commands.
     parser.build();
     let Some(subject) = subject(&parser, before) else { return Ok(()) };
     let names = if subject == Subject::Setting {
@@ -61,7 +67,7 @@ pub(super) fn run(
         quick_status(agent).map(|status| names(&status, subject)).unwrap_or_default()
     };
     for name in names {
-        if name.starts_with(current) && !current.contains('=') && is_plain(&name) {
+        if name.starts_with(current) && is_plain(&name) {
             writeln!(terminal.out, "{name}")?;
         }
     }
@@ -90,8 +96,10 @@ fn setting_keys() -> BTreeSet<String> {
     TABLE.iter().filter(|setting| setting.is_shared()).map(|setting| format!("{}=", setting.name)).collect()
 }
 
-/// Returns the agent's status, or `None` if it does not arrive in time. A shell has no place for an error
-/// while it completes a word. The thread ends with the process.
+/// Returns the agent's status. `None` if the request fails for any reason, or exceeds [`AGENT_TIMEOUT`]: a
+/// message would garble the line that the operator is typing.
+///
+/// The client's own time limit is much longer, so the request runs in a thread that ends with the process.
 fn quick_status(agent: &AgentClient) -> Option<Status> {
     let (sender, receiver) = mpsc::channel();
     let agent = agent.clone();
@@ -120,7 +128,8 @@ fn names(status: &Status, subject: Subject) -> BTreeSet<String> {
     names
 }
 
-/// Returns whether a shell takes the name as one word, without quotes. Other nodes choose their own names.
+/// Returns whether a shell takes the name as one word, without quotes. Names come from other nodes, which must
+/// not be able to insert options or shell syntax.
 fn is_plain(name: &str) -> bool {
     !name.starts_with(['-', '='])
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._/-=".contains(letter))

@@ -39,8 +39,10 @@ pub(super) struct Container {
     pub(super) labels: ContainerLabels,
 }
 
-/// Returns the IDs under which the status lists a container that the node knows by `name`. Empty if it has no
-/// address.
+/// Returns the IDs under which the status lists a container that the node knows by `name`.
+///
+/// This is the last attempt for a name that no agent knows, and that may be no container at all. So the result
+/// is empty, and no error, if nothing of that name can be opened.
 pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
     let Ok((_, netns)) = open_on_node(name) else { return Vec::new() };
     containers::all(status)
@@ -50,7 +52,7 @@ pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
 }
 
 /// Opens the container of an allocation, which the node knows by its ID or by the name of its network
-/// namespace.
+/// namespace. `None` if none of these names opens a network namespace with the allocation's interface.
 pub(super) fn open_attached(allocation: &AllocationStatus) -> Option<(Container, PodNetns)> {
     let mut names = namespace_names(&allocation.container);
     names.push(containers::id(allocation).to_owned());
@@ -84,7 +86,7 @@ pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool
     if has_mac(&allocation.interface) {
         return true;
     }
-    // Docker numbers a container's interfaces itself.
+    // Docker numbers a container's interfaces itself, so the name in the allocation may be wrong.
     containers::is_endpoint(allocation)
         && (1..MAX_DOCKER_INTERFACES).any(|number| has_mac(&format!("eth{number}")))
 }
@@ -93,20 +95,32 @@ pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool
 /// container of a runtime.
 fn find_on_node(name: &str) -> CommandResult<Container> {
     if name.contains('/') {
-        let failed = |error| {
-            CommandError::NoSuchContainer(format!("cannot open the network namespace {name}: {error}"))
-        };
-        return bare_namespace(name.into()).map_err(failed);
+        return bare_namespace(name.into()).map_err(|error| cannot_open(Path::new(name), &error));
     }
-    if let Ok(container) = bare_namespace(Path::new(NAMED_NAMESPACES).join(name)) {
+    if let Some(container) = existing_namespace(&Path::new(NAMED_NAMESPACES).join(name))? {
         return Ok(Container { names: vec![name.to_owned()], ..container });
     }
     if let Some(process_id) = parse_process_id(name)
-        && let Ok(container) = bare_namespace(namespace_of_process(process_id))
+        && let Some(container) = existing_namespace(&namespace_of_process(process_id))?
     {
         return Ok(container);
     }
     inspect(name, RUNTIMES)
+}
+
+/// Like [`bare_namespace`]. `None` if the path does not exist, or is too long to exist.
+fn existing_namespace(path: &Path) -> CommandResult<Option<Container>> {
+    match bare_namespace(path.to_owned()) {
+        Ok(container) => Ok(Some(container)),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename) => {
+            Ok(None)
+        }
+        Err(error) => Err(cannot_open(path, &error)),
+    }
+}
+
+fn cannot_open(netns: &Path, error: &io::Error) -> CommandError {
+    CommandError::NoSuchContainer(format!("cannot open the network namespace {}: {error}", netns.display()))
 }
 
 /// Parses a process ID as `/proc` spells it. A name such as `0042` can only be the start of a container's ID.

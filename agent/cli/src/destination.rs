@@ -23,7 +23,7 @@ pub(super) enum DestinationError {
     #[error(transparent)]
     InvalidUrlPort(ValueError),
     #[error("the port {0:?} is invalid: write a number from 1 to 65535, then /UDP if needed")]
-    InvalidPort(String),
+    InvalidPort(String, #[source] ValueError),
 }
 
 impl FromStr for Destination {
@@ -37,7 +37,8 @@ impl FromStr for Destination {
         match text.rsplit_once(':') {
             // The colons of an IPv6 address do not begin a port.
             Some((name, port)) if !is_address(text) => {
-                let port = port.parse().map_err(|_| DestinationError::InvalidPort(port.to_owned()))?;
+                let port =
+                    port.parse().map_err(|error| DestinationError::InvalidPort(port.to_owned(), error))?;
                 Ok(Self { name: without_brackets(name).to_owned(), port: Some(port) })
             }
             Some(_) | None => Ok(Self { name: without_brackets(text).to_owned(), port: None }),
@@ -73,6 +74,7 @@ fn without_brackets(name: &str) -> &str {
 impl Destination {
     /// Adds the port of a separate argument. Fails if the destination has another one.
     pub(super) fn with_port(&self, port: Option<PortArg>) -> CommandResult<Self> {
+        // `80` and `80/TCP` are the same port, although they differ as a `PortArg`.
         if let (Some(own), Some(other)) = (self.port, port)
             && (own.protocol != other.protocol || own.number != other.number)
         {

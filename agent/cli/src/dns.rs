@@ -30,6 +30,12 @@ print nothing.
 /// The length of the shortest ID that `weave ps` prints, which is that of a network namespace.
 const MIN_ID_LEN: usize = 10;
 
+/// Characters that no DNS name has, but other names of containers, such as `NAMESPACE/NAME` and `NAME@ADDRESS`.
+const NON_DNS_CHARACTERS: [char; 4] = ['/', ',', '[', '@'];
+
+/// Weave Net's word in the column of containers, for a name that belongs to none.
+const NO_CONTAINER: &str = "weave:extern";
+
 const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
 
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
@@ -48,9 +54,10 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
 
 /// Returns the addresses of a DNS name, or of the containers with another kind of name.
 ///
-/// A DNS name gets only the server's answer, because the operator tests the server with this command.
+/// A DNS name gets only the server's answer, because the operator tests the server with this command. A
+/// name that looks like a container's ID is tried as that first.
 fn find_addresses(agent: &AgentClient, server: &DnsServer, name: &str) -> CommandResult<Vec<IpAddr>> {
-    let is_dns_name = !name.contains(['/', ',', '[', '@']) && name.parse::<IpAddr>().is_err();
+    let is_dns_name = !name.contains(NON_DNS_CHARACTERS) && name.parse::<IpAddr>().is_err();
     if !is_dns_name {
         return container_addresses(agent, name);
     }
@@ -79,7 +86,8 @@ fn container_addresses(agent: &AgentClient, name: &str) -> CommandResult<Vec<IpA
     Ok(addresses)
 }
 
-pub(super) fn args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
+/// Prints the options with which a container uses the agent's DNS server.
+pub(super) fn print_args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
     let Some(DnsServer { domain, .. }) = DnsServer::request(agent)? else {
         return Ok(writeln!(terminal.err, "note: {OFF}")?);
     };
@@ -128,7 +136,7 @@ pub(super) fn status(agent: &AgentClient, output: JsonArgs, terminal: &mut Termi
 
     let mut table = Table::default();
     for NameStatus { name, address, container, peer } in names {
-        let container = container.unwrap_or_else(|| "weave:extern".to_owned());
+        let container = container.unwrap_or_else(|| NO_CONTAINER.to_owned());
         table.row([name, address.to_string(), container, peer.to_string()]);
     }
     Ok(write!(terminal.out, "{table}")?)

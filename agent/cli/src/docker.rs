@@ -1,4 +1,4 @@
-//! Makes the drivers `weave` known to Docker, by a file that names the agent's socket.
+//! Registers weave's network driver and IPAM driver with Docker, by a file that names the agent's socket.
 //!
 //! Unlike a socket, the file exists after a reboot. So if Docker starts before the agent, it knows the
 //! drivers and waits.
@@ -40,12 +40,15 @@ impl DockerArgs {
         weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644)
     }
 
-    /// Removes the file if it names the socket in `run_dir`.
+    /// Removes the file if it names the socket in `run_dir`. Returns `None` if it is missing, or belongs to
+    /// another agent. A file that cannot be read stays, and the item has the error.
     pub(super) fn remove(&self, run_dir: &Path) -> Option<ResetItem> {
         let file = self.file();
-        // A file that cannot be read stays, because it may belong to another agent.
-        let is_ours = fs::read_to_string(&file).ok()? == content(run_dir).ok()?;
-        if is_ours { Some(ResetItem::remove_file(&file)) } else { None }
+        match names_socket_in(&file, run_dir) {
+            Ok(true) => Some(ResetItem::remove_file(&file)),
+            Ok(false) => None,
+            Err(error) => Some(ResetItem::of_file(file.display().to_string(), Err(error))),
+        }
     }
 
     pub(super) fn file(&self) -> PathBuf {
@@ -53,6 +56,32 @@ impl DockerArgs {
     }
 }
 
+/// Returns whether `file` exists, and names the socket in `run_dir`.
+fn names_socket_in(file: &Path, run_dir: &Path) -> io::Result<bool> {
+    match fs::read(file) {
+        Ok(found) => Ok(found == content(run_dir)?.as_bytes()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 fn content(run_dir: &Path) -> io::Result<String> {
     Ok(format!("unix://{}\n", std::path::absolute(run_dir.join(DOCKER_SOCKET))?.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_file_is_reported_and_missing_one_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = DockerArgs { docker_plugin_dir: Some(dir.path().to_owned()) };
+        assert!(args.remove(dir.path()).is_none());
+
+        fs::create_dir(args.file()).unwrap();
+        assert!(args.remove(dir.path()).unwrap().outcome.is_err());
+    }
 }

@@ -87,10 +87,10 @@ pub(super) fn run(
     let ipam = status.and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
     let control_port = status.map_or_else(|| names.in_place_of(port), |status| status.router.port);
-    let agents_dir = status.and_then(|_| data_dir::differing_from(agent, &data_dir));
+    let agents_dir = if status.is_some() { data_dir::differing_from(agent, &data_dir) } else { None };
     let data_dir = agents_dir.unwrap_or(data_dir);
     let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
-    let clocks = status.map(|status| read_clocks(agent, status)).unwrap_or_default();
+    let clocks = status.map(|status| read_clocks(agent, status, terminal)).unwrap_or_default();
     let root = PathBuf::from("/");
 
     let node = Node { root, proc_sys, paths, range, names, control_port, agent: state, clocks };
@@ -123,21 +123,25 @@ fn agent_state(agent: &AgentClient) -> CommandResult<AgentState> {
     }
 }
 
-/// Asks a few other peers for their time. Leaves out those that do not answer.
-fn read_clocks(agent: &AgentClient, status: &Status) -> Vec<PeerClock> {
+/// Asks a few other peers for their time. Leaves out those that do not send it.
+///
+/// A failure of this node's agent only causes a note, because the other checks must still run.
+fn read_clocks(agent: &AgentClient, status: &Status, terminal: &mut Terminal<'_>) -> Vec<PeerClock> {
     let others = || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
     let peers = others().take(CLOCK_PEERS as usize).map(|peer| peer.name).collect();
     let query = PeerQuery { peers, query: Query::Clock {}, timeout: CLOCK_TIMEOUT, parallel: CLOCK_PEERS };
     let start = unix_time();
     let mut clocks = Vec::new();
-    // The other checks must still run if the agent refuses the query.
-    let _refused = agent.ask(query, |PeerAnswer { peer, result }| {
+    let asked = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Some(time) = result.ok().and_then(|time| time.as_u64())
             && let Some(peer) = others().find(|other| other.name == peer)
         {
             clocks.push(PeerClock { nickname: peer.nickname.to_string(), time, asked: start..=unix_time() });
         }
     });
+    if let Err(error) = asked {
+        terminal.print_notes([format!("cannot ask other nodes for their time: {error}")]);
+    }
     clocks
 }
 
@@ -150,8 +154,7 @@ fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
             (Ok(()), Fix::NewFile(file)) => format!("wrote {path}: now run `{}`", file.reload),
             (Err(error), _) => format!("weave: cannot write {path}: {error}"),
         };
-        // A closed standard error must not stop the other repairs.
-        let _ = writeln!(terminal.err, "{message}");
+        terminal.print_message(&message);
     }
 }
 

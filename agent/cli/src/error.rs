@@ -55,15 +55,19 @@ pub(super) enum CommandError {
     /// Neither the node nor its runtimes know a container by this name.
     #[error("{0}")]
     NoSuchContainer(String),
+    /// An error that callers only print, with its exit status.
     #[error("{1}")]
     Message(Exit, String),
     /// The message is printed already.
     #[error("")]
     Printed(Exit),
+    /// A write to standard output or standard error has failed. `?` turns any [`io::Error`] into this, so
+    /// errors of files and sockets must be given their own message first.
     #[error("cannot print: {0}")]
     Output(#[from] io::Error),
     #[error("cannot write JSON: {0}")]
     Json(#[from] serde_json::Error),
+    /// An error of the agent's code that runs in this process. It is printed with all its causes.
     #[error("{0:#}")]
     Agent(anyhow::Error),
 }
@@ -92,6 +96,7 @@ impl CommandError {
             Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
             Self::Client(ClientError::Refused(failure)) => failure.code.into(),
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
+            // The reader has all that it wants, as in `weave status | head -1`.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
             Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,
             Self::NoSuchContainer(_) | Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,

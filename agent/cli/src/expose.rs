@@ -57,33 +57,45 @@ Containers keep their network. This node still reaches them, and other nodes sti
 firewall: published ports and the node's other addresses stay open, and containers of other networks are not affected.";
 
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
+    let before = wait_for_addresses(agent)?;
+    let own = before.own;
     let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
     let named_extra: Vec<_> = named.iter().copied().filter(|&address| address != own).collect();
-    add_all_or_none(agent, &named_extra, &extra)?;
+    add_or_roll_back(agent, &named_extra, &before, terminal)?;
     if named.contains(&own) {
         agent.execute(&Request::Expose {})?;
     }
     print(named, args, terminal)
 }
 
-/// Gives the node extra addresses. After an error, removes those again that were not `present` before.
-fn add_all_or_none(agent: &AgentClient, addresses: &[IpAddr], present: &[IpAddr]) -> Result<(), ClientError> {
+/// Gives the node extra addresses. After an error, removes those again that it did not have `before`.
+fn add_or_roll_back(
+    agent: &AgentClient,
+    addresses: &[IpAddr],
+    before: &NodeAddresses,
+    terminal: &mut Terminal<'_>,
+) -> Result<(), ClientError> {
     let mut added = Vec::new();
     for &address in addresses {
         // A request that fails can still have added its address, for example if only the response is late.
-        if !present.contains(&address) {
+        if !before.extra.contains(&address) {
             added.push(address);
         }
         if let Err(error) = agent.execute(&Request::AddAddress { address }) {
-            for address in added {
-                // The first error is the one that explains the failure.
-                let _ = agent.execute(&Request::RemoveAddress { address });
-            }
+            roll_back(agent, &added, terminal);
             return Err(error);
         }
     }
     Ok(())
+}
+
+/// Removes extra addresses, and prints a note for each failure. For the agent, an absent address is no error.
+fn roll_back(agent: &AgentClient, addresses: &[IpAddr], terminal: &mut Terminal<'_>) {
+    for &address in addresses {
+        if let Err(error) = agent.execute(&Request::RemoveAddress { address }) {
+            terminal.print_notes([format!("this node may keep {address}: {error}")]);
+        }
+    }
 }
 
 pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -97,11 +109,8 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
     }
 
     close_all(agent, &present, own)?;
-    if present.contains(&own) && has_dns(agent) {
-        writeln!(
-            terminal.err,
-            "note: containers that ask this node's DNS server resolve no names now; `weave expose` opens it again"
-        )?;
+    if present.contains(&own) {
+        terminal.print_notes(dns_note(agent));
     }
     print(present, args, terminal)
 }
@@ -119,9 +128,15 @@ fn close_all(agent: &AgentClient, addresses: &[IpAddr], own: IpAddr) -> Result<(
     first_error.map_or(Ok(()), Err)
 }
 
-/// Returns whether the agent serves DNS. Only a note depends on that, so a failed request counts as no.
-fn has_dns(agent: &AgentClient) -> bool {
-    agent.dns(DnsRequest::Settings).is_ok_and(|dns| dns.domain.is_some())
+/// Returns the note that hiding the node has also closed its DNS server. `None` if DNS is off.
+fn dns_note(agent: &AgentClient) -> Option<String> {
+    const CLOSED: &str =
+        "containers that ask this node's DNS server resolve no names now; `weave expose` opens it again";
+    match agent.dns(DnsRequest::Settings) {
+        Ok(dns) if dns.domain.is_some() => Some(CLOSED.to_owned()),
+        Ok(_) => None,
+        Err(error) => Some(format!("cannot tell whether this closes a DNS server: {error}")),
+    }
 }
 
 /// Returns the addresses on the command line. `None` if it has none. `net:default` stands for the node's `own`

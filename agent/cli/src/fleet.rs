@@ -15,6 +15,7 @@ use super::terminal::{JsonArgs, Terminal};
 /// Limits the size of one request for pods.
 const ADDRESSES_PER_REQUEST: usize = 1000;
 
+/// Prints the containers of the nodes that answer. If others are missing, names them and fails.
 pub(super) fn run(
     agent: &AgentClient,
     status: &Status,
@@ -41,12 +42,14 @@ pub(super) fn run(
     if fleet.unanswered.is_empty() { Ok(()) } else { Err(CommandError::Printed(Exit::NotReady)) }
 }
 
-/// Returns the policies, and the pods of these containers.
+/// Returns the policies, and the pods of these containers. Empty if the agent enforces no policies.
 fn request_policies(agent: &AgentClient, fleet: &Fleet) -> CommandResult<ClusterState> {
     let mut cluster = ClusterState::default();
     for containers in fleet.containers.chunks(ADDRESSES_PER_REQUEST) {
         let addresses = containers.iter().map(|container| container.address.to_string()).collect();
         let Some(objects) = agent.enforced_policies(PodSelection::Named(addresses))? else { break };
+        // Each answer has all policies, but may have only the requested pods. So keep the last answer, with the
+        // pods of all.
         let mut part = objects.cluster;
         part.pods.append(&mut cluster.pods);
         cluster = part;

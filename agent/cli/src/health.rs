@@ -13,7 +13,7 @@ use crate::terminal::Terminal;
 
 pub(crate) type MeshHealth = BTreeMap<PeerName, NodeHealth>;
 
-/// A problem without its node and its time.
+/// A problem without its node and its time. The severity is the first field, so errors sort before warnings.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SharedProblem {
     pub severity: Severity,
@@ -22,6 +22,7 @@ pub(crate) struct SharedProblem {
     pub remedy: Option<String>,
 }
 
+/// Asks the peers for their problems. Prints a note if one of them withholds some from this node.
 pub(crate) fn ask(
     agent: &AgentClient,
     peers: Vec<PeerName>,

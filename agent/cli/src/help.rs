@@ -19,6 +19,7 @@ Start here:
 
 ";
 
+/// The headings of `weave --help`, each with its commands. A command that is missing here is not listed.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("This node", &["launch", "settings", "prime", "stop", "setup-cni", "reset", "version", "completion"]),
     (
@@ -71,7 +72,17 @@ const LAUNCH_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
 
 /// Lists the commands in groups, and gives each option of `launch` two lines.
 pub(super) fn with_short_help(command: Command) -> Command {
-    let mut text = START.to_owned();
+    let help = format!("{START}{}{END}", command_list(&command));
+    // Copy the global options first, because `launch` lists them itself.
+    let global = Vec::from_iter(command.get_arguments().cloned());
+    let command = command.override_help(help).mut_args(|arg| arg.hide_short_help(true));
+    command
+        .mut_subcommands(|one| if one.get_name() == "launch" { with_launch_help(one, &global) } else { one })
+}
+
+/// Returns a line per command, under the headings of [`GROUPS`].
+fn command_list(command: &Command) -> String {
+    let mut text = String::new();
     for (heading, names) in GROUPS {
         text += &format!("{heading}:\n");
         for listed in names.iter().filter_map(|name| command.find_subcommand(name)) {
@@ -79,24 +90,39 @@ pub(super) fn with_short_help(command: Command) -> Command {
                 &format!("  {:<12}{}\n", listed.get_name(), listed.get_about().cloned().unwrap_or_default());
         }
     }
-
-    let global = Vec::from_iter(command.get_arguments().cloned());
-    let command = command.override_help(text + END).mut_args(|arg| arg.hide_short_help(true));
-    command
-        .mut_subcommands(|one| if one.get_name() == "launch" { with_launch_help(one, &global) } else { one })
+    text
 }
 
 fn with_launch_help(launch: Command, global: &[Arg]) -> Command {
     let all = launch.get_arguments().chain(global);
     let args = Vec::from_iter(all.filter(|arg| !arg.is_hide_set()));
+    let common = common_sections(&launch, &args);
+    let others = other_sections(&args);
+    let examples = launch.get_after_long_help().cloned().unwrap_or_default();
 
-    let mut common = "Arguments:\n".to_owned();
-    common.extend(launch.get_positionals().map(summary));
-    common += "\nCommon options:\n";
+    let short = format!("{common}\n`weave launch --help` has all options, and examples.");
+    let long = format!(
+        "{common}{others}\n{examples}\n\n\
+         `man weave-launch` and docs/reference/configuration.md have the details of each option."
+    );
+    launch.help_template(LAUNCH_TEMPLATE).after_help(short).after_long_help(long)
+}
+
+/// Describes the positional arguments and the [`COMMON_OPTIONS`].
+fn common_sections(launch: &Command, args: &[&Arg]) -> String {
+    let mut text = "Arguments:\n".to_owned();
+    text.extend(launch.get_positionals().map(summary));
+    text += "\nCommon options:\n";
     for name in COMMON_OPTIONS {
-        common.extend(args.iter().copied().find(|arg| arg.get_long() == Some(name)).map(summary));
+        if let Some(arg) = args.iter().find(|arg| arg.get_long() == Some(name)) {
+            text += &summary(arg);
+        }
     }
+    text
+}
 
+/// Describes the other options. Their headings keep the order in which they first appear.
+fn other_sections(args: &[&Arg]) -> String {
     let mut sections: Vec<(&str, String)> = Vec::new();
     for arg in args {
         if arg.get_long().is_none_or(|name| COMMON_OPTIONS.contains(&name)) {
@@ -109,15 +135,7 @@ fn with_launch_help(launch: Command, global: &[Arg]) -> Command {
         }
     }
 
-    let mut long = common.clone();
-    for (heading, text) in sections {
-        long += &format!("\n{heading}:\n{text}");
-    }
-    long += &format!("\n{}\n\n", launch.get_after_long_help().cloned().unwrap_or_default());
-    long += "`man weave-launch` and docs/reference/configuration.md have the details of each option.";
-
-    let short = common + "\n`weave launch --help` has all options, and examples.";
-    launch.help_template(LAUNCH_TEMPLATE).after_help(short).after_long_help(long)
+    sections.iter().map(|(heading, text)| format!("\n{heading}:\n{text}")).collect()
 }
 
 /// Returns one line with an option's form, default and variable, and one with its purpose.
@@ -142,6 +160,7 @@ fn form(arg: &Arg) -> String {
     if !arg.get_action().takes_values() {
         return format!("--{long}");
     }
+    // Only switches require `=`, because their value is optional.
     if arg.is_require_equals_set() {
         return format!("--{long}[=true|false]");
     }

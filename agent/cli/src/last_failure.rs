@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,10 @@ pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
     while let Some(word) = words.next() {
         if ["--check", "--help", "-h"].contains(&word) {
             return None;
-        } else if let Some(rest) = word.strip_prefix("--run-dir") {
-            run_dir = Some(rest.strip_prefix('=').or_else(|| words.next())?.into());
+        } else if word == "--run-dir" {
+            run_dir = Some(words.next()?.into());
+        } else if let Some(dir) = word.strip_prefix("--run-dir=") {
+            run_dir = Some(dir.into());
         } else if !word.starts_with('-') {
             command.get_or_insert(word);
         }
@@ -40,41 +42,83 @@ pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
 }
 
 /// Calls `launch`, which prints only its error. Passes that on to `err`, and saves it unless another agent
-/// serves the node.
-pub(crate) fn keep<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&mut dyn Write) -> T) -> T {
-    // Without the file, the log still has the reason. So errors are ignored.
+/// serves the node. If the file cannot be updated, adds a note on `err`.
+pub(crate) fn record<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&mut dyn Write) -> T) -> T {
     let file = run_dir.join(FILE);
-    let _ = fs::remove_file(&file);
+    report_file_error(fs::remove_file(&file), &file, err);
 
     let mut printed = Vec::new();
     let result = launch(&mut printed);
-    let _ = err.write_all(&printed);
-
     let printed = String::from_utf8_lossy(&printed);
-    // The parser adds the usage after an empty line.
-    let reason = printed.split("\n\n").next().unwrap_or_default().trim().trim_start_matches("weave: ");
-    let _ = if has_other_agent(&run_dir.join(SOCKET)) || reason.is_empty() {
-        fs::remove_file(&file)
-    } else {
-        let text = format!("the agent has failed at {} UTC: {reason}", timestamp(unix_time()));
-        weave_files::replace_without_sync(&file, text.as_bytes(), 0o600)
+    print(&printed, err);
+
+    let is_served = has_other_agent(&run_dir.join(SOCKET));
+    let updated = match reason_in(&printed) {
+        Some(reason) if !is_served => save(reason, &file),
+        // Another launch may have written the file in the meantime.
+        Some(_) | None => fs::remove_file(&file),
     };
+    report_file_error(updated, &file, err);
     result
 }
 
-/// Returns whether another agent listens. This process may still be closing its own socket, which ends the
-/// first connection.
+/// Returns the error in what a launch has printed, without the usage that clap adds after an empty line.
+fn reason_in(printed: &str) -> Option<&str> {
+    let message = printed.split_once("\n\n").map_or(printed, |(message, _usage)| message);
+    let reason = message.trim().trim_start_matches("weave: ");
+    if reason.is_empty() { None } else { Some(reason) }
+}
+
+fn save(reason: &str, file: &Path) -> io::Result<()> {
+    let text = format!("the agent has failed at {} UTC: {reason}", timestamp(unix_time()));
+    weave_files::replace_without_sync(file, text.as_bytes(), 0o600)
+}
+
+fn report_file_error(result: io::Result<()>, file: &Path, err: &mut dyn Write) {
+    if let Err(error) = result
+        && !is_expected(&error)
+    {
+        print(&format!("note: cannot update {}: {error}\n", file.display()), err);
+    }
+}
+
+/// Returns whether an error needs no report: the file is missing, or this user has no usable run directory.
+fn is_expected(error: &io::Error) -> bool {
+    use ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
+    matches!(error.kind(), NotFound | NotADirectory | PermissionDenied | ReadOnlyFilesystem)
+}
+
+fn print(text: &str, err: &mut dyn Write) {
+    // A failure of standard error cannot be reported anywhere.
+    let _ = err.write_all(text.as_bytes());
+}
+
+/// Returns whether another agent listens at the socket.
+///
+/// This process may still be closing its own listener. So a first connection only waits for that, and a second
+/// one decides.
 fn has_other_agent(socket: &Path) -> bool {
-    let _ended = UnixStream::connect(socket).and_then(|mut first| {
-        first.set_read_timeout(Some(CLOSE_TIMEOUT))?;
-        first.shutdown(Shutdown::Write)?;
-        first.read_to_end(&mut Vec::new())
-    });
+    // A refusal, a reset and a timeout end the wait as well as a clean close does.
+    let _ = wait_for_close(socket);
     UnixStream::connect(socket).is_ok()
 }
 
-/// Returns why the last agent with this socket has failed. `None` if it was stopped, or the next one has
-/// started.
+/// Connects without sending a request, and waits until the other side closes the connection.
+fn wait_for_close(socket: &Path) -> io::Result<()> {
+    let mut stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+    stream.shutdown(Shutdown::Write)?;
+    stream.read_to_end(&mut Vec::new())?;
+    Ok(())
+}
+
+/// Returns why the last agent with this socket has failed. `None` if it was stopped, if the next one has
+/// started, or if this user may not read the file.
 pub(crate) fn read(socket: &Path) -> Option<String> {
-    fs::read_to_string(socket.with_file_name(FILE)).ok()
+    let file = socket.with_file_name(FILE);
+    match fs::read_to_string(&file) {
+        Ok(reason) => Some(reason),
+        Err(error) if is_expected(&error) => None,
+        Err(error) => Some(format!("cannot read the agent's last error in {}: {error}", file.display())),
+    }
 }

@@ -20,15 +20,17 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let file = ServiceSettings::read();
-    let mut own = review(args.settings, &parser, matches, &file)?;
+    let mut invocation = build_invocation(args.settings, &parser, matches, &file)?;
     // The help texts would otherwise stay in memory for as long as the agent runs.
     drop(parser);
 
-    // A restart in place must not fail on files that have changed since the first start, or on a used
-    // standard input.
+    if let Some(refusal) = invocation.settings.refusal() {
+        return Err(CommandError::usage(refusal));
+    }
+    // The agent restarts by executing itself again, with this variable. The settings file may have changed
+    // since the first start, and must not fail the restart.
     let is_restart = std::env::var_os(RESTART_VARIABLE).is_some();
-    let missing = if is_restart { Vec::new() } else { unset_variables() };
-    if let Some(refusal) = own.settings.refusal().or_else(|| file.refusal(missing.clone())) {
+    if !is_restart && let Some(refusal) = file.refusal(unset_variables()) {
         return Err(CommandError::usage(refusal));
     }
     if !backend.is_privileged() {
@@ -36,22 +38,28 @@ pub(super) fn run(
     }
 
     if is_restart {
-        own.settings.mesh.resume = true;
+        // The token cannot be read again: its file may be gone, and standard input is used up.
+        invocation.settings.mesh.resume = true;
     } else {
-        own.settings.read_token().map_err(|error| CommandError::usage(error.to_string()))?;
+        invocation.settings.read_token().map_err(|error| CommandError::usage(error.to_string()))?;
     }
     if args.check {
-        own.settings.notes.extend(file.unchecked(&missing));
-        return report_check(&backend.check(own).map_err(CommandError::Agent)?, terminal);
+        invocation.settings.notes.extend(file.unchecked(&unset_variables()));
+        return report_check(&backend.check(invocation).map_err(CommandError::Agent)?, terminal);
     }
 
-    logging::install(own.settings.log);
+    start_logging(&invocation);
+    backend.launch(invocation).map_err(CommandError::Agent)
+}
+
+/// Installs the logger, and logs the version, the options and the warnings about them.
+fn start_logging(invocation: &Invocation) {
+    logging::install(invocation.settings.log);
     tracing::info!("weave {VERSION}");
-    tracing::info!("Command line options: {}", own.summary());
-    for note in &own.settings.notes {
+    tracing::info!("Command line options: {}", invocation.summary());
+    for note in &invocation.settings.notes {
         tracing::warn!("{note}");
     }
-    backend.launch(own).map_err(CommandError::Agent)
 }
 
 /// Returns the variables of the options that the environment lacks.
@@ -59,8 +67,9 @@ fn unset_variables() -> Vec<String> {
     args::variables().into_iter().filter(|name| std::env::var_os(name).is_none()).collect()
 }
 
-/// Refuses empty options and those of Weave Net that must not be ignored. Adds the warnings to the settings.
-fn review(
+/// Returns the settings with their sources and warnings. Refuses empty options, and those of Weave Net that
+/// must not be ignored.
+fn build_invocation(
     settings: Settings,
     parser: &Command,
     matches: &ArgMatches,
@@ -70,15 +79,15 @@ fn review(
     let (launch, options) = found.ok_or_else(|| CommandError::usage("the command is not `weave launch`"))?;
     values::refuse_empty(launch, options)?;
 
-    let mut own = Invocation::new(settings, launch, options);
+    let mut invocation = Invocation::new(settings, launch, options);
     let variables = args::variables();
     let mut notes = values::unclear_switches(launch, options);
-    notes.extend(weave_net::review(options, &own.settings)?);
-    notes.extend(file.notes(launch, &variables, own.settings.kubernetes.kubernetes));
-    notes.extend(file.unapplied_protections(|name| own.is_explicit(name)));
-    own.settings.notes = notes;
-    own.settings.note_variables(&variables);
-    Ok(own)
+    notes.extend(weave_net::review(options, &invocation.settings)?);
+    notes.extend(file.notes(launch, &variables, invocation.settings.kubernetes.kubernetes));
+    notes.extend(file.unapplied_protections(|name| invocation.is_explicit(name)));
+    invocation.settings.notes = notes;
+    invocation.settings.note_variables(&variables);
+    Ok(invocation)
 }
 
 fn report_check(warnings: &[String], terminal: &mut Terminal<'_>) -> CommandResult {

@@ -96,42 +96,54 @@ pub type BeginNodeReport = fn(&Path, Option<Settings>) -> Box<dyn FnOnce(Option<
 /// `begin_node_report`.
 pub fn run(launch: Launch, check: Check, begin_node_report: BeginNodeReport) -> ExitCode {
     secret_args::hide();
-    let mut out = io::stdout();
-    let is_interactive = out.is_terminal();
-    let shows_progress = io::stderr().is_terminal();
-
+    let backend = LocalBackend { launch, check };
     let given = Vec::from_iter(std::env::args_os());
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
-    let extended = args::with_extra(&given, &extra.to_string_lossy());
-    let words = extended.as_ref().unwrap_or(&given).clone();
 
-    let backend = LocalBackend { launch, check };
-    let run = |err: &mut dyn Write| {
-        let words = match extended {
-            Ok(words) => words,
-            Err(error) => {
-                // A closed standard error must not change the exit status.
-                let _ = writeln!(err, "weave: {error}");
-                return Exit::Usage;
-            }
-        };
-        run_on(words, &backend, &mut Terminal { out: &mut out, err, shows_progress, is_interactive })
+    let exit = match args::with_extra(&given, &extra.to_string_lossy()) {
+        Ok(words) => with_failure_reports(&words, begin_node_report, |err| {
+            let mut out = io::stdout();
+            let is_interactive = out.is_terminal();
+            let shows_progress = io::stderr().is_terminal();
+            let mut terminal = Terminal { out: &mut out, err, shows_progress, is_interactive };
+            run_on(words.clone(), &backend, &mut terminal)
+        }),
+        Err(error) => with_failure_reports(&given, begin_node_report, |err| {
+            print_unwrapped(&format!("weave: {error}"), err);
+            Exit::Usage
+        }),
     };
+    exit.into()
+}
 
-    let Some(run_dir) = last_failure::launch_dir(&words) else { return run(&mut io::stderr()).into() };
+/// Calls `command` with the stream for its errors. If `words` launch an agent, also saves its error for other
+/// commands, and in Kubernetes reports its end at the Node.
+fn with_failure_reports(
+    words: &[OsString],
+    begin_node_report: BeginNodeReport,
+    command: impl FnOnce(&mut dyn Write) -> Exit,
+) -> Exit {
+    let Some(run_dir) = last_failure::launch_dir(words) else { return command(&mut io::stderr()) };
+    // Search the words themselves, because a command line that the parser refuses must be reported, too.
     if !words.iter().any(|word| word == "--kubernetes") {
-        return last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run).into();
+        return last_failure::record(&run_dir, &mut terminal::WrappedStderr, command);
     }
 
-    let report_end = begin_node_report(&run_dir, api_server_options::needed_settings(&words));
-    let exit = last_failure::keep(&run_dir, &mut terminal::WrappedStderr, run);
+    let report_end = begin_node_report(&run_dir, api_server_options::needed_settings(words));
+    let exit = last_failure::record(&run_dir, &mut terminal::WrappedStderr, command);
     if exit == Exit::Done {
         report_end(None);
     } else {
         let saved = last_failure::read(&run_dir.join(SOCKET));
         report_end(Some(saved.as_deref().unwrap_or("the agent has failed: see its log")));
     }
-    exit.into()
+    exit
+}
+
+/// Prints a message without fitting it to the terminal's width.
+fn print_unwrapped(message: &str, err: &mut dyn Write) {
+    // A failure of standard error cannot be reported anywhere, and must not change the exit status.
+    let _ = writeln!(err, "{message}");
 }
 
 /// Runs the command in `words`, which begin with the program's name.
@@ -142,7 +154,7 @@ fn run_on(
 ) -> Exit {
     let words: Vec<_> = words.into_iter().collect();
     if let Some(refusal) = secret_args::refusal(&words) {
-        let _ = writeln!(terminal.err, "weave: {refusal}");
+        print_unwrapped(&format!("weave: {refusal}"), terminal.err);
         return Exit::Usage;
     }
 
@@ -176,7 +188,7 @@ fn print_error(error: &CommandError, is_launch: bool, terminal: &mut Terminal<'_
     let message = format!("weave: {error}");
     if is_launch {
         // `last_failure` saves this text for other commands, so only `WrappedStderr` may wrap it.
-        let _ = writeln!(terminal.err, "{}", render::clean_lines(&message));
+        print_unwrapped(&render::clean_lines(&message), terminal.err);
     } else {
         terminal.print_message(&message);
     }
@@ -185,8 +197,12 @@ fn print_error(error: &CommandError, is_launch: bool, terminal: &mut Terminal<'_
 /// Prints the help or the version, which clap returns as an error.
 fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> Exit {
     match write!(terminal.out, "{}", help.render()).and_then(|()| terminal.out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Exit::Failed,
-        Ok(()) | Err(_) => Exit::Done,
+        Ok(()) => Exit::Done,
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
+        Err(error) => {
+            terminal.print_message(&format!("weave: {}", CommandError::Output(error)));
+            Exit::Failed
+        }
     }
 }
 
@@ -244,7 +260,7 @@ fn perform(
         Action::DnsAdd(args) => dns::add(&agent, &args, &run_dir),
         Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir, terminal),
         Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
-        Action::DnsArgs => dns::args(&agent, terminal),
+        Action::DnsArgs => dns::print_args(&agent, terminal),
         Action::ResolvConf { change } => dns::change_resolv_conf(change),
         Action::ChangeSecret(args) => change_secret::run(&agent, &args, terminal),
         Action::Migrate(args) => migrate::run(&agent, &args, terminal),
@@ -287,6 +303,7 @@ fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     } else if let Action::Reset(args) = command {
         args.cni.bin_dir.join(names::SECOND.plugin).exists() || has_second_bridge()
     } else if let Action::SetupCni(args) = command {
+        // This command creates names, so `--second-names=false` wins. The others act on what the node has.
         option.is_none() && second_names::are_inherited(&args.data_dir)
     } else {
         matches!(command, Action::Doctor(_) | Action::Check(_) | Action::Ui(_)) && has_second_bridge()

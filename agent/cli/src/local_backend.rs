@@ -1,6 +1,7 @@
 //! The backend for this machine. For `weave reset`, it removes the agent's kernel objects and files, or those
 //! of Weave Net.
 
+use std::path::Path;
 use std::{fs, io};
 
 use rustix::thread::{CapabilitySet, capabilities};
@@ -30,24 +31,23 @@ impl Backend for LocalBackend {
         capabilities(None).ok().is_none_or(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
     }
 
-    fn launch(&self, own: Invocation) -> anyhow::Result<()> {
-        (self.launch)(own)
+    fn launch(&self, invocation: Invocation) -> anyhow::Result<()> {
+        (self.launch)(invocation)
     }
 
-    fn check(&self, own: Invocation) -> anyhow::Result<Vec<String>> {
-        (self.check)(own)
+    fn check(&self, invocation: Invocation) -> anyhow::Result<Vec<String>> {
+        (self.check)(invocation)
     }
 
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {
         reset(paths)
     }
 
-    fn attached_containers(&self) -> usize {
-        // The number is only for a note, so an error must not stop the reset.
-        weave_cni_server::running_pods::running_pods().map_or(0, |pods| pods.len())
+    fn attached_containers(&self) -> Result<usize, KernelError> {
+        Ok(weave_cni_server::running_pods::running_pods()?.len())
     }
 
-    fn weave_net(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
+    fn handle_leftovers(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
         let found = weave_net::find(paths)?;
         Ok(match action {
             LeftoverAction::List => list_leftovers(&found),
@@ -66,17 +66,28 @@ fn reset(paths: &ResetPaths) -> Vec<ResetItem> {
     items.extend(reset_host_dns(paths));
     let failure = paths.run_dir.join(crate::last_failure::FILE);
     items.push(ResetItem::remove_file(&failure));
-    match weave_store::files(&paths.data_dir) {
-        Ok(files) => {
-            for file in files {
-                items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
-            }
-        }
-        Err(error) => {
-            items.push(ResetItem::of_file(format!("stores in {}", paths.data_dir.display()), Err(error)))
-        }
+    items.extend(remove_stores(&paths.data_dir));
+    items.extend(remove_state_files(&paths.data_dir));
+    items
+}
+
+fn remove_stores(dir: &Path) -> Vec<ResetItem> {
+    let files = match weave_store::files(dir) {
+        Ok(files) => files,
+        Err(error) => return vec![ResetItem::of_file(format!("stores in {}", dir.display()), Err(error))],
+    };
+
+    let mut items = Vec::new();
+    for file in files {
+        items.push(ResetItem::of_file(format!("store {}", file.display()), fs::remove_file(&file)));
     }
-    for path in data_dir::own_entries(&paths.data_dir) {
+    items
+}
+
+/// Removes the agent's other entries of the data directory. Files of other programs stay.
+fn remove_state_files(dir: &Path) -> Vec<ResetItem> {
+    let mut items = Vec::new();
+    for path in data_dir::own_entries(dir) {
         let (what, removed) = if path.is_dir() {
             ("directory", fs::remove_dir_all(&path))
         } else {

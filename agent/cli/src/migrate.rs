@@ -98,8 +98,9 @@ fn overview(status: &MigrationStatus) -> String {
     }
 
     // Finish a Node that is switched already before the next one is switched.
-    let next = status.nodes.iter().filter(|node| is_unfinished(node)).min_by_key(|node| !node.is_labelled);
-    let step = next.map_or(Step::Finish, |node| Step::Switch { node: node.name.clone() });
+    let unfinished = || status.nodes.iter().filter(|node| is_unfinished(node));
+    let next_node = unfinished().find(|node| node.is_labelled).or_else(|| unfinished().next());
+    let step = next_node.map_or(Step::Finish, |node| Step::Switch { node: node.name.clone() });
     let next = commands(status, &step).unwrap_or_else(|reason| format!("Wait: {reason}"));
     format!("From {} to weave\n\n{table}\n{next}", status.from)
 }
@@ -111,11 +112,12 @@ const fn is_unfinished(node: &MigratingNode) -> bool {
 /// Returns the commands of a step, or why it is not safe.
 fn commands(status: &MigrationStatus, step: &Step) -> Result<String, Refusal> {
     match step {
-        Step::Switch { node } => switch(status, find_node(status, node)?),
+        Step::Switch { node } => switch_commands(status, find_node(status, node)?),
         Step::Back { node } => {
             find_node(status, node)?;
             let (label, _) = LABEL;
-            let commands = relabel(node, &format!("{label}-"));
+            // For kubectl, a final hyphen removes the label.
+            let commands = relabel_commands(node, &format!("{label}-"));
             Ok(format!(
                 "To return {node} to {}, run these commands, and then delete its pods of DaemonSets:\n{commands}",
                 status.from
@@ -126,7 +128,7 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, Refusal> {
                 return Err(Refusal::Unfinished { nodes });
             }
             ensure_safe(status)?;
-            Ok(finish(status.from.kind).to_owned())
+            Ok(finish_commands(status.from.kind).to_owned())
         }
     }
 }
@@ -136,8 +138,9 @@ fn find_node<'a>(status: &'a MigrationStatus, name: &str) -> Result<&'a Migratin
 }
 
 /// Returns the next commands for a Node that is to use weave.
-fn switch(status: &MigrationStatus, node: &MigratingNode) -> Result<String, Refusal> {
-    // A Node that has switched is better finished: the obstacle ends with the last old pod.
+fn switch_commands(status: &MigrationStatus, node: &MigratingNode) -> Result<String, Refusal> {
+    // An obstacle only keeps further Nodes from switching. One that has switched goes on, because the obstacle
+    // ends with the last pod of the old network.
     if let Some(obstacle) = &status.obstacle
         && !node.is_labelled
     {
@@ -156,7 +159,7 @@ fn switch(status: &MigrationStatus, node: &MigratingNode) -> Result<String, Refu
         ))
     } else {
         let (label, value) = LABEL;
-        Ok(format!("Next, switch {name}:\n{}", relabel(name, &format!("{label}={value}"))))
+        Ok(format!("Next, switch {name}:\n{}", relabel_commands(name, &format!("{label}={value}"))))
     }
 }
 
@@ -178,13 +181,15 @@ fn nodes_where(status: &MigrationStatus, condition: fn(&MigratingNode) -> bool) 
     if names.is_empty() { None } else { Some(abridged(names, MAX_NAMES)) }
 }
 
-fn relabel(node: &str, label: &str) -> String {
+fn relabel_commands(node: &str, label: &str) -> String {
     format!(
-        "  kubectl drain {node} --ignore-daemonsets --delete-emptydir-data\n  kubectl label --overwrite node {node} {label}\n  kubectl uncordon {node}"
+        "  kubectl drain {node} --ignore-daemonsets --delete-emptydir-data\n  \
+         kubectl label --overwrite node {node} {label}\n  \
+         kubectl uncordon {node}"
     )
 }
 
-const fn finish(kind: OldNetworkKind) -> &'static str {
+const fn finish_commands(kind: OldNetworkKind) -> &'static str {
     match kind {
         OldNetworkKind::WeaveNet => {
             "Next, remove Weave Net. After that, no Node can go back:
@@ -205,18 +210,24 @@ const fn finish(kind: OldNetworkKind) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Returns a cluster with these Nodes: whether each is ready and labelled, and its old pods.
-    fn cluster(nodes: &[(bool, bool, usize)]) -> MigrationStatus {
-        let node = |(number, &(is_ready, is_labelled, old_pods)): (usize, _)| MigratingNode {
-            name: format!("n{number}"),
-            is_ready,
-            is_labelled,
-            old_pods,
-            ..MigratingNode::default()
-        };
+    fn unswitched(old_pods: usize) -> MigratingNode {
+        MigratingNode { is_ready: true, old_pods, ..MigratingNode::default() }
+    }
+
+    fn switched(old_pods: usize) -> MigratingNode {
+        MigratingNode { is_labelled: true, ..unswitched(old_pods) }
+    }
+
+    fn not_ready(node: MigratingNode) -> MigratingNode {
+        MigratingNode { is_ready: false, ..node }
+    }
+
+    /// Returns a cluster with these Nodes, and names them n0, n1 and so on.
+    fn cluster(nodes: impl IntoIterator<Item = MigratingNode>) -> MigrationStatus {
+        let named = |(number, node)| MigratingNode { name: format!("n{number}"), ..node };
         MigrationStatus {
             from: "weave-net".parse().unwrap(),
-            nodes: nodes.iter().enumerate().map(node).collect(),
+            nodes: nodes.into_iter().enumerate().map(named).collect(),
             obstacle: None,
             warning: None,
         }
@@ -226,23 +237,23 @@ mod tests {
     fn next_step_follows_from_the_nodes() {
         for (nodes, next) in [
             (
-                [(true, false, 3), (false, false, 0)],
+                [unswitched(3), not_ready(unswitched(0))],
                 "Wait: pods of weave cannot be reached from Nodes without a ready agent: n1",
             ),
-            ([(true, true, 0), (true, false, 3)], "label --overwrite node n1 weave-net/migrated=true"),
-            ([(true, false, 3), (true, true, 1)], "delete the pods of n1"),
-            ([(false, false, 3), (true, true, 1)], "without a ready agent: n0"),
-            ([(true, true, 0), (true, true, 0)], "remove Weave Net"),
+            ([switched(0), unswitched(3)], "label --overwrite node n1 weave-net/migrated=true"),
+            ([unswitched(3), switched(1)], "delete the pods of n1"),
+            ([not_ready(unswitched(3)), switched(1)], "without a ready agent: n0"),
+            ([switched(0), switched(0)], "remove Weave Net"),
         ] {
-            let text = overview(&cluster(&nodes));
+            let text = overview(&cluster(nodes));
             assert!(text.contains(next), "{text}");
         }
     }
 
     #[test]
     fn pods_outside_both_ranges_stop_the_migration() {
-        for is_labelled in [false, true] {
-            let mut status = cluster(&[(true, is_labelled, 0); 2]);
+        for node in [unswitched(0), switched(0)] {
+            let mut status = cluster(vec![node; 2]);
             status.nodes[1].other_pods = 1;
             let text = overview(&status);
             assert!(
@@ -254,7 +265,7 @@ mod tests {
 
     #[test]
     fn unsafe_steps_are_refused_and_going_back_is_not() {
-        let status = cluster(&[(false, true, 1); 7]);
+        let status = cluster(vec![not_ready(switched(1)); 7]);
         let refusal = commands(&status, &Step::Finish).unwrap_err().to_string();
         assert_eq!(refusal, "these Nodes still need the old network: n0, n1, n2, n3, n4, 2 more");
         assert!(commands(&status, &Step::Switch { node: "other".to_owned() }).is_err());

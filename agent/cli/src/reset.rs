@@ -166,7 +166,10 @@ fn remove_objects(
     let run_dir = paths.run_dir.as_path();
     let mut items = cni_files::remove(paths.names, &args.cni, &args.netavark);
     items.extend(args.docker.remove(run_dir));
-    terminal.print_notes(detachment_note(backend.attached_containers()));
+    match backend.attached_containers() {
+        Ok(count) => terminal.print_notes(detachment_note(count)),
+        Err(error) => terminal.print_notes([format!("cannot count the attached containers: {error}")]),
+    }
     items.extend(backend.reset(paths));
     items.extend(remove_run_files(run_dir));
     items.extend(remove_empty(run_dir));
@@ -227,7 +230,7 @@ fn reset_weave_net(
     let CniDirs { bin_dir, conf_dir } = args.cni.clone();
     let paths = WeaveNetPaths { data_dir: args.data_dir.clone(), bin_dir, conf_dir };
     let action = if args.dry_run { LeftoverAction::List } else { LeftoverAction::Remove };
-    let items = backend.weave_net(&paths, action).map_err(|error| {
+    let items = backend.handle_leftovers(&paths, action).map_err(|error| {
         CommandError::failed(format!("cannot find out what Weave Net left on this node: {error}"))
     })?;
     print_items(&items, terminal)?;

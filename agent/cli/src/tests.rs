@@ -71,11 +71,11 @@ impl Backend for FakeBackend {
         vec![ResetItem { what: "bridge weave".to_owned(), outcome }]
     }
 
-    fn attached_containers(&self) -> usize {
-        0
+    fn attached_containers(&self) -> Result<usize, weave_kernel::KernelError> {
+        Ok(0)
     }
 
-    fn weave_net(&self, _: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
+    fn handle_leftovers(&self, _: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>> {
         if self.fails {
             return Err(io::Error::other("not permitted"));
         }

@@ -21,8 +21,8 @@ fn all_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments))
 }
 
-/// Returns the environment variables of all options, EXTRA_ARGS, and the peers that the systemd unit passes
-/// as arguments.
+/// Returns the names of the environment variables of all options, EXTRA_ARGS and WEAVE_PEERS. The systemd unit
+/// passes the last one as arguments.
 pub(crate) fn variables() -> BTreeSet<String> {
     // The parser from `command()` lacks the variables that are empty in this process.
     let command = built_in_command();
@@ -60,7 +60,8 @@ fn subcommand(words: &[OsString]) -> Option<&OsStr> {
     None
 }
 
-/// Returns a note for an invalid value that comes from an environment variable.
+/// Returns a note for an invalid value that comes from an environment variable or from the settings file.
+/// `None` for any other error.
 pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     let (Some(ContextValue::String(refused_option)), Some(ContextValue::String(value))) =
         (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
@@ -74,6 +75,7 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     // built command can be displayed.
     command.build();
     let is_refused = |arg: &&Arg| !arg.is_positional() && arg.to_string() == *refused_option;
+    // Several commands can have the same option, and the error does not name the command.
     let options: Vec<_> = all_arguments(&command).filter(is_refused).collect();
     let name = options.iter().find_map(|arg| arg.get_env())?;
 

@@ -2,8 +2,7 @@
 //!
 //! A request to the agent blocks until its group has finished. So several threads ask one group each.
 
-use std::collections::BTreeSet;
-use std::slice;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
@@ -28,17 +27,20 @@ pub(super) fn ask_groups(
     plan: &CheckPlan,
     terminal: &mut Terminal<'_>,
 ) -> Result<Answers, ClientError> {
-    let nodes = plan.nodes();
+    let nodes = plan.node_count();
     let seconds = plan.duration().as_secs();
     let paths = if plan.is_sample { "a sample of the paths" } else { "the paths" };
     terminal.progress(&format!("testing {paths} between {nodes} nodes; this takes about {seconds} s"));
 
-    let queue = &Mutex::new(plan.groups.iter());
+    let queue = &Mutex::new(VecDeque::from_iter(&plan.groups));
     let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
-        for sender in vec![sender; plan.parallel()] {
+        for _ in 0..plan.parallel_groups() {
+            let sender = sender.clone();
             scope.spawn(move || ask_queued_groups(agent, queue, &plan.chosen, &sender));
         }
+        // The results end when the last thread has dropped its sender.
+        drop(sender);
 
         let mut answers = Answers::new();
         for result in results {
@@ -52,7 +54,7 @@ pub(super) fn ask_groups(
 /// Takes one group after the other from a queue that all threads share, and sends the answers to `results`.
 fn ask_queued_groups(
     agent: &AgentClient,
-    queue: &Mutex<slice::Iter<'_, BTreeSet<PeerName>>>,
+    queue: &Mutex<VecDeque<&BTreeSet<PeerName>>>,
     chosen: &BTreeSet<PeerName>,
     results: &mpsc::Sender<Result<PeerAnswer, ClientError>>,
 ) {
@@ -60,12 +62,12 @@ fn ask_queued_groups(
         // The receiver is gone only after an error, which ends the check.
         let _ = results.send(result);
     };
-    // The lock must end before the group is asked.
-    let next_group = || lock(queue).next();
+    // In the condition of the loop, the lock would be held while the group is asked.
+    let next_group = || lock(queue).pop_front();
     while let Some(group) = next_group() {
         if let Err(error) = agent.ask(query(group, chosen), |answer| send(Ok(answer))) {
             // An empty queue stops all threads.
-            *lock(queue) = slice::Iter::default();
+            lock(queue).clear();
             send(Err(error));
         }
     }
@@ -88,6 +90,7 @@ fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {
         peers: group.iter().copied().collect(),
         query: Query::Check { peers: group.clone(), only: chosen.clone() },
         timeout: u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX),
+        // All nodes of a group run their tests at the same time.
         parallel: u32::MAX,
     }
 }
@@ -98,12 +101,16 @@ fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) ->
     // In each group, the node tests its paths to the other chosen nodes again. Count them only once.
     let repeated_paths = chosen_nodes.saturating_sub(1);
     report.tested += further.tested.saturating_sub(repeated_paths);
+    // A report does not say which of the repeated paths are encrypted or have IPv6. So these two sums are upper
+    // bounds.
     report.encrypted = report.tested.min(report.encrypted + further.encrypted);
     report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
     report.findings.extend(further.findings);
     report.limited.extend(further.limited);
-    if let Some(further) = further.firewall {
-        report.firewall.get_or_insert_with(|| further.clone()).drops.extend(further.drops);
+    match (&mut report.firewall, further.firewall) {
+        (Some(earlier), Some(later)) => earlier.drops.extend(later.drops),
+        (Some(_), None) => {}
+        (None, later) => report.firewall = later,
     }
     report
 }

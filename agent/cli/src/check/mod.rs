@@ -19,7 +19,7 @@ use weave_status::peers::{
 };
 
 use self::groups::ask_groups;
-use self::plan::{CheckPlan, MAX_GROUP};
+use self::plan::{CheckPlan, Coverage};
 use self::summary::{MAX_NAMES, Summary};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
@@ -71,16 +71,15 @@ pub(super) fn check(
     let chosen = chosen_nodes(&status, &args.nodes)?;
     let labels = nodes_to_test(&status, &chosen, terminal);
     let nodes: Vec<PeerName> = labels.keys().copied().collect();
-    let Some(plan) = CheckPlan::new(&nodes, chosen, args.all) else {
-        return Err(CommandError::usage(format!(
-            "cannot test all paths between {} nodes, only between {MAX_GROUP}: name nodes, or leave out --all for a sample",
-            nodes.len()
-        )));
-    };
+    let coverage = if args.all { Coverage::AllPaths } else { Coverage::SampleIfLarge };
+    let plan =
+        CheckPlan::new(&nodes, chosen, coverage).map_err(|error| CommandError::usage(error.to_string()))?;
 
     let answers = ask_groups(agent, &plan, terminal);
     terminal.clear_progress();
     let answers = answers?;
+
+    // The summary also shows the problems in the status of each node that has answered.
     let answered = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(peer, _)| *peer);
     let asked = answered.filter(|&peer| plan.is_about(peer)).collect();
     let summary = Summary {
@@ -126,8 +125,8 @@ fn chosen_nodes(status: &Status, words: &[String]) -> CommandResult<BTreeSet<Pee
     Ok(chosen)
 }
 
-/// Returns the nodes with their labels. Leaves out and names those whose absence is normal, unless they are
-/// chosen.
+/// Returns the nodes with their labels. Leaves out those whose absence is normal, unless they are chosen, and
+/// prints a note that names them.
 fn nodes_to_test(
     status: &Status,
     chosen: &BTreeSet<PeerName>,

@@ -20,7 +20,7 @@ pub(super) const SAMPLE_GROUP: usize = 16;
 
 /// The most nodes in any group, without the chosen ones. Their names fit into a query, and their findings
 /// into a report.
-pub(super) const MAX_GROUP: usize = 1000;
+const MAX_GROUP: usize = 1000;
 
 /// How many groups of a sample are tested at the same time. Each takes one of the 32 connections of the
 /// control socket.
@@ -28,6 +28,20 @@ const PARALLEL_GROUPS: usize = 16;
 
 /// About how long the last test of a group takes on a working path.
 const USUAL_TEST_TIME: Duration = Duration::from_secs(1);
+
+/// How many of the requested paths the operator wants to have tested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Coverage {
+    SampleIfLarge,
+    AllPaths,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot test all paths between {0} nodes, only between {MAX_GROUP}: name nodes, or leave out --all for a \
+     sample"
+)]
+pub(super) struct TooManyNodes(usize);
 
 /// The groups of nodes that a check asks.
 #[derive(Debug, Default)]
@@ -40,30 +54,33 @@ pub(super) struct CheckPlan {
 }
 
 impl CheckPlan {
-    /// Plans a check of `nodes`. Returns `None` if the operator `wants_all` paths, and these are too many.
-    pub(super) fn new(nodes: &[PeerName], chosen: BTreeSet<PeerName>, wants_all: bool) -> Option<Self> {
+    /// Plans a check of `nodes`. Returns an error for all paths between more than [`MAX_GROUP`] nodes.
+    pub(super) fn new(
+        nodes: &[PeerName],
+        chosen: BTreeSet<PeerName>,
+        coverage: Coverage,
+    ) -> Result<Self, TooManyNodes> {
         let others: Vec<_> = nodes.iter().copied().filter(|node| !chosen.contains(node)).collect();
         let with_chosen = |others: &[PeerName]| others.iter().chain(&chosen).copied().collect();
-        let limit = if wants_all { MAX_GROUP } else { MAX_ALL_PAIRS };
-        let groups = if others.len() <= limit {
-            vec![with_chosen(&others)]
-        } else if !chosen.is_empty() {
-            // Each group has the chosen nodes and up to `limit` others. A sample has only the first of these
-            // groups.
-            let max_groups = if wants_all { usize::MAX } else { 1 };
-            others.chunks(limit).take(max_groups).map(with_chosen).collect()
-        } else if wants_all {
-            return None;
-        } else {
-            // Assign the nodes to the groups in turn, so that the groups have nearly the same size.
-            let count = others.len().div_ceil(SAMPLE_GROUP);
-            (0..count).map(|first| others.iter().skip(first).step_by(count).copied().collect()).collect()
+        let limit = match coverage {
+            Coverage::SampleIfLarge => MAX_ALL_PAIRS,
+            Coverage::AllPaths => MAX_GROUP,
         };
-        Some(Self { groups, is_sample: !wants_all && others.len() > limit, chosen })
+        if others.len() <= limit {
+            return Ok(Self { groups: vec![with_chosen(&others)], chosen, is_sample: false });
+        }
+
+        let groups = match coverage {
+            Coverage::SampleIfLarge if chosen.is_empty() => sample_groups(&others),
+            Coverage::SampleIfLarge => vec![with_chosen(&others[..limit])],
+            Coverage::AllPaths if chosen.is_empty() => return Err(TooManyNodes(nodes.len())),
+            Coverage::AllPaths => others.chunks(limit).map(with_chosen).collect(),
+        };
+        Ok(Self { groups, chosen, is_sample: coverage == Coverage::SampleIfLarge })
     }
 
     /// Returns how many groups are tested at the same time. A chosen node takes part in one check at a time.
-    pub(super) fn parallel(&self) -> usize {
+    pub(super) fn parallel_groups(&self) -> usize {
         if self.chosen.is_empty() { PARALLEL_GROUPS.min(self.groups.len()) } else { 1 }
     }
 
@@ -72,14 +89,20 @@ impl CheckPlan {
         self.chosen.is_empty() || self.chosen.contains(&peer)
     }
 
-    pub(super) fn nodes(&self) -> usize {
+    pub(super) fn node_count(&self) -> usize {
         self.groups.iter().flatten().collect::<BTreeSet<_>>().len()
     }
 
     /// Returns about how long the check takes if all paths work.
     pub(super) fn duration(&self) -> Duration {
         let times = self.groups.iter().map(|group| delay(group.len()) + USUAL_TEST_TIME);
-        // Groups that are tested at the same time count once.
-        times.step_by(self.parallel().max(1)).sum()
+        // Groups that are tested at the same time have nearly the same size, so the first stands for all.
+        times.step_by(self.parallel_groups().max(1)).sum()
     }
+}
+
+/// Assigns the nodes in turn to groups of at most [`SAMPLE_GROUP`], so that these have nearly the same size.
+fn sample_groups(nodes: &[PeerName]) -> Vec<BTreeSet<PeerName>> {
+    let count = nodes.len().div_ceil(SAMPLE_GROUP);
+    (0..count).map(|first| nodes.iter().skip(first).step_by(count).copied().collect()).collect()
 }

@@ -25,7 +25,7 @@ use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 use weave_status::encryption;
 
-use self::advice::{Absence, explain};
+use self::advice::{Absence, problem_help, problem_name};
 use super::plan::CheckPlan;
 use crate::health::{self, MeshHealth, SharedProblem};
 use crate::screen::Screen;
@@ -33,8 +33,7 @@ use crate::screen::Screen;
 /// The most nodes that one line names.
 pub(super) const MAX_NAMES: usize = 4;
 
-/// The most lines that name nodes with one problem. A last line counts the other paths. A mesh of 33 nodes
-/// never needs it.
+/// The most lines of one kind, so that the tables of a large mesh stay readable.
 const MAX_LINES: usize = 32;
 
 /// The report of each node, or the reason why there is none.
@@ -68,8 +67,17 @@ struct Line {
     help: String,
 }
 
+/// A node whose paths have one problem.
+struct AffectedNode {
+    node: PeerName,
+    /// The other ends of these paths.
+    others: BTreeSet<PeerName>,
+    /// The reason on the first path, which stands for all.
+    reason: String,
+}
+
 impl Summary {
-    /// Returns whether pods of all nodes can reach each other as they should.
+    /// Returns whether the check has found nothing worse than warnings.
     pub(super) fn is_ok(&self) -> bool {
         self.lines().iter().all(|line| line.severity == Severity::Warning)
     }
@@ -94,7 +102,7 @@ impl Summary {
     }
 
     /// Returns a list of the nodes' labels. A long one is cut.
-    fn list(&self, peers: &BTreeSet<PeerName>) -> String {
+    fn label_list(&self, peers: &BTreeSet<PeerName>) -> String {
         let mut labels: Vec<String> = peers.iter().map(|&peer| self.label(peer)).collect();
         labels.sort();
         abridged(labels, MAX_NAMES)
@@ -113,6 +121,7 @@ impl Summary {
         lines
     }
 
+    /// Groups the paths by their problem. Leaves out the refused connections to [`Self::closed_nodes`].
     fn faulty_paths(&self) -> BTreeMap<PathProblem, FaultyPaths<'_>> {
         let closed = self.closed_nodes();
         let mut by_problem: BTreeMap<PathProblem, FaultyPaths<'_>> = BTreeMap::new();
@@ -134,7 +143,7 @@ impl Summary {
     }
 
     /// Returns the problems that the nodes report themselves, except for those of paths, which the check has
-    /// just tested.
+    /// just tested. Only the worst [`MAX_LINES`] are returned.
     fn problems_of_nodes(&self) -> Vec<Line> {
         let tested = [
             ProblemCategory::NoPath,
@@ -151,7 +160,7 @@ impl Summary {
 
         let lines = groups.into_iter().take(MAX_LINES).map(|(problem, peers)| Line {
             severity: problem.severity,
-            nodes: self.list(&peers),
+            nodes: self.label_list(&peers),
             problem: "its status has a problem",
             reason: problem.text,
             help: problem.remedy.unwrap_or_else(|| "see `weave status` there".to_owned()),
@@ -191,7 +200,7 @@ impl Summary {
         for (dropped, peers) in nodes {
             lines.push(Line {
                 severity: if dropped.separates_pods { Severity::Error } else { Severity::Warning },
-                nodes: self.list(&peers),
+                nodes: self.label_list(&peers),
                 problem: "its firewall drops packets",
                 reason: dropped.reason.clone(),
                 help: dropped.help.clone(),
@@ -233,7 +242,7 @@ impl Summary {
         for (absence, peers) in groups {
             lines.push(Line {
                 severity: Severity::Error,
-                nodes: self.list(&peers),
+                nodes: self.label_list(&peers),
                 problem: absence.problem(),
                 reason: absence.message.to_owned(),
                 help: absence.help(self.ports.control_port, self.is_locked),
@@ -251,13 +260,13 @@ impl Summary {
     }
 
     /// Returns lines for the paths with one problem. Each names one node and the other ends of its paths.
+    /// After [`MAX_LINES`], a last line counts the remaining paths.
     fn lines_by_node(&self, problem: PathProblem, mut paths: FaultyPaths<'_>) -> Vec<Line> {
         let severity = if problem.is_warning() { Severity::Warning } else { Severity::Error };
         let mut lines = Vec::new();
-        while let Some((node, others)) = self.most_affected(&paths) {
-            let first_path = paths.iter().find(|(ends, _)| ends.contains(&node));
-            let reason = first_path.map_or("", |(_, &reason)| reason).to_owned();
-            let (name, help) = explain(problem, self.ports, self.is_locked);
+        let name = problem_name(problem);
+        while let Some(AffectedNode { node, others, reason }) = self.most_affected(&paths) {
+            let help = problem_help(problem, self.ports, self.is_locked);
             if lines.len() == MAX_LINES {
                 let nodes = format!("{} more pairs", paths.len());
                 lines.push(Line { severity, nodes, problem: name, reason, help });
@@ -265,7 +274,7 @@ impl Summary {
             }
 
             let affects_all = others.len() > 1 && others.len() + 1 == self.labels.len();
-            let other_ends = if affects_all { "all others".to_owned() } else { self.list(&others) };
+            let other_ends = if affects_all { "all others".to_owned() } else { self.label_list(&others) };
             let nodes = format!("{} <-> {other_ends}", self.label(node));
             lines.push(Line { severity, nodes, problem: name, reason, help });
             paths.retain(|ends, _| !ends.contains(&node));
@@ -273,15 +282,16 @@ impl Summary {
         lines
     }
 
-    /// Returns the node that is an end of the most paths, with the other ends. In a tie, the first label
-    /// wins.
-    fn most_affected(&self, paths: &FaultyPaths<'_>) -> Option<(PeerName, BTreeSet<PeerName>)> {
+    /// Returns the node that is an end of the most paths. In a tie, the first label wins.
+    fn most_affected(&self, paths: &FaultyPaths<'_>) -> Option<AffectedNode> {
         let mut counts: BTreeMap<PeerName, usize> = BTreeMap::new();
         for &end in paths.keys().flatten() {
             *counts.entry(end).or_default() += 1;
         }
         let (node, _) = counts.into_iter().max_by_key(|&(peer, count)| (count, Reverse(self.label(peer))))?;
         let other_end = |&[one, other]: &[PeerName; 2]| if one == node { other } else { one };
-        Some((node, paths.keys().filter(|ends| ends.contains(&node)).map(other_end).collect()))
+        let others = paths.keys().filter(|ends| ends.contains(&node)).map(other_end).collect();
+        let (_, &reason) = paths.iter().find(|(ends, _)| ends.contains(&node))?;
+        Some(AffectedNode { node, others, reason: reason.to_owned() })
     }
 }

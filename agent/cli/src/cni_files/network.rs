@@ -33,7 +33,7 @@ impl NetworkFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::Missing),
             Err(error) => return Err(error),
         };
-        // Neither program writes invalid JSON.
+        // Neither weave nor Weave Net writes invalid JSON.
         let Ok(found) = serde_json::from_slice::<Value>(&bytes) else { return Ok(Self::Edited) };
         Ok(if found == desired.render() {
             Self::UpToDate
@@ -45,8 +45,9 @@ impl NetworkFile {
     }
 }
 
-/// Writes the network file. This comes last, because the container runtime uses the plugin as soon as the
-/// file exists.
+/// Removes Weave Net's network file, and writes ours if it is missing or outdated.
+///
+/// The plugins must be installed first, because the container runtime uses them as soon as the file exists.
 pub(super) fn install_network(
     network: &Conflist,
     conf_dir: &Path,

@@ -44,6 +44,7 @@ fn next_argument<'a>(parser: &'a Command, words: &[String]) -> Option<NextArgume
         }
     }
 
+    // A last argument with several values takes all further words.
     let repeated = command.get_positionals().last().filter(|arg| is_repeated(arg));
     let arg = open_option.or_else(|| command.get_positionals().nth(position)).or(repeated)?;
     Some(NextArgument { command, arg, position })
@@ -60,6 +61,7 @@ pub(super) fn subject(parser: &Command, words: &[String]) -> Option<Subject> {
         ("trace" | "why", _) if arg.is_positional() && position < ENDS_OF_CONNECTION => {
             Some(Subject::Endpoint)
         }
+        // For `connect` and `forget`, PEER is an address instead.
         ("rmpeer", Some("PEER")) | (_, Some("NODE")) => Some(Subject::Node),
         // Addresses may precede the container.
         ("detach" | "dns-add" | "dns-remove", _) if arg.is_positional() => Some(Subject::Container),

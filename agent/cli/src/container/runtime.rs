@@ -26,8 +26,10 @@ const INSPECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Why a runtime has not described a container.
 #[derive(Debug, thiserror::Error)]
 enum Miss {
+    /// The command has ended without a description. Its exit status does not tell an unknown container from
+    /// other failures, so `reason` quotes its last message.
     #[error("{runtime}: {reason}")]
-    UnknownContainer { runtime: String, reason: String },
+    NoDescription { runtime: String, reason: String },
     #[error("cannot run {runtime}: {error}; name the container's process ID instead")]
     TimedOut { runtime: String, error: io::Error },
     #[error("cannot run {runtime}: {error}")]
@@ -53,7 +55,7 @@ pub(super) fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container>
                 }
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 let reason = stderr.lines().last().unwrap_or("no answer").to_owned();
-                Miss::UnknownContainer { runtime, reason }
+                Miss::NoDescription { runtime, reason }
             }
             // This runtime is not installed.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -71,7 +73,7 @@ fn not_found(name: &str, misses: &[Miss]) -> CommandError {
     let mut parts = vec![format!("there is no network namespace, process or container {name:?}")];
     parts.extend(misses.iter().map(Miss::to_string));
     let message = parts.join("; ");
-    if misses.iter().all(|miss| matches!(miss, Miss::UnknownContainer { .. })) {
+    if misses.iter().all(|miss| matches!(miss, Miss::NoDescription { .. })) {
         CommandError::NoSuchContainer(message)
     } else {
         CommandError::failed(message)
@@ -88,12 +90,12 @@ fn parse_answer(name: &str, answer: &str) -> CommandResult<Option<Container>> {
     let (Some(id), Some(process_id)) = (words.next(), words.next()) else { return Ok(None) };
     let process_id = parse_running_process(name, process_id)?;
     let Some(container_name) = words.next() else { return Ok(None) };
-    let host_name: String = words.collect();
+    let host_name = words.next();
 
     Ok(Some(Container {
         id: id.to_owned(),
         netns: namespace_of_process(process_id),
-        names: dns_names(container_name, &host_name),
+        names: dns_names(container_name, host_name),
         labels: parse_labels(name, labels)?,
     }))
 }
@@ -120,10 +122,11 @@ fn parse_labels(name: &str, json: &str) -> CommandResult<ContainerLabels> {
 }
 
 /// Returns the container's name without Docker's leading slash and, if it has one, its absolute host name.
-fn dns_names(container_name: &str, host_name: &str) -> Vec<String> {
+fn dns_names(container_name: &str, host_name: Option<&str>) -> Vec<String> {
     let mut names = vec![container_name.trim_start_matches('/').to_owned()];
-    let host_name = host_name.trim_end_matches('.');
-    if !host_name.is_empty() {
+    if let Some(host_name) = host_name.map(|name| name.trim_end_matches('.'))
+        && !host_name.is_empty()
+    {
         names.push(format!("{host_name}."));
     }
     names

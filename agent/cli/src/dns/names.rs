@@ -26,6 +26,7 @@ pub(crate) struct NameArgs {
     #[arg(short = 'h', long, value_name = "NAME")]
     pub name: Option<String>,
 
+    // As in Weave Net, `-h` is the name. So this option replaces clap's own, and has only the long form.
     /// Print help
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
@@ -82,10 +83,12 @@ pub(crate) fn remove(
     Ok(())
 }
 
-/// Returns an error if the mesh still has a selected name. The error says how to remove it.
+/// Returns an error if one of the given addresses still has a selected name. That name belongs to another node
+/// or to a container, and the error says how to remove it.
 fn ensure_absent(agent: &AgentClient, selections: &[NameSelection]) -> CommandResult {
     let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
-    let domain = domain.unwrap_or_default();
+    // An agent whose DNS is off has no domain, and no names.
+    let Some(domain) = domain else { return Ok(()) };
     let is_selected =
         |listed: &&NameStatus| selections.iter().any(|selection| selects(selection, listed, &domain));
     let Some(kept) = names.iter().find(is_selected) else { return Ok(()) };
@@ -101,6 +104,7 @@ fn ensure_absent(agent: &AgentClient, selections: &[NameSelection]) -> CommandRe
     )))
 }
 
+/// Returns whether `listed` has one of the selection's addresses and, if the selection has names, one of these.
 fn selects(selection: &NameSelection, listed: &NameStatus, domain: &str) -> bool {
     let absolute = format!("{}.{domain}.", listed.name);
     let is_named = selection
@@ -119,9 +123,7 @@ struct NamedObjects {
 }
 
 fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> CommandResult<NamedObjects> {
-    // The first words are addresses. A prefix length is ignored.
-    let addresses: Vec<IpAddr> =
-        args.words.iter().map_while(|word| trim(word).split('/').next()?.parse().ok()).collect();
+    let addresses: Vec<IpAddr> = args.words.iter().map_while(|word| parse_address(word)).collect();
     let other_words = &args.words[addresses.len()..];
 
     let names = args.name.iter().map(|name| absolute_if_dotted(trim(name))).collect();
@@ -140,6 +142,13 @@ fn named_objects(agent: &AgentClient, args: &NameArgs, run_dir: &Path) -> Comman
             "{word:?} is not an IP address, and only the last word can be a container"
         ))),
     }
+}
+
+/// Parses `ADDRESS[/PREFIX]`, and ignores the prefix length. `None` for another word, which may be a container.
+fn parse_address(word: &str) -> Option<IpAddr> {
+    let word = trim(word);
+    let address = word.split_once('/').map_or(word, |(address, _prefix)| address);
+    address.parse().ok()
 }
 
 /// Makes a name with dots absolute, by a final dot. The agent then refuses it if it is in another domain.

@@ -1,14 +1,16 @@
-//! `weave flows --follow`: asks the nodes once a second, and prints the flows that are new or have resumed.
+//! `weave flows --follow`: polls the nodes, and prints the flows that are new or have resumed.
+//!
+//! Each query returns all flows of a *period* that ends now. These periods overlap, so [`KnownFlows`] filters out
+//! the repetitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_flow_log::{Flow, FlowKey, FlowReport, Gap, GapKind};
 use weave_proto::peer::flows::FlowFilter;
-use weave_status::render::clean_lines;
 
 use super::FlowsArgs;
-use super::gather::{ask, nodes};
+use super::gather::{ask, request_nodes};
 use super::text::{self, FollowColumns};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
@@ -19,47 +21,41 @@ const POLL_INTERVAL: Duration = Duration::from_millis(800);
 const NODES_INTERVAL: Duration = Duration::from_secs(10);
 /// The first period, unless the operator chooses one, in seconds.
 const FIRST_PERIOD: u64 = 60;
-/// The period of all further queries, in seconds. A connection can wait a minute for its names before it
-/// enters the log.
+/// The period of all further queries, in seconds. An agent can take a minute to find the names of a
+/// connection's ends, and logs it only then.
 const PERIOD: u64 = 90;
 /// A flow is printed again after a pause of more than this many seconds. Open connections are noted once a
 /// minute.
 const MIN_PAUSE: u64 = 70;
 
-/// Prints flows until the command is interrupted or the agent ends.
+/// Prints flows until the command is interrupted or the agent ends. Fails if no node has a flow log.
 pub(super) fn run(
     agent: &AgentClient,
-    mut filter: FlowFilter,
+    filter: FlowFilter,
     args: &FlowsArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let node = args.node.as_deref();
-    let first_period = filter.since_seconds.replace(PERIOD).unwrap_or(FIRST_PERIOD);
-    let mut asked = nodes(agent, node)?;
+    let first_period = filter.since_seconds.unwrap_or(FIRST_PERIOD);
+    let first_filter = FlowFilter { since_seconds: Some(first_period), ..filter.clone() };
+    let poll_filter = FlowFilter { since_seconds: Some(PERIOD), ..filter };
+    let mut nodes = request_nodes(agent, node)?;
     let mut listed_at = Instant::now();
 
-    // The flows between the two periods are not wanted, and must not pass for new ones in the second query.
+    // The first period can be shorter than `PERIOD`. The second query would then bring older flows, which are
+    // not wanted. So all flows of `PERIOD` begin as known, except for those of the first period.
     let mut known = KnownFlows::default();
-    known.update(&ask(agent, &asked, &filter, |_| {})?.flows);
-    let mut report =
-        ask(agent, &asked, &FlowFilter { since_seconds: Some(first_period), ..filter.clone() }, |_| {})?;
+    known.update(&ask(agent, &nodes, &poll_filter)?.flows);
+    let mut report = ask(agent, &nodes, &first_filter)?;
     known.forget(&report.flows);
 
     let mut columns = FollowColumns::default();
-    let mut warned = BTreeSet::new();
+    let mut known_gaps = KnownGaps::default();
     loop {
-        let mut new = known.update(&report.flows);
-        new.retain(|flow| args.has_protocol_of(flow));
-        new.sort_by_key(|flow| flow.last);
-        columns.widen(&new);
-        for flow in new {
-            let line = if args.json { text::json_line(flow)? } else { columns.line(flow) };
-            writeln!(terminal.out, "{line}")?;
-        }
-        terminal.out.flush()?;
-
-        for warning in new_warnings(&report, &mut warned) {
-            let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
+        let new = known.update(&report.flows);
+        print_flows(new, args, &mut columns, terminal)?;
+        for warning in known_gaps.update(&report.gaps) {
+            terminal.print_message(&format!("weave: {warning}"));
         }
         if report.answered == 0 && report.gaps.iter().all(|gap| gap.kind == GapKind::NoLog) {
             return Err(CommandError::Printed(Exit::Failed));
@@ -67,21 +63,43 @@ pub(super) fn run(
 
         std::thread::sleep(POLL_INTERVAL);
         if listed_at.elapsed() > NODES_INTERVAL {
-            asked = nodes(agent, node)?;
+            nodes = request_nodes(agent, node)?;
             listed_at = Instant::now();
         }
-        report = ask(agent, &asked, &filter, |_| {})?;
+        report = ask(agent, &nodes, &poll_filter)?;
     }
 }
 
-/// Returns the warnings about the gaps that are not `known`, and updates these. Remainders are printed as
-/// flows instead.
-fn new_warnings(report: &FlowReport, known: &mut BTreeSet<(Option<String>, GapKind)>) -> Vec<String> {
-    // The message of a gap changes with its age.
-    let identify = |gap: &Gap| (gap.node.clone(), gap.kind);
-    let gaps = report.gaps.iter().filter(|gap| !known.contains(&identify(gap))).cloned().collect();
-    *known = report.gaps.iter().map(identify).collect();
-    FlowReport { gaps, ..FlowReport::default() }.warnings()
+/// Prints the flows that have the requested protocol, the oldest first.
+fn print_flows(
+    mut flows: Vec<&Flow>,
+    args: &FlowsArgs,
+    columns: &mut FollowColumns,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    flows.retain(|flow| args.has_protocol_of(flow));
+    flows.sort_by_key(|flow| flow.last);
+    columns.widen(&flows);
+    for flow in flows {
+        let line = if args.json { text::json_line(flow)? } else { columns.line(flow) };
+        writeln!(terminal.out, "{line}")?;
+    }
+    Ok(terminal.out.flush()?)
+}
+
+/// The node and the kind of each [`Gap`] in the last report. The message is left out, because it changes with
+/// the gap's age.
+#[derive(Default)]
+struct KnownGaps(BTreeSet<(Option<String>, GapKind)>);
+
+impl KnownGaps {
+    /// Replaces the known gaps. Returns the warnings about the new ones.
+    fn update(&mut self, gaps: &[Gap]) -> Vec<String> {
+        let identify = |gap: &Gap| (gap.node.clone(), gap.kind);
+        let new = gaps.iter().filter(|gap| !self.0.contains(&identify(gap))).cloned().collect();
+        self.0 = gaps.iter().map(identify).collect();
+        FlowReport { gaps: new, ..FlowReport::default() }.warnings()
+    }
 }
 
 /// The last time of each flow that was seen recently.
@@ -89,7 +107,8 @@ fn new_warnings(report: &FlowReport, known: &mut BTreeSet<(Option<String>, GapKi
 pub(super) struct KnownFlows(BTreeMap<FlowKey, u64>);
 
 impl KnownFlows {
-    /// Notes the flows. Returns those that are new or have resumed.
+    /// Records the flows, which must be sorted by key as in a [`FlowReport`]. Returns those that are new or have
+    /// resumed.
     pub(super) fn update<'a>(&mut self, flows: &'a [Flow]) -> Vec<&'a Flow> {
         let newest = flows.iter().map(|flow| flow.last).max().unwrap_or(0);
         let mut new = Vec::new();

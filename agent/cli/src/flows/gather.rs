@@ -36,37 +36,53 @@ pub(crate) fn gather(
     let status = agent.status()?;
     let nodes = select_nodes(&status, node)?;
     let show_progress = |done| terminal.progress(&format!("asked {done} of {} nodes", nodes.len()));
-    let report = ask(agent, &nodes, filter, show_progress);
+    let report = ask_with_progress(agent, &nodes, filter, show_progress);
     terminal.clear_progress();
 
     let mut report = report?;
     if node.is_none() {
-        // Advice on policies must know that these logs are missing.
-        for (peer, name) in host_names(&status).into_iter().filter(|(peer, _)| !nodes.contains_key(peer)) {
-            let message =
-                if is_revoked(&status, peer) { "it was revoked" } else { "its Node was deleted" }.to_owned();
-            report.gaps.push(Gap { node: Some(name), kind: GapKind::Removed, message });
-        }
+        // `weave policy suggest` builds on this report, and must know that these logs are missing.
+        report.gaps.extend(gaps_of_removed_nodes(&status, &nodes));
     }
     Ok(report)
 }
 
+/// Returns a gap for each known node that is no longer `expected`. [`expected_nodes`] leaves out those that were
+/// revoked, or deleted in Kubernetes.
+fn gaps_of_removed_nodes(status: &Status, expected: &Nodes) -> Vec<Gap> {
+    let mut gaps = Vec::new();
+    for (peer, name) in host_names(status).into_iter().filter(|(peer, _)| !expected.contains_key(peer)) {
+        let reason = if is_revoked(status, peer) { "it was revoked" } else { "its Node was deleted" };
+        gaps.push(Gap { node: Some(name), kind: GapKind::Removed, message: reason.to_owned() });
+    }
+    gaps
+}
+
 /// Returns all nodes, or only the named one.
-pub(super) fn nodes(agent: &AgentClient, only: Option<&str>) -> Result<Nodes, ClientError> {
+pub(super) fn request_nodes(agent: &AgentClient, only: Option<&str>) -> CommandResult<Nodes> {
     select_nodes(&agent.status()?, only)
 }
 
-fn select_nodes(status: &Status, only: Option<&str>) -> Result<Nodes, ClientError> {
+fn select_nodes(status: &Status, only: Option<&str>) -> CommandResult<Nodes> {
     let mut nodes = expected_nodes(status);
-    if let Some(name) = only {
-        let peer = resolve_peer(status, name).map_err(|error| ClientError::Refused(error.into()))?;
-        nodes = [(peer, nodes.remove(&peer).unwrap_or_else(|| name.to_owned()))].into();
-    }
-    Ok(nodes)
+    let Some(name) = only else { return Ok(nodes) };
+    let peer = resolve_peer(status, name)?;
+    // The operator can also name a removed node.
+    let host_name = nodes.remove(&peer).unwrap_or_else(|| name.to_owned());
+    Ok(Nodes::from([(peer, host_name)]))
 }
 
-/// Asks the nodes. Calls `on_progress` with the number of those that have answered or failed.
+/// Asks the nodes, and merges their answers.
 pub(super) fn ask(
+    agent: &AgentClient,
+    nodes: &Nodes,
+    filter: &FlowFilter,
+) -> Result<FlowReport, ClientError> {
+    ask_with_progress(agent, nodes, filter, |_| {})
+}
+
+/// Like [`ask`]. Calls `on_progress` with the number of nodes that have answered or failed.
+fn ask_with_progress(
     agent: &AgentClient,
     nodes: &Nodes,
     filter: &FlowFilter,

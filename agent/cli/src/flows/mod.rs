@@ -16,14 +16,13 @@ use weave_os::time::{timestamp, unix_time};
 use weave_proto::Cidr;
 use weave_proto::local::status::Status;
 use weave_proto::peer::flows::FlowFilter;
-use weave_settings::values::{PortArg, Since};
+use weave_settings::values::{PortArg, Since, TimeError};
 use weave_status::absence::excused;
 use weave_status::peers::expected_nodes;
-use weave_status::render::clean_lines;
 
 pub(super) use self::gather::gather;
 pub(super) use self::text::coverage;
-use super::client::AgentClient;
+use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
 use super::resolver::Resolver;
 use super::terminal::Terminal;
@@ -148,6 +147,7 @@ fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) ->
     let mut filter = args.filter();
     let report = gather(agent, &filter, node, terminal)?;
 
+    // A folded flow sums up many addresses, so it does not show that the log knows a name.
     let selects_nothing = report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded());
     let mut unknown_names = Vec::new();
     if args.has_names() && selects_nothing {
@@ -161,7 +161,8 @@ fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) ->
 /// Prints the flows once. Fails if a node that should be present has not answered.
 fn show(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let Search { mut report, filter, has_unknown_names } = search(agent, args, terminal)?;
-    if filter != args.filter() {
+    let has_translated_names = filter != args.filter();
+    if has_translated_names {
         report = gather(agent, &filter, args.node.as_deref(), terminal)?;
     }
     report.flows.retain(|flow| args.has_protocol_of(flow));
@@ -184,8 +185,7 @@ fn show(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> C
 
 fn print_warnings(report: &FlowReport, terminal: &mut Terminal<'_>) {
     for warning in report.warnings() {
-        // A closed standard error must not change the exit status.
-        let _ = writeln!(terminal.err, "weave: {}", clean_lines(&warning));
+        terminal.print_message(&format!("weave: {warning}"));
     }
 }
 
@@ -214,10 +214,23 @@ fn have_all_answered(report: &FlowReport) -> bool {
         && report.gaps.iter().all(|gap| !matches!(gap.kind, GapKind::NoAnswer | GapKind::NoAccess))
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+/// Why the value of a filter option is refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilterError {
+    #[error("write a name, or leave the option out")]
+    EmptyName,
+    #[error("a name has at most {MAX_NAME_BYTES} bytes")]
+    NameTooLong,
+    #[error(transparent)]
+    InvalidTime(#[from] TimeError),
+    #[error("write a period from 1s to 7d: the log keeps seven days")]
+    PeriodOutOfRange,
+}
+
+fn parse_name(text: &str) -> Result<String, FilterError> {
     match trim(text) {
-        "" => Err("write a name, or leave the option out".to_owned()),
-        name if name.len() > MAX_NAME_BYTES => Err(format!("a name has at most {MAX_NAME_BYTES} bytes")),
+        "" => Err(FilterError::EmptyName),
+        name if name.len() > MAX_NAME_BYTES => Err(FilterError::NameTooLong),
         name => Ok(name.to_owned()),
     }
 }
@@ -228,23 +241,24 @@ fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
     if !has_network_form {
         return Ok(());
     }
-    match end.parse::<Cidr>() {
-        Err(error) if !is_printed_address(agent, end) => Err(CommandError::usage(error.to_string())),
-        Ok(_) | Err(_) => Ok(()),
-    }
+    let Err(error) = end.parse::<Cidr>() else { return Ok(()) };
+    if is_printed_address(agent, end)? { Ok(()) } else { Err(CommandError::usage(error.to_string())) }
 }
 
 /// Returns whether `end` is an address of the pod CIDR with its prefix length.
-fn is_printed_address(agent: &AgentClient, end: &str) -> bool {
-    // Only the agent knows the pod CIDR. Without it, the text stays an invalid network.
-    let Ok(status) = agent.status() else { return false };
-    Resolver { agent, status: &status }.normalise(end).parse::<IpAddr>().is_ok()
+fn is_printed_address(agent: &AgentClient, end: &str) -> Result<bool, ClientError> {
+    match agent.status() {
+        Ok(status) => Ok(Resolver { agent, status: &status }.normalise(end).parse::<IpAddr>().is_ok()),
+        // Without an agent, there is no pod CIDR.
+        Err(ClientError::NotRunning(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
-pub(super) fn parse_since(text: &str) -> Result<Since, String> {
-    let since = Since::parse(text, unix_time()).map_err(|error| error.to_string())?;
+pub(super) fn parse_since(text: &str) -> Result<Since, FilterError> {
+    let since = Since::parse(text, unix_time())?;
     if !(1..=RETENTION).contains(&since.seconds_ago) {
-        return Err("write a period from 1s to 7d: the log keeps seven days".to_owned());
+        return Err(FilterError::PeriodOutOfRange);
     }
     Ok(since)
 }

@@ -20,7 +20,7 @@ use crate::resolver::Resolver;
 const NODE_ID_PREFIX: &str = "weave:";
 
 /// Rewrites the names in `filter`, with the help of a report of all flows. Returns a sentence for each that
-/// is unknown or ambiguous.
+/// is unknown or ambiguous, or whose lookup has failed.
 pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut FlowFilter) -> Vec<String> {
     let log = LogNames::new(resolver, all);
     let mut notes = Vec::new();
@@ -35,7 +35,8 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
             Ok(name) => *text = name,
             Err(error) => {
                 notes.push(error.to_string());
-                // With `--follow`, a host of this name may still appear.
+                // A name with a dot may be that of an outside host, which can still appear during `--follow`.
+                // So spell it as the log would.
                 if text.contains('.') {
                     *text = plain_name(&resolver.normalise(text));
                 }
@@ -129,14 +130,15 @@ impl<'a> LogNames<'a> {
         Some(format!("{}/{}", only.namespace, only.name))
     }
 
+    /// Finds the one node with this name, and returns it as the log prints it.
     fn find_node(&self, text: &str) -> Option<String> {
-        // A text that names no node can still name a container.
+        // A text that names no node, or several, can still name a container.
         let peer = self.resolver.node(text).ok()?;
         let host_name = host_names(self.resolver.status).remove(&peer)?;
         Some(format!("node {host_name}"))
     }
 
-    /// Finds a running container of any node, and returns the name of its workload if it has one.
+    /// Finds a running container of any node. Returns the name of its workload, or else its own.
     fn find_container(&self, text: &str) -> CommandResult<Option<String>> {
         let mut replicas = self.resolver.replicas(text)?;
         // The node's own addresses are in the log as addresses.

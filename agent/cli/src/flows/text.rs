@@ -37,12 +37,13 @@ pub(super) fn table(report: &FlowReport, screen: Option<Screen>, now: u64) -> St
 pub(crate) fn coverage(report: &FlowReport, now: u64) -> String {
     let longest = now.saturating_sub(report.oldest_start.unwrap_or(now));
     let shortest = now.saturating_sub(report.newest_start.unwrap_or(now));
-    let length =
-        if longest.saturating_sub(shortest) <= MAX_START_SPREAD || period(shortest) == period(longest) {
-            period(shortest)
-        } else {
-            format!("between {} and {}", period(shortest), period(longest))
-        };
+    let began_together = longest.saturating_sub(shortest) <= MAX_START_SPREAD;
+    // `period` rounds, so different lengths can have the same text.
+    let length = if began_together || period(shortest) == period(longest) {
+        period(shortest)
+    } else {
+        format!("between {} and {}", period(shortest), period(longest))
+    };
     match report.answered {
         1 => format!("The log of 1 node reaches back {length}."),
         nodes => format!("The logs of {nodes} nodes reach back {length}."),
@@ -59,6 +60,7 @@ struct Cells {
 
 impl From<&FlowKey> for Cells {
     fn from(key: &FlowKey) -> Self {
+        // The log has the port 0 for protocols without ports.
         let port =
             if key.port == 0 { key.protocol.to_string() } else { format!("{} {}", key.protocol, key.port) };
         Self { source: key.source.to_string(), destination: key.destination.to_string(), port }
@@ -104,6 +106,8 @@ impl FollowColumns {
         let Self { source: source_width, destination: destination_width, port: port_width } = *self;
         let ends = format!("{source:source_width$} -> {destination:destination_width$}");
         let line = format!("{} {ends} {port:port_width$} {}", timestamp(flow.last), verdict(&flow.key));
+        // Names come from other nodes. `clean_lines` replaces control characters, but keeps line ends, with which
+        // a name could forge a flow.
         clean_lines(&line.replace('\n', "?"))
     }
 }

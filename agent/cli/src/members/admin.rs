@@ -10,7 +10,9 @@ use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::status::Status;
 use weave_settings::DEFAULT_DATA_DIR;
 
-use super::checks::{admin_name, membership, outdated_list_note, standalone_status};
+use super::checks::{
+    admin_name, ensure_member_list, ensure_standalone, membership, outdated_list_note, standalone_status,
+};
 use super::outcome::{Details, Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use super::{backup, restore};
@@ -84,11 +86,11 @@ pub(crate) fn run(agent: &AgentClient, args: &AdminArgs, terminal: &mut Terminal
     let status = || standalone_status(agent, IN_KUBERNETES);
     let Some(action) = &args.action else { return show(&status()?, output, terminal) };
     report(output, terminal, |terminal| match action {
-        AdminAction::Backup { file } if args.json && file == Path::new("-") => {
+        AdminAction::Backup { file } if args.json && backup::is_standard_stream(file) => {
             Err(CommandError::usage("with --json, name a file for the backup"))
         }
         AdminAction::Backup { file } => {
-            status()?;
+            ensure_standalone(agent, &agent.status()?, IN_KUBERNETES)?;
             backup::save(agent, file, terminal)
         }
         AdminAction::Restore { file, data_dir } => restore::run(agent, file, data_dir, terminal),
@@ -162,7 +164,7 @@ fn take_over(
 ) -> CommandResult<Outcome> {
     let before = membership(status)?;
     // An agent of 0.3.0 would refuse the state that follows the key.
-    let key = SecretText(backup::read(file)?.split("\n{").next().unwrap_or_default().to_owned());
+    let key = SecretText(backup::without_state(&backup::read(file)?).to_owned());
     terminal.print_notes(outdated_list_note(status));
 
     agent.change_members(MembersRequest::TakeOver { key })?;
@@ -184,7 +186,7 @@ fn replace_key(
     confirm: &ConfirmArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
-    membership(status)?;
+    ensure_member_list(status)?;
     terminal.print_notes(outdated_list_note(status));
     terminal.print_notes([
         "a new key needs one command on every other node, and ends all invitations. The mesh keeps running meanwhile",

@@ -1,4 +1,6 @@
 //! `weave admin backup`: saves the admin key and the admin node's state in a file. Also reads such files.
+//!
+//! A backup has three lines: the key, the state as a JSON object, and a checksum.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +28,7 @@ enum Existing {
 
 /// Returns the text of a backup, without what an editor may have added. `-` is standard input.
 pub(super) fn read(file: &Path) -> CommandResult<String> {
-    let content = if file == Path::new("-") {
+    let content = if is_standard_stream(file) {
         text::read_bytes(io::stdin(), MAX_BACKUP_MIB).and_then(text::decode)
     } else {
         text::read_file(file, MAX_BACKUP_MIB)
@@ -42,7 +44,7 @@ pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>
     let MembersAnswer::Key(SecretText(backup)) = agent.members(MembersRequest::Backup {})? else {
         return Err(agent.malformed("it sent no key").into());
     };
-    if file == Path::new("-") {
+    if is_standard_stream(file) {
         terminal.out.write_all(backup.as_bytes())?;
         return Ok(Outcome::changed());
     }
@@ -58,8 +60,7 @@ pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>
         }
     }
 
-    weave_files::replace(file, backup.as_bytes(), BACKUP_MODE)
-        .map_err(|error| CommandError::failed(format!("cannot write {shown}: {error}")))?;
+    weave_files::replace(file, backup.as_bytes(), BACKUP_MODE).map_err(|error| cannot_write(file, &error))?;
     terminal.print_line(&format!("Saved the admin key and this node's state in {shown}."))?;
     terminal.print_notes(["this file controls the mesh. Move it to a safe place on another machine"]);
     Ok(Outcome::changed())
@@ -67,8 +68,11 @@ pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>
 
 /// Compares what is at `file` with a new backup.
 fn compare(file: &Path, backup: &str) -> CommandResult<Existing> {
-    // A path that cannot be examined cannot be written either, and the caller reports that error.
-    let Ok(metadata) = file.symlink_metadata() else { return Ok(Existing::Nothing) };
+    let metadata = match file.symlink_metadata() {
+        Ok(metadata) => metadata,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Existing::Nothing),
+        Err(error) => return Err(cannot_write(file, &error)),
+    };
     if !metadata.is_file() {
         return Ok(Existing::OtherFile);
     }
@@ -81,6 +85,19 @@ fn compare(file: &Path, backup: &str) -> CommandResult<Existing> {
     } else {
         Ok(Existing::OtherFile)
     }
+}
+
+fn cannot_write(file: &Path, error: &io::Error) -> CommandError {
+    CommandError::failed(format!("cannot write {}: {error}", file.display()))
+}
+
+pub(super) fn is_standard_stream(file: &Path) -> bool {
+    file == Path::new("-")
+}
+
+/// Returns the part of a backup that precedes the JSON object.
+pub(super) fn without_state(backup: &str) -> &str {
+    backup.split_once("\n{").map_or(backup, |(key, _state)| key)
 }
 
 /// Returns the line of a backup that has the admin key.

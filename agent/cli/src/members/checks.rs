@@ -31,10 +31,17 @@ pub(super) fn lock_preview(agent: &AgentClient, in_kubernetes: &str) -> CommandR
 /// Returns the status of a node that has nothing to do with Kubernetes.
 pub(super) fn standalone_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
     let status = agent.status()?;
+    ensure_standalone(agent, &status, in_kubernetes)?;
+    Ok(status)
+}
+
+/// Fails with the advice `in_kubernetes` if the mesh belongs to a Kubernetes cluster.
+pub(super) fn ensure_standalone(agent: &AgentClient, status: &Status, in_kubernetes: &str) -> CommandResult {
+    // A cluster never has a member list. For a mesh without one, the preview says whether it is a cluster.
     if status.membership.is_none() {
         lock_preview(agent, in_kubernetes)?;
     }
-    Ok(status)
+    Ok(())
 }
 
 /// Returns the status of a node in a locked mesh.
@@ -49,7 +56,7 @@ pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> Command
     Ok(status)
 }
 
-/// Returns the status of the admin node of a locked mesh.
+/// Returns this node's status if it is the admin node of a locked mesh. Prints the [`outdated_list_note`].
 pub(crate) fn admin_status(
     agent: &AgentClient,
     in_kubernetes: &str,
@@ -70,9 +77,10 @@ pub(crate) fn admin_status(
 /// Returns a note if no other member can confirm that this node has the newest list.
 pub(super) fn outdated_list_note(status: &Status) -> Option<&'static str> {
     let mesh = status.membership.as_ref()?;
-    let has_others = mesh.restored || mesh.members.len() > 1;
+    // A list from a backup lacks the members that have joined since.
+    let may_have_others = mesh.restored || mesh.members.len() > 1;
     let is_alone = reachable_peers(status).iter().all(|peer| *peer == status.name);
-    if has_others && is_alone { Some(MAY_BE_OUTDATED) } else { None }
+    if may_have_others && is_alone { Some(MAY_BE_OUTDATED) } else { None }
 }
 
 /// Returns the member list of a mesh that is locked, or was locked before.
@@ -80,6 +88,13 @@ pub(super) fn membership(status: &Status) -> CommandResult<&MembershipStatus> {
     status.membership.as_deref().ok_or_else(|| CommandError::failed(NOT_LOCKED))
 }
 
+/// Refuses a mesh that was never locked.
+pub(super) fn ensure_member_list(status: &Status) -> CommandResult {
+    membership(status)?;
+    Ok(())
+}
+
+/// Returns the admin node's name for a message, or the word "unknown".
 pub(super) fn admin_name(status: &Status) -> String {
     peers::admin_name(status).unwrap_or_else(|| "unknown".to_owned())
 }

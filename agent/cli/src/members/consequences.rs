@@ -18,7 +18,10 @@ use crate::settings::ask;
 const MAX_NAMED: usize = 50;
 
 /// Returns the notes for a locked mesh that is about to have the values `after`, each with its nodes.
-/// `source` is the rank that these values will have.
+/// `source` decides whether these values will override a node's own options.
+///
+/// The reachable nodes are asked for their present settings. For a node that sends none, the notes rest on the
+/// member list alone.
 pub(crate) fn consequences(
     agent: &AgentClient,
     status: &Status,
@@ -30,21 +33,23 @@ pub(crate) fn consequences(
 
     let mut nodes_by_note: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (peer, label) in unique_labels(member_names(status)) {
-        let before = options_of_member(&mesh.settings, peer);
-        let after = options_of_member(after, peer);
+        let old_options = options_of_member(&mesh.settings, peer);
+        let new_options = options_of_member(after, peer);
         let reported = answers.get(&peer).and_then(|answer| answer.as_ref().ok());
         for setting in TABLE {
             let decision =
                 reported.and_then(|settings| settings.get(setting.name)).map(|status| &status.decision);
-            let mut change = MeshChange {
-                before: before.get(setting.name).map(String::as_str),
-                after: after.get(setting.name).map(String::as_str),
-                source,
+            let change = if setting.sharing == Sharing::Policies && mesh.policies.is_some() {
+                // The policies of `weave policy apply` are not among the values. They stay the same, but their
+                // source can change.
+                MeshChange { before: Some(MESH_POLICIES), after: Some(MESH_POLICIES), source }
+            } else {
+                MeshChange {
+                    before: old_options.get(setting.name).map(String::as_str),
+                    after: new_options.get(setting.name).map(String::as_str),
+                    source,
+                }
             };
-            if setting.sharing == Sharing::Policies && mesh.policies.is_some() {
-                change.before = Some(MESH_POLICIES);
-                change.after = Some(MESH_POLICIES);
-            }
             for note in change.notes(setting, decision) {
                 nodes_by_note.entry(note).or_default().push(label.clone());
             }

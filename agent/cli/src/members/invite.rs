@@ -61,6 +61,13 @@ pub(crate) struct InviteArgs {
     output: JsonArgs,
 }
 
+impl InviteArgs {
+    /// Returns how the mesh treats an absence of the invited nodes. `None` for ordinary members.
+    fn absence_mark(&self) -> Option<AbsenceMark> {
+        if self.often_off { Some(AbsenceMark::OftenOff) } else { self.temporary.map(AbsenceMark::Temporary) }
+    }
+}
+
 /// The output of `weave invite --json`.
 #[derive(Serialize)]
 struct NewInvitation<'a> {
@@ -97,7 +104,7 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
             report(args.output, terminal, |terminal| cancel(agent, &status, &id.to_string(), terminal))
         }
         None => {
-            if args.often_off || args.temporary.is_some() {
+            if args.absence_mark().is_some() {
                 refuse_old_agents(agent, &status)?;
             }
             create(agent, args, terminal)
@@ -107,8 +114,7 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
 
 fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let uses = args.uses;
-    let mark =
-        if args.often_off { Some(AbsenceMark::OftenOff) } else { args.temporary.map(AbsenceMark::Temporary) };
+    let mark = args.absence_mark();
     let request = MembersRequest::Invite {
         seconds: args.lifetime.into(),
         uses,
@@ -121,15 +127,19 @@ fn create(agent: &AgentClient, args: &InviteArgs, terminal: &mut Terminal<'_>) -
 
     let InvitationStatus { id, expires_at, .. } = invitation;
     if args.output.json {
+        // The agent sends the token only as a part of the `weave launch` command.
         let token = command.0.split_whitespace().skip_while(|word| *word != "--token").nth(1);
         return terminal.print_json(&NewInvitation { command: &command.0, expires_at, id: &id, token, uses });
     }
 
     terminal.print_line(&command.0)?;
     let noun = if uses == 1 { "node" } else { "nodes" };
-    let end = timestamp(expires_at.unwrap_or_default());
+    let until = match expires_at {
+        Some(end) => format!(" until {} UTC", timestamp(end)),
+        None => String::new(),
+    };
     terminal.print_notes([format!(
-        "invitation {id} admits {uses} {noun} until {end} UTC. Keep the command like a password"
+        "invitation {id} admits {uses} {noun}{until}. Keep the command like a password"
     )]);
     print_unit_note(terminal);
     Ok(())
@@ -172,22 +182,26 @@ fn cancel(
     let before = membership(status)?;
     require_known(before, id)?;
 
-    let admitted = if is_open(before, id) {
+    let was_open = is_open(before, id);
+    let after = if was_open {
         let after = agent.change_members(MembersRequest::Cancel { invitation: id.to_owned() })?;
         writeln!(terminal.out, "Cancelled the invitation {id}.")?;
-        host_names(&admitted_by(&after, id))
+        after
     } else {
         writeln!(terminal.out, "The invitation {id} has ended already.")?;
-        host_names(&admitted_by(before, id))
+        before.clone()
     };
+
+    let admitted = admitted_by(&after, id);
     if !admitted.is_empty() {
         terminal.print_notes([format!(
-            "it has admitted {admitted}. To revoke all its members, run `weave revoke --invitation {id}`"
+            "it has admitted {}. To revoke all its members, run `weave revoke --invitation {id}`",
+            host_names(&admitted)
         )]);
     }
 
     let rollout = wait_for_nodes(agent, status, Goal::Known, GOSSIP_TIMEOUT, terminal)?;
-    Ok(Outcome::changed_if(is_open(before, id)).with_rollout(rollout))
+    Ok(Outcome::changed_if(was_open).with_rollout(rollout))
 }
 
 #[derive(Serialize)]

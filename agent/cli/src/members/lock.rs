@@ -1,6 +1,7 @@
 //! `weave lock` and `weave unlock`: switch a running mesh between admission by a member list and by the
 //! secret alone.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
@@ -58,13 +59,17 @@ pub(crate) fn lock(
     }
 
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;
+    // List this node first.
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
-    // A closed pipe would end the command with success, although the mesh is not locked.
-    let _ = terminal.print_table(&table(&status, &preview));
+    match terminal.print_table(&table(&status, &preview)) {
+        // This error would end the command with success, although the mesh is not locked yet.
+        Err(CommandError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {}
+        result => result?,
+    }
     ensure_updated(&status, &preview)?;
 
     terminal.print_notes(remaining_gaps(&status, &preview));
-    terminal.print_notes(returning_values(&status));
+    terminal.print_notes(earlier_settings_note(&status));
     terminal.confirm("Lock the mesh with these nodes as its members?", args.confirm.yes)?;
 
     let keys = preview.peers.iter().filter_map(|peer| Admission::of(&status, peer).key()).collect();
@@ -98,8 +103,8 @@ fn print_locked(locked: &MembershipStatus, terminal: &mut Terminal<'_>) -> Comma
     Ok(())
 }
 
-/// Returns a note if the mesh still has values from an earlier lock.
-fn returning_values(status: &Status) -> Option<String> {
+/// Returns a note if the mesh still has values of `weave set` from an earlier lock, which apply again.
+fn earlier_settings_note(status: &Status) -> Option<String> {
     let settings = &status.membership.as_ref()?.settings;
     if settings.is_empty() {
         return None;

@@ -1,4 +1,7 @@
 //! Handles agents of 0.3.0, which do not know the settings that name members.
+//!
+//! Such a setting of `weave set` gives a role to the members in its value, as [`GATEWAYS`] does. Unlike other
+//! settings, it has no option of `weave launch`.
 
 use weave_proto::PeerName;
 use weave_proto::local::control::{FailureCode, PeerQuery};
@@ -15,8 +18,8 @@ use crate::error::{CommandError, CommandResult};
 /// The most nodes that the error names.
 const MAX_NAMED: usize = 5;
 
-/// What 0.3.0 appends to `KEY=VALUE` if it does not know the key. That release is fixed, and reports no error
-/// code.
+/// What 0.3.0 appends to `KEY=VALUE` if it does not know the key. That release reports no error code, so
+/// only the text identifies this failure.
 const UNKNOWN_SETTING: &str = ": this agent does not know the setting, so update it";
 
 /// Refuses to mark nodes as often off or temporary while an agent of 0.3.0 is connected. It would warn of the
@@ -41,15 +44,30 @@ pub(crate) fn refuse_old_agents(agent: &AgentClient, status: &Status) -> Command
 }
 
 /// Returns whether `peer` has failed to apply a list only because of unknown settings that ask nothing of it.
+/// `failure` has one report per setting, with semicolons between them.
 pub(super) fn is_about_other_nodes(failure: &str, peer: PeerName) -> bool {
-    failure.split("; ").all(|part| {
-        let Some((key, value)) = unknown_setting(part) else { return false };
-        let is_gateway = key == GATEWAYS.name && value.contains(&peer.to_string());
-        !is_gateway && Setting::named(key).is_some_and(|setting| !setting.has_option())
-    })
+    failure
+        .split("; ")
+        .all(|report| UnknownSetting::parse(report).is_some_and(|setting| setting.asks_nothing_of(peer)))
 }
 
-/// Parses the report of an unknown setting into key and value.
-fn unknown_setting(report: &str) -> Option<(&str, &str)> {
-    report.strip_suffix(UNKNOWN_SETTING)?.split_once('=')
+/// A setting that an old agent has reported as unknown.
+struct UnknownSetting<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+impl<'a> UnknownSetting<'a> {
+    /// Returns `None` for the report of another failure.
+    fn parse(report: &'a str) -> Option<Self> {
+        let (key, value) = report.strip_suffix(UNKNOWN_SETTING)?.split_once('=')?;
+        Some(Self { key, value })
+    }
+
+    fn asks_nothing_of(&self, peer: PeerName) -> bool {
+        let names_members = Setting::named(self.key).is_some_and(|setting| !setting.has_option());
+        // A gateway must act on its role itself. All peer names have the same length, so none contains another.
+        let is_gateway = self.key == GATEWAYS.name && self.value.contains(&peer.to_string());
+        names_members && !is_gateway
+    }
 }

@@ -9,7 +9,7 @@ use crate::terminal::{JsonArgs, Terminal};
 
 pub(super) const UNCHANGED: &str = "Nothing has changed.";
 
-/// The output of `--json`.
+/// What a command has done. Its serialized form is the output of `--json`.
 #[derive(Serialize)]
 pub(crate) struct Outcome {
     changed: bool,
@@ -17,7 +17,7 @@ pub(crate) struct Outcome {
     details: Option<Details>,
     #[serde(flatten)]
     rollout: Option<Rollout>,
-    /// Fails the command after the output.
+    /// The error of a command that has done only a part of its work. [`report`] returns it after the output.
     #[serde(skip)]
     pub error: Option<CommandError>,
 }
@@ -88,38 +88,49 @@ impl Outcome {
     pub(crate) fn with_rollout(self, rollout: Rollout) -> Self {
         Self { rollout: Some(rollout), ..self }
     }
+
+    fn print_text(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+        if !self.changed {
+            terminal.print_line(UNCHANGED)?;
+        }
+        // A repeated command changes nothing, but still names the nodes that lack the earlier change.
+        if let Some(rollout) = &self.rollout
+            && (self.changed || !rollout.is_complete())
+        {
+            write!(terminal.out, "{rollout}")?;
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the change has not reached a connected node, or if the command has failed in part.
+    fn into_result(self) -> CommandResult {
+        if let Some(rollout) = self.rollout {
+            rollout.result()?;
+        }
+        self.error.map_or(Ok(()), Err)
+    }
 }
 
-/// Runs a command, and prints its outcome. With `--json`, its text goes to standard error, because a question
-/// may refer to it.
+/// Runs a command, and prints its outcome. With `--json`, standard output has only the JSON. The command's text
+/// then goes to standard error, because the operator may have to confirm what it shows.
 pub(crate) fn report(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
     command: impl FnOnce(&mut Terminal<'_>) -> CommandResult<Outcome>,
 ) -> CommandResult {
-    let outcome = if output.json {
-        let shows_progress = terminal.shows_progress;
-        command(&mut Terminal {
-            out: &mut std::io::stderr(),
-            err: &mut *terminal.err,
-            shows_progress,
-            is_interactive: false,
-        })?
-    } else {
-        command(terminal)?
-    };
-
-    if output.json {
-        terminal.print_json(&outcome)?;
-    } else if !outcome.changed {
-        terminal.print_line(UNCHANGED)?;
+    if !output.json {
+        let outcome = command(terminal)?;
+        outcome.print_text(terminal)?;
+        return outcome.into_result();
     }
 
-    if let Some(rollout) = outcome.rollout {
-        if !output.json && (outcome.changed || !rollout.is_complete()) {
-            write!(terminal.out, "{rollout}")?;
-        }
-        rollout.result()?;
-    }
-    outcome.error.map_or(Ok(()), Err)
+    // `terminal.err` can be borrowed only once, so `out` gets its own handle of standard error.
+    let outcome = command(&mut Terminal {
+        out: &mut std::io::stderr(),
+        err: &mut *terminal.err,
+        shows_progress: terminal.shows_progress,
+        is_interactive: false,
+    })?;
+    terminal.print_json(&outcome)?;
+    outcome.into_result()
 }

@@ -68,6 +68,7 @@ pub(super) fn run(
     Ok(Outcome::changed().with_details(details))
 }
 
+/// Reads the backup. If `source` is a file with only the admin key, the state comes from `data_dir`.
 fn load(source: &Path, data_dir: &Path) -> CommandResult<Backup> {
     if source.is_dir() {
         let key = backup::read(ADMIN_KEY.at(source).path())?;
@@ -80,7 +81,13 @@ fn load(source: &Path, data_dir: &Path) -> CommandResult<Backup> {
 /// Waits until the agent runs as `peer`, and has a member list.
 fn wait_for_restart(agent: &AgentClient, peer: PeerName) -> CommandResult {
     let deadline = Instant::now() + RESTORE_TIMEOUT;
-    while !agent.status().is_ok_and(|status| status.name == peer && status.membership.is_some()) {
+    loop {
+        match agent.status() {
+            Ok(status) if status.name == peer && status.membership.is_some() => return Ok(()),
+            Ok(_) => {}
+            Err(error) if error.is_transient() => {}
+            Err(error) => return Err(error.into()),
+        }
         if Instant::now() >= deadline {
             return Err(CommandError::failed(
                 "the backup is in the data directory, but the agent has not started with it: see its log",
@@ -88,7 +95,6 @@ fn wait_for_restart(agent: &AgentClient, peer: PeerName) -> CommandResult {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
 }
 
 fn cannot_restore(error: io::Error) -> CommandError {

@@ -4,6 +4,7 @@
 mod addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
@@ -31,8 +32,8 @@ use crate::error::{CommandError, CommandResult};
 use crate::policy_references::notes_for_leaving_nodes;
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
-/// How long the command waits for the addresses. The oldest members sign a removal after they have not
-/// reached the peer for five seconds.
+/// How long the command waits for the addresses. They become free when the oldest members confirm that they
+/// have not reached the revoked peer for five seconds.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -200,8 +201,11 @@ fn confirm(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     if !args.yes {
-        // A closed pipe must not end the command with success before it has revoked anything.
-        let _ = write!(terminal.err, "{}", table(status, peers));
+        match write!(terminal.err, "{}", table(status, peers)) {
+            // This error would end the command with success, although nothing is revoked yet.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
+            result => result?,
+        }
     }
     terminal.print_notes(risks(status, peers));
     terminal.print_notes(notes_for_leaving_nodes(agent, peers));
@@ -219,6 +223,8 @@ fn invited_peers(membership: &MembershipStatus, id: &str) -> CommandResult<BTree
 fn named_peers(status: &Status, words: &[String]) -> CommandResult<BTreeSet<PeerName>> {
     let mut peers = BTreeSet::new();
     for word in words {
+        // Split a word only if no node has it as its whole name. A word of only separators stays whole, and is
+        // refused.
         let is_unknown = matches!(resolve_member(status, word), Err(NoSuchPeer::Unknown { .. }));
         let is_list = is_unknown && list_items(word).next().is_some();
         let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };

@@ -12,34 +12,47 @@ use weave_status::membership::settings_naming;
 /// The most nodes that a sentence names.
 pub(super) const MAX_NAMED: usize = 20;
 
+const TAKES_ALL_ADDRESSES: &str = "this node will take all addresses. If it runs from an old snapshot, members \
+                                   that joined later keep using some of them: let one connect first";
+const NO_PUBLIC_NODE: &str = "no node with a public address stays online. Nodes behind different NATs need one \
+                              to find each other: invite another";
+
 /// Returns a sentence for each risk of revoking these peers.
 pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String> {
+    let online = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
+    let (leaving, staying) = online.partition(|peer| revoked.contains(&peer.name));
+    let online = OnlinePeers { leaving, staying };
+
     let mut risks = risks_in_member_list(status, revoked);
-    let members = status.membership.iter().flat_map(|membership| &membership.members);
-    let others = status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
-    let (leaving, staying): (Vec<_>, Vec<_>) = others.partition(|peer| revoked.contains(&peer.name));
-
-    let remaining = members.filter(|member| !revoked.contains(&member.name)).count();
-    if leaving.is_empty() && remaining == 1 && !revoked.is_empty() {
-        risks.push(
-            "this node will take all addresses. If it runs from an old snapshot, members that joined later keep using some \
-             of them: let one connect first"
-                .to_owned(),
-        );
+    // A revoked node that is online would have brought this node's member list up to date.
+    if online.leaving.is_empty() && leaves_one_member(status, revoked) {
+        risks.push(TAKES_ALL_ADDRESSES.to_owned());
     }
-
-    let is_last_public_node = status.router.nat.is_some()
-        && leaving.iter().any(|peer| is_public(peer))
-        && !staying.iter().any(|peer| is_public(peer));
-    if is_last_public_node && !staying.is_empty() {
-        risks.push(
-            "no node with a public address stays online. Nodes behind different NATs need one to find each other: invite another"
-                .to_owned(),
-        );
+    let is_behind_nat = status.router.nat.is_some();
+    if is_behind_nat && online.lose_last_public_node() {
+        risks.push(NO_PUBLIC_NODE.to_owned());
     }
-
-    risks.extend(risks_for_paths(status, revoked, &staying));
+    risks.extend(risks_for_paths(status, revoked, &online.staying));
     risks
+}
+
+/// The other reachable peers, by whether they are to be revoked.
+struct OnlinePeers<'a> {
+    leaving: Vec<&'a PeerStatus>,
+    staying: Vec<&'a PeerStatus>,
+}
+
+impl OnlinePeers<'_> {
+    /// Returns whether some peers stay, and all public ones leave.
+    fn lose_last_public_node(&self) -> bool {
+        let has_public = |peers: &[&PeerStatus]| peers.iter().any(|peer| is_public(peer));
+        !self.staying.is_empty() && has_public(&self.leaving) && !has_public(&self.staying)
+    }
+}
+
+fn leaves_one_member(status: &Status, revoked: &BTreeSet<PeerName>) -> bool {
+    let members = status.membership.iter().flat_map(|membership| &membership.members);
+    !revoked.is_empty() && members.filter(|member| !revoked.contains(&member.name)).count() == 1
 }
 
 /// Returns a sentence on the `staying` peers that are cut off, and one on those that lose their relay.
@@ -99,6 +112,9 @@ fn risks_in_member_list(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<St
 }
 
 /// Returns whether a peer is outside all NATs, as seen by a node that is behind one.
+///
+/// [`Obstacle::Nat`] means that only one end is behind a NAT, which is then this node. With [`Obstacle::Tcp`],
+/// the peer has accepted this node's TCP connection.
 fn is_public(peer: &PeerStatus) -> bool {
     matches!(peer.method.as_ref().and_then(|method| method.obstacle), Some(Obstacle::Nat | Obstacle::Tcp))
 }
@@ -110,7 +126,11 @@ fn connected_without(status: &Status, revoked: &BTreeSet<PeerName>) -> BTreeSet<
     let mut to_visit = vec![status.name];
     while let Some(peer) = to_visit.pop() {
         for link in links.get(&peer).copied().unwrap_or_default() {
-            if link.established && !revoked.contains(&link.peer) && connected.insert(link.peer) {
+            if !link.established || revoked.contains(&link.peer) {
+                continue;
+            }
+            let is_new = connected.insert(link.peer);
+            if is_new {
                 to_visit.push(link.peer);
             }
         }

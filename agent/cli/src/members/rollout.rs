@@ -17,7 +17,7 @@ use weave_status::peers::{member_names, reachable_peers, unique_labels};
 
 use self::progress::{NodeProgress, NodeState};
 use super::old_agents::is_about_other_nodes;
-use crate::client::AgentClient;
+use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
 
@@ -55,7 +55,7 @@ pub(crate) fn wait_for_nodes(
     let mut tracker = Tracker::new(goal, version, start, waiting);
 
     loop {
-        tracker.poll(agent, before);
+        tracker.poll(agent, before).inspect_err(|_| terminal.clear_progress())?;
         if tracker.waiting.is_empty() || Instant::now() >= deadline {
             break;
         }
@@ -86,16 +86,16 @@ impl Tracker {
     }
 
     /// Asks the awaited nodes once, and updates their states. `before` is the status before the change.
-    fn poll(&mut self, agent: &AgentClient, before: &Status) {
-        let answers = ask(agent, self.waiting.iter().copied().collect());
+    fn poll(&mut self, agent: &AgentClient, before: &Status) -> CommandResult {
+        let answers = ask(agent, self.waiting.iter().copied().collect())?;
         self.silent.retain(|peer| !answers.contains_key(peer));
 
         let has_overdue_nodes = !self.silent.is_empty() && self.start.elapsed() >= SILENCE_TIMEOUT;
-        // The request fails while this node's agent restarts. The next poll repeats it.
-        if has_overdue_nodes && let Ok(now) = agent.status() {
+        if has_overdue_nodes && let Some(now) = unless_restarting(agent.status())? {
             self.give_up_unreachable(before, &now);
         }
         self.handle_answers(answers);
+        Ok(())
     }
 
     /// Stops waiting for silent nodes that are unreachable `now`. A node that had just lost its power still
@@ -105,7 +105,8 @@ impl Tracker {
         let new_settings = now.membership.as_ref().map(|membership| &membership.settings);
         for peer in self.silent.difference(&reachable_peers(now)) {
             self.waiting.remove(peer);
-            // New settings may have cut the node off before its first answer. Then it stays unconfirmed.
+            // New settings may have cut the node off, so it keeps its pending state and fails the command.
+            // Otherwise it is merely offline.
             if old_settings == new_settings {
                 self.states.remove(peer);
             }
@@ -146,7 +147,7 @@ impl Tracker {
 /// Waits until this node's agent has a list. Returns its status, and the version of that list.
 fn wait_for_own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(Status, ListVersion)> {
     loop {
-        if let Some(own) = request_own_list(agent) {
+        if let Some(own) = request_own_list(agent)? {
             return Ok(own);
         }
         if Instant::now() >= deadline {
@@ -159,24 +160,36 @@ fn wait_for_own_list(agent: &AgentClient, deadline: Instant) -> CommandResult<(S
 }
 
 /// Returns `None` while the agent restarts, or has not loaded its list.
-fn request_own_list(agent: &AgentClient) -> Option<(Status, ListVersion)> {
-    let status = agent.status().ok().filter(|status| status.membership.is_some())?;
-    let own = ask(agent, vec![status.name]).remove(&status.name)?;
-    Some((status, own.version()))
+fn request_own_list(agent: &AgentClient) -> CommandResult<Option<(Status, ListVersion)>> {
+    let Some(status) = unless_restarting(agent.status())? else { return Ok(None) };
+    if status.membership.is_none() {
+        return Ok(None);
+    }
+    let own = ask(agent, vec![status.name])?.remove(&status.name);
+    Ok(own.map(|own| (status, own.version())))
 }
 
-/// Returns the answers of the peers that have a list.
-fn ask(agent: &AgentClient, peers: Vec<PeerName>) -> BTreeMap<PeerName, ListProgress> {
+/// Returns `None` for an error that a restart of this node's agent can cause. The next poll repeats the request.
+fn unless_restarting<T>(result: Result<T, ClientError>) -> CommandResult<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.is_transient() => Ok(None),
+        Err(error) => Err(CommandError::failed(format!("the change is saved, but not confirmed: {error}"))),
+    }
+}
+
+/// Returns the answers of the peers that have a list. [`node_state`] reports all others as unconfirmed.
+fn ask(agent: &AgentClient, peers: Vec<PeerName>) -> CommandResult<BTreeMap<PeerName, ListProgress>> {
     let mut answers = BTreeMap::new();
     let query =
         PeerQuery { peers, query: Query::Rollout {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
-    // The request fails while this node's agent restarts. The caller then asks again.
-    let _ = agent.ask(query, |PeerAnswer { peer, result }| {
+    let asked = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Ok(Ok(progress)) = result.map(serde_json::from_value) {
             answers.insert(peer, progress);
         }
     });
-    answers
+    unless_restarting(asked)?;
+    Ok(answers)
 }
 
 fn node_state(answer: Option<ListProgress>, version: &ListVersion, goal: Goal) -> NodeState {

@@ -26,6 +26,7 @@ impl Absence<'_> {
         }
     }
 
+    /// Returns the fix. A locked mesh has another command that removes a node.
     pub(super) fn help(&self, control_port: u16, is_locked: bool) -> String {
         if self.code == FailureCode::Unreachable && self.is_silent {
             let command = if is_locked { "`weave revoke` on the admin node" } else { "`weave rmpeer`" };
@@ -48,38 +49,47 @@ impl Absence<'_> {
     }
 }
 
-/// Returns the name of a problem, and what helps.
-pub(super) fn explain(problem: PathProblem, ports: &Names, is_locked: bool) -> (&'static str, String) {
+pub(super) const fn problem_name(problem: PathProblem) -> &'static str {
+    match problem {
+        PathProblem::Readable => "packets are readable, but must be encrypted",
+        PathProblem::NoReply => "no packet arrives",
+        PathProblem::LargePacketsLost => "large packets are lost",
+        PathProblem::NoData => "connections carry no data",
+        PathProblem::Ipv6Lost => "IPv6 packets are lost",
+        PathProblem::NodeFirewall => "a node drops connections to itself, or the path drops TCP",
+        PathProblem::NotTested => "no TCP connection tested",
+        PathProblem::SmallPackets => "only smaller packets fit",
+        PathProblem::SlowMethod => "slow method",
+        PathProblem::Other => "a problem that this version does not know",
+    }
+}
+
+/// Returns the fix for a problem. A locked mesh has another command that changes a setting.
+pub(super) fn problem_help(problem: PathProblem, ports: &Names, is_locked: bool) -> String {
     let Names { control_port, vxlan_port, .. } = ports;
-    let open_ports = format!("open UDP {control_port}, {vxlan_port} and {SLEEVE_PORT} between the nodes");
-    let set_mtu = MTU.advice_for_all("BYTES", is_locked);
-    let lower_mtu =
-        format!("raise the MTU of the network between the nodes, or lower that of pods: {set_mtu}");
-    let (name, help) = match problem {
-        PathProblem::Readable => (
-            "packets are readable, but must be encrypted",
-            "stop the pods that need protection, and report this fault of weave",
-        ),
-        PathProblem::NoReply => ("no packet arrives", open_ports.as_str()),
-        PathProblem::LargePacketsLost => ("large packets are lost", lower_mtu.as_str()),
-        PathProblem::NoData => ("connections carry no data", "see the logs of both agents"),
-        PathProblem::Ipv6Lost => (
-            "IPv6 packets are lost",
-            "see `weave status` on both nodes, and their rules in ip6tables; pods are not affected if only the chain INPUT drops \
-             pings from the range",
-        ),
-        PathProblem::NodeFirewall => (
-            "a node drops connections to itself, or the path drops TCP",
-            "nothing for pods if the node's own firewall is the cause; `weave trace` tests a connection between two pods",
-        ),
-        PathProblem::NotTested => {
-            ("no TCP connection tested", "check again; then see the logs of both agents")
+    let help = match problem {
+        PathProblem::Readable => "stop the pods that need protection, and report this fault of weave",
+        PathProblem::NoReply => {
+            &format!("open UDP {control_port}, {vxlan_port} and {SLEEVE_PORT} between the nodes")
         }
-        PathProblem::SmallPackets => {
-            ("only smaller packets fit", "raise the MTU of the network between the nodes")
+        PathProblem::LargePacketsLost => &format!(
+            "raise the MTU of the network between the nodes, or lower that of pods: {}",
+            MTU.advice_for_all("BYTES", is_locked)
+        ),
+        PathProblem::NoData => "see the logs of both agents",
+        PathProblem::Ipv6Lost => {
+            "see `weave status` on both nodes, and their rules in ip6tables; pods are not affected if only \
+             the chain INPUT drops pings from the range"
         }
-        PathProblem::SlowMethod => ("slow method", "open these UDP ports between the nodes"),
-        PathProblem::Other => ("a problem that this version does not know", "update weave on this node"),
+        PathProblem::NodeFirewall => {
+            "nothing for pods if the node's own firewall is the cause; `weave trace` tests a connection \
+             between two pods"
+        }
+        PathProblem::NotTested => "check again; then see the logs of both agents",
+        PathProblem::SmallPackets => "raise the MTU of the network between the nodes",
+        // The reason, which stands next to this text, names the ports.
+        PathProblem::SlowMethod => "open these UDP ports between the nodes",
+        PathProblem::Other => "update weave on this node",
     };
-    (name, help.to_owned())
+    help.to_owned()
 }

@@ -5,6 +5,7 @@ use weave_status::samples::large::name;
 use weave_status::samples::peer;
 
 use super::*;
+use crate::check::plan::Coverage;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
     Finding { peer: peer(number), problem, reason: reason.to_owned() }
@@ -173,7 +174,7 @@ fn released_fields_of_a_check_exist() {
 #[test]
 fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     let nodes: Vec<_> = (0..5000).map(name).collect();
-    let plan = CheckPlan::new(&nodes, BTreeSet::new(), false).unwrap();
+    let plan = CheckPlan::new(&nodes, BTreeSet::new(), Coverage::SampleIfLarge).unwrap();
     let mut answers = Answers::new();
     for group in &plan.groups {
         for &from in group {

@@ -28,6 +28,7 @@ impl fmt::Display for Summary {
             writeln!(f, "{}", self.sample_note())?;
         }
 
+        // `Error` sorts before `Warning`.
         let worst = lines.iter().map(|line| line.severity).min();
         self.write_encryption_notes(f, worst)?;
         writeln!(f, "{}", self.verdict(worst))
@@ -56,7 +57,8 @@ impl Summary {
         Ok(())
     }
 
-    /// Says how many paths are encrypted, if any is. `worst` is the severity of the worst problem.
+    /// Says how many paths are encrypted, if any is. Unless the `worst` problem is an error, also says how many
+    /// are not.
     fn write_encryption_notes(&self, f: &mut fmt::Formatter<'_>, worst: Option<Severity>) -> fmt::Result {
         let encrypted: usize = self.reports().map(|(_, report)| report.encrypted).sum();
         if encrypted == 0 {
@@ -71,9 +73,9 @@ impl Summary {
             return Ok(());
         }
 
-        // This also names the nodes that trust each other's subnets.
+        // A node that requires encryption can still have unencrypted paths, within its trusted subnets.
         let ends = self.reports().filter(|(_, report)| report.encrypted < report.tested);
-        let ends = self.list(&ends.map(|(peer, _)| peer).collect());
+        let ends = self.label_list(&ends.map(|(peer, _)| peer).collect());
         match self.tested_paths().saturating_sub(encrypted) {
             0 => Ok(()),
             1 => writeln!(f, "1 path does not require encryption. It starts at {ends}."),
@@ -97,19 +99,23 @@ impl Summary {
 
     /// Says which tests concerning firewalls were left out.
     fn write_firewall_notes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let closed = self.list(&self.closed_nodes());
+        let closed = self.closed_nodes();
         if !closed.is_empty() {
             writeln!(
                 f,
-                "Paths to {closed} were tested without TCP, because a firewall there closes the node's own ports."
+                "Paths to {} were tested without TCP, because a firewall there closes the node's own ports.",
+                self.label_list(&closed)
             )?;
         }
+
         let untested = self.reports().filter(|(_, report)| report.firewall.is_none());
-        let untested = self.list(&untested.map(|(peer, _)| peer).collect());
+        let untested: BTreeSet<_> = untested.map(|(peer, _)| peer).collect();
         if !untested.is_empty() {
             writeln!(
                 f,
-                "The agents of {untested} could not test whether a firewall drops packets of pods: `weave status` there says why, unless they run 0.2.0."
+                "The agents of {} could not test whether a firewall drops packets of pods: `weave status` \
+                 there says why, unless they run 0.2.0.",
+                self.label_list(&untested)
             )?;
         }
         Ok(())
@@ -124,9 +130,9 @@ impl Summary {
                 report.findings.iter().filter(|finding| finding.problem == PathProblem::NodeFirewall);
             refused.extend(findings.map(|finding| (from, finding.peer)));
         }
-        refused
-            .iter()
-            .any(|&(from, to)| refused.contains(&(to, from)) || !matches!(self.answers.get(&to), Some(Ok(_))))
+        // A node without a report has not confirmed a connection in the other direction.
+        let has_report = |peer| matches!(self.answers.get(&peer), Some(Ok(_)));
+        refused.iter().any(|&(from, to)| refused.contains(&(to, from)) || !has_report(to))
     }
 
     /// Returns the table of the paths that cross a NAT or use TCP, one line per pair. `None` if there are
@@ -172,7 +178,7 @@ impl Summary {
             format!(
                 "This is a sample: the paths between the named nodes, and those to {MAX_ALL_PAIRS} of the {} others. --all tests \
                  the rest, too.",
-                nodes - self.plan.chosen.len()
+                nodes.saturating_sub(self.plan.chosen.len())
             )
         }
     }

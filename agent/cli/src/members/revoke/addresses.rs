@@ -50,7 +50,8 @@ fn poll_owners(
     let mut owners: BTreeSet<_> = names.keys().copied().collect();
     loop {
         let status = agent.status()?;
-        // The status of an agent that is starting or overloaded lists no peers and no shares.
+        // The status of an agent that is starting or overloaded lists no peers and no owners of addresses.
+        // That must not pass for free addresses.
         if !status.router.peers.is_empty() {
             let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
             owners = shares.map(|share| share.peer).filter(|peer| names.contains_key(peer)).collect();
@@ -65,10 +66,10 @@ fn poll_owners(
 pub(super) fn print_addresses(revoked: &[RevokedNode], terminal: &mut Terminal<'_>) -> CommandResult {
     const NOT_FREE: &str = "not free yet: this node frees them as soon as enough members have agreed. \
                             If absent nodes prevent that, `weave status` says so";
-    for (is_free, verdict) in [(true, "free"), (false, NOT_FREE)] {
-        let nodes = revoked.iter().filter(|node| node.addresses_free == is_free);
-        let names = abridged(nodes.map(|node| &node.name), MAX_NAMED);
-        if !names.is_empty() {
+    let (freed, pending): (Vec<_>, Vec<_>) = revoked.iter().partition(|node| node.addresses_free);
+    for (nodes, verdict) in [(freed, "free"), (pending, NOT_FREE)] {
+        if !nodes.is_empty() {
+            let names = abridged(nodes.iter().map(|node| &node.name), MAX_NAMED);
             terminal.print_line(&format!("The addresses of {names} are {verdict}."))?;
         }
     }

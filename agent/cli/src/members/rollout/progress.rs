@@ -21,7 +21,7 @@ pub(crate) enum Goal {
     Applied,
 }
 
-/// How far a node is. The worst state is first.
+/// How far a node is. The variants are ordered from worst to best, which [`Rollout::result`] relies on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "state", content = "reason", rename_all = "lowercase")]
 pub(super) enum NodeState {
@@ -53,7 +53,7 @@ impl Rollout {
     }
 
     /// Returns an error if a connected node has not reached the goal. Nodes that are offline catch up by
-    /// themselves.
+    /// themselves. The error has no message, so the caller must print the rollout.
     pub(crate) fn result(&self) -> CommandResult {
         match self.nodes.iter().map(|node| &node.state).min() {
             Some(NodeState::Failed(_)) => Err(CommandError::Printed(Exit::Failed)),
@@ -75,6 +75,7 @@ impl NodeProgress {
             NodeState::Pending(reason) => format!("{name}: {reason}"),
             NodeState::Failed(reason) => format!("{name}: failed: {reason}"),
         };
+        // The name and the reason come from another node, and must not forge further lines.
         Some(clean_lines(&line.replace('\n', " ")))
     }
 }
