@@ -30,6 +30,7 @@ impl Topology {
 
     /// Returns the message if it is addressed to this peer. Forwards it otherwise, unless it runs in a loop:
     /// it has come back to its sender, or has no hops left.
+    /// Messages from a peer that the member list does not admit are dropped.
     pub(super) fn receive_unicast<Body>(
         &mut self,
         unicast: Unicast<Body>,
@@ -69,7 +70,9 @@ impl Topology {
         let unicast = FrameUnicast { src: self.me(), dst: to, hops_left: FrameUnicast::MAX_HOPS, body };
         // A later hop can lack a route as well, and does not report that. So each sender has to cope with a
         // lost message anyway.
-        let _ = self.send_unicast(unicast, Message::Routed);
+        if let Err(error) = self.send_unicast(unicast, Message::Routed) {
+            tracing::debug!(%error, "cannot send a routed message");
+        }
     }
 
     /// Decodes a frame that the mesh has brought to this peer, and passes it to its module.
