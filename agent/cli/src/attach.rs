@@ -2,7 +2,8 @@
 //!
 //! The command opens the container's network namespace, and sends the agent the same requests as the CNI
 //! plugin. The new interface is [`ATTACHED_INTERFACE`]. The container keeps its other interfaces and its
-//! default route. Each further address has its own interface, because the guard accepts one address per port.
+//! default route. Each further address has its own interface, because the anti-spoofing filter accepts
+//! one address per port of the bridge.
 
 mod attachments;
 
@@ -10,12 +11,12 @@ use std::path::Path;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use weave_cni_server::{ATTACHED_INTERFACE, is_attached_interface};
+use weave_cni_server::ATTACHED_INTERFACE;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::parse_label;
 
-use self::attachments::{Attachments, key_of};
+use self::attachments::{Attachments, key_of, select};
 use super::address::{self, AddressArg, AddressChoice};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
@@ -87,13 +88,13 @@ pub(super) fn attach(
     run_dir: &Path,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let AttachArgs { target: args, without_dns, labels } = args;
-    let mut wanted = address::choices(&args.addresses, agent)?;
+    let AttachArgs { target, without_dns, labels } = args;
+    let mut wanted = address::choices(&target.addresses, agent)?;
     if wanted.is_empty() {
         wanted.push(AddressChoice::Any);
     }
 
-    let mut attachments = Attachments::open(agent, &args.container, run_dir)?;
+    let mut attachments = Attachments::open(agent, &target.container, run_dir)?;
     if *without_dns {
         attachments.container.names.clear();
     }
@@ -101,13 +102,17 @@ pub(super) fn attach(
 
     let addresses = Vec::from_iter(attachments.present.iter().map(|allocation| allocation.address));
     let earlier_policies = policies_at(agent, &addresses);
-    let attached = attachments.attach_all_or_none(agent, &wanted, labels)?;
+    let attached = attachments.attach_all_or_none(agent, &wanted, labels, terminal)?;
     for policy in earlier_policies.difference(&policies_at(agent, &addresses)) {
         terminal.print_notes([format!(
             "{policy} no longer applies to this container, because --label replaces all its earlier labels"
         )]);
     }
-    address::print(attached.iter().map(|allocation| (allocation.address, allocation)), args.output, terminal)
+    address::print(
+        attached.iter().map(|allocation| (allocation.address, allocation)),
+        target.output,
+        terminal,
+    )
 }
 
 pub(super) fn detach(
@@ -118,25 +123,22 @@ pub(super) fn detach(
 ) -> CommandResult {
     let wanted = address::choices(&args.addresses, agent)?;
     let name = &args.container;
-    let mut attachments = Attachments::open(agent, name, run_dir)?;
-
-    // Remove only interfaces of `weave attach`. The container runtime removes its own.
-    attachments.present.retain(|allocation| is_attached_interface(&allocation.interface));
-    attachments.present.append(&mut attachments.stale);
-    if attachments.present.is_empty() {
+    let attachments = Attachments::open(agent, name, run_dir)?;
+    let detachable = attachments.detachable();
+    if detachable.is_empty() {
         return Err(CommandError::failed(format!(
             "`weave attach` has not attached {name}: it has no interface {ATTACHED_INTERFACE}"
         )));
     }
 
-    ensure_selectable(&wanted, &attachments.present, name)?;
+    ensure_selectable(&wanted, &detachable, name)?;
     let detached: Vec<_> = if wanted.is_empty() {
-        attachments.present.iter().collect()
+        detachable.iter().collect()
     } else {
-        wanted.iter().filter_map(|&choice| attachments.find(choice, &wanted)).collect()
+        wanted.iter().filter_map(|&choice| select(&detachable, choice, &wanted)).collect()
     };
     for allocation in &detached {
-        attachments.del(allocation)?;
+        attachments.remove(allocation)?;
     }
     address::print(detached.iter().map(|allocation| (allocation.address, allocation)), args.output, terminal)
 }
@@ -153,6 +155,7 @@ fn ensure_selectable(wanted: &[AddressChoice], present: &[AllocationStatus], nam
             return Err(CommandError::failed(format!("{name} has {addresses}, not {address}")));
         }
     }
+    // Each choice selects one interface. If any is left over, `net:default` could have meant that one.
     if wanted.contains(&AddressChoice::Any) && present.len() > wanted.len() {
         let message = format!("{name} has {addresses}: name the address instead of net:default");
         return Err(CommandError::failed(message));

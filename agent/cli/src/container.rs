@@ -43,31 +43,58 @@ pub(super) struct Container {
 ///
 /// This is the last attempt for a name that no agent knows, and that may be no container at all. So the result
 /// is empty, and no error, if nothing of that name can be opened.
-pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> Vec<&'a str> {
-    let Ok((_, netns)) = open_on_node(name) else { return Vec::new() };
-    containers::all(status)
-        .filter(|allocation| is_inside(allocation, &netns))
-        .map(|allocation| allocation.container.as_str())
-        .collect()
+pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> CommandResult<Vec<&'a str>> {
+    let Ok((_, netns)) = open_on_node(name) else { return Ok(Vec::new()) };
+    let mut ids = Vec::new();
+    for allocation in containers::all(status) {
+        if is_inside(allocation, &netns)? {
+            ids.push(allocation.container.as_str());
+        }
+    }
+    Ok(ids)
 }
 
 /// Opens the container of an allocation, which the node knows by its ID or by the name of its network
 /// namespace. `None` if none of these names opens a network namespace with the allocation's interface.
-pub(super) fn open_attached(allocation: &AllocationStatus) -> Option<(Container, PodNetns)> {
-    let mut names = namespace_names(&allocation.container);
+pub(super) fn open_attached(allocation: &AllocationStatus) -> CommandResult<Option<(Container, PodNetns)>> {
+    let mut names = namespace_names(&allocation.container)
+        .map_err(|error| CommandError::failed(format!("cannot read {NAMED_NAMESPACES}: {error}")))?;
     names.push(containers::id(allocation).to_owned());
-    let mut opened = names.iter().filter_map(|name| open_on_node(name).ok());
-    opened.find(|(_, netns)| is_inside(allocation, netns))
+    for name in names {
+        // Each name is a guess. It can stand for nothing, or for an unrelated process or container.
+        if let Ok((container, netns)) = open_on_node(&name)
+            && is_inside(allocation, &netns)?
+        {
+            return Ok(Some((container, netns)));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the names that `ip netns` has for the network namespace with this ID, which is the number of its
 /// inode.
-fn namespace_names(id: &str) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(NAMED_NAMESPACES) else { return Vec::new() };
-    let matching = entries
-        .flatten()
-        .filter(|entry| entry.path().metadata().is_ok_and(|file| file.ino().to_string() == id));
-    matching.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+fn namespace_names(id: &str) -> io::Result<Vec<String>> {
+    let entries = match std::fs::read_dir(NAMED_NAMESPACES) {
+        Ok(entries) => entries,
+        // `ip netns` creates the directory with its first namespace.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        match bare_namespace(entry.path()) {
+            Ok(namespace) if namespace.id == id => {
+                names.push(entry.file_name().to_string_lossy().into_owned())
+            }
+            Ok(_) => {}
+            // The namespace was just deleted, or the entry links to a process that has ended.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(names)
 }
 
 /// Finds a container, which need not be attached, and opens its network namespace.
@@ -78,17 +105,23 @@ pub(super) fn open_on_node(name: &str) -> CommandResult<(Container, PodNetns)> {
 }
 
 /// Returns whether the interface of an allocation is in this network namespace.
-pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> bool {
-    let Some(mac) = &allocation.mac else { return false };
-    // An interface that cannot be read is not the agent's.
-    let has_mac =
-        |interface: &str| matches!(netns.mac(interface), Ok(Some(found)) if mac_to_text(found) == *mac);
-    if has_mac(&allocation.interface) {
-        return true;
+pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> CommandResult<bool> {
+    let Some(mac) = &allocation.mac else { return Ok(false) };
+    let mut interfaces = vec![allocation.interface.clone()];
+    if containers::is_endpoint(allocation) {
+        // Docker numbers a container's interfaces itself, so the name in the allocation may be wrong.
+        interfaces.extend((1..MAX_DOCKER_INTERFACES).map(|number| format!("eth{number}")));
     }
-    // Docker numbers a container's interfaces itself, so the name in the allocation may be wrong.
-    containers::is_endpoint(allocation)
-        && (1..MAX_DOCKER_INTERFACES).any(|number| has_mac(&format!("eth{number}")))
+
+    for interface in interfaces {
+        let found = netns.mac(&interface).map_err(|error| {
+            CommandError::failed(format!("cannot read the container's interface {interface}: {error}"))
+        })?;
+        if found.is_some_and(|found| mac_to_text(found) == *mac) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Tries `name` as the path of a network namespace, as a name of `ip netns`, as a process ID, and as a

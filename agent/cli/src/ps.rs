@@ -39,10 +39,10 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
     let resolver = Resolver { agent, status: &status };
     for word in &args.containers {
         // A path can have blanks, and the name that this command prints can have commas.
-        let is_list = list_items(word).any(|item| item != word) && resolver.local_ids(word).is_empty();
+        let is_list = list_items(word).any(|item| item != word) && resolver.local_ids(word)?.is_empty();
         let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };
         for name in names {
-            let found = resolver.local_ids(name);
+            let found = resolver.local_ids(name)?;
             if found.is_empty() {
                 let message = format!(
                     "no container {name:?} has an address on this node: `weave ps` lists those that have"

@@ -184,7 +184,7 @@ impl Resolver<'_> {
     pub(super) fn replicas(&self, text: &str) -> CommandResult<Vec<Candidate>> {
         let mut found = self.in_mesh(text)?;
         if found.is_empty()
-            && let Some(&id) = container::ids_on_node(self.status, text).first()
+            && let Some(&id) = container::ids_on_node(self.status, text)?.first()
         {
             found = self.local_candidates(render::allocations(self.status, &[id.to_owned()]));
         }

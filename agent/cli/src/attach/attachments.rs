@@ -17,6 +17,7 @@ use crate::client::AgentClient;
 use crate::container::{Container, is_inside};
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
+use crate::terminal::Terminal;
 
 /// The network's name in requests. It differs from the runtimes' networks, so their cleanup leaves these
 /// attachments alone.
@@ -40,13 +41,24 @@ impl<'a> Attachments<'a> {
         let status = agent.status()?;
         let (mut container, netns) = Resolver { agent, status: &status }.open(name)?;
 
+        // An agent that is still starting has no allocator, and so lists no interfaces.
         let (allocations, lost) = status.ipam.map(|ipam| (ipam.allocations, ipam.lost)).unwrap_or_default();
-        let (present, elsewhere): (Vec<_>, Vec<_>) =
-            allocations.into_iter().partition(|allocation| is_inside(allocation, &netns));
-        let lost = lost.into_iter().filter(|allocation| is_inside(allocation, &netns));
-        let ended = elsewhere.into_iter().filter(|allocation| allocation.container == container.id);
-        let stale =
-            lost.chain(ended).filter(|allocation| is_attached_interface(&allocation.interface)).collect();
+        let mut present = Vec::new();
+        let mut stale = Vec::new();
+        for allocation in lost {
+            if is_inside(&allocation, &netns)? {
+                stale.push(allocation);
+            }
+        }
+        for allocation in allocations {
+            if is_inside(&allocation, &netns)? {
+                present.push(allocation);
+            } else if allocation.container == container.id {
+                // The container has restarted with a new network namespace.
+                stale.push(allocation);
+            }
+        }
+        stale.retain(|allocation| is_attached_interface(&allocation.interface));
 
         // Keep the ID under which the agent lists the container. Another way of naming the container can give
         // another ID.
@@ -56,36 +68,34 @@ impl<'a> Attachments<'a> {
         Ok(Self { run_dir, container, netns, present, stale })
     }
 
-    /// Returns the interface that `choice` selects. `Any` selects the first one whose address is not fixed in
-    /// `all_choices`.
-    pub(super) fn find(
-        &self,
-        choice: AddressChoice,
-        all_choices: &[AddressChoice],
-    ) -> Option<&AllocationStatus> {
-        self.present.iter().find(|allocation| match choice {
-            AddressChoice::Fixed(address) => allocation.address == address,
-            AddressChoice::Any => !all_choices.contains(&AddressChoice::Fixed(allocation.address)),
-        })
+    /// Returns the interfaces that `weave attach` has created, also the stale ones. A container runtime removes
+    /// its own.
+    pub(super) fn detachable(&self) -> Vec<AllocationStatus> {
+        let own = self.present.iter().filter(|allocation| is_attached_interface(&allocation.interface));
+        own.chain(&self.stale).cloned().collect()
     }
 
     pub(super) fn remove_stale(&self) -> CommandResult {
-        self.stale.iter().try_for_each(|stale| self.del(stale))
+        self.stale.iter().try_for_each(|stale| self.remove(stale))
     }
 
-    /// Like [`Self::attach_all`], but removes the new interfaces again after an error.
+    /// Like [`Self::attach_all`], but removes the new interfaces again after an error. Prints a note for each
+    /// one that it cannot remove.
     pub(super) fn attach_all_or_none(
         &mut self,
         agent: &AgentClient,
         wanted: &[AddressChoice],
         labels: &[(String, String)],
+        terminal: &mut Terminal<'_>,
     ) -> CommandResult<Vec<AllocationStatus>> {
         let count_before = self.present.len();
         let result = self.attach_all(agent, wanted, labels);
         if result.is_err() {
-            for new in self.present.iter().skip(count_before) {
-                // The first error is the one that explains the failure.
-                let _ = self.del(new);
+            // `add` appends each new interface.
+            for new in self.present.split_off(count_before) {
+                if let Err(error) = self.remove(&new) {
+                    terminal.print_notes([format!("the container may keep {}: {error}", new.address)]);
+                }
             }
         }
         result
@@ -103,7 +113,7 @@ impl<'a> Attachments<'a> {
         let earlier = self.present.clone();
         let mut attached = Vec::new();
         for &choice in wanted {
-            match self.find(choice, wanted) {
+            match select(&self.present, choice, wanted) {
                 Some(existing) => attached.push(existing.clone()),
                 None => attached.push(self.add(agent, choice)?),
             }
@@ -162,10 +172,12 @@ impl<'a> Attachments<'a> {
 
     /// Returns what the agent lists for a new interface of the container.
     fn listed_allocation(&self, agent: &AgentClient, interface: &str) -> CommandResult<AllocationStatus> {
-        let mut allocations = agent.status()?.ipam.into_iter().flat_map(|ipam| ipam.allocations);
-        allocations
-            .find(|allocation| allocation.interface == interface && is_inside(allocation, &self.netns))
-            .ok_or_else(|| CommandError::failed("the agent does not list the new address"))
+        for allocation in agent.status()?.ipam.into_iter().flat_map(|ipam| ipam.allocations) {
+            if allocation.interface == interface && is_inside(&allocation, &self.netns)? {
+                return Ok(allocation);
+            }
+        }
+        Err(CommandError::failed("the agent does not list the new address"))
     }
 
     /// Returns the first of `ethwe`, `ethwe1`, `ethwe2` and so on that the container does not have.
@@ -180,10 +192,23 @@ impl<'a> Attachments<'a> {
     }
 
     /// Removes an interface, and frees its address.
-    pub(super) fn del(&self, attachment: &AllocationStatus) -> CommandResult {
-        let del = Del { key: key_of(attachment), network: NETWORK.to_owned(), begun: now() };
+    pub(super) fn remove(&self, allocation: &AllocationStatus) -> CommandResult {
+        let del = Del { key: key_of(allocation), network: NETWORK.to_owned(), begun: now() };
         Ok(perform(self.run_dir, Call::Del(del), &self.netns.descriptors())?)
     }
+}
+
+/// Returns the interface that `choice` selects. `Any` selects the first one whose address is not fixed in
+/// `all_choices`.
+pub(super) fn select<'a>(
+    interfaces: &'a [AllocationStatus],
+    choice: AddressChoice,
+    all_choices: &[AddressChoice],
+) -> Option<&'a AllocationStatus> {
+    interfaces.iter().find(|allocation| match choice {
+        AddressChoice::Fixed(address) => allocation.address == address,
+        AddressChoice::Any => !all_choices.contains(&AddressChoice::Fixed(allocation.address)),
+    })
 }
 
 pub(super) fn key_of(allocation: &AllocationStatus) -> AttachmentKey {

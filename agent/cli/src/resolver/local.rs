@@ -13,10 +13,10 @@ use crate::error::{CommandError, CommandResult};
 
 impl Resolver<'_> {
     /// Returns the IDs under which this node's status lists the named containers.
-    pub(crate) fn local_ids(&self, text: &str) -> Vec<String> {
+    pub(crate) fn local_ids(&self, text: &str) -> CommandResult<Vec<String>> {
         let listed = containers::find(self.status, &self.search_key(text));
-        let ids = if listed.is_empty() { container::ids_on_node(self.status, text) } else { listed };
-        ids.into_iter().map(str::to_owned).collect()
+        let ids = if listed.is_empty() { container::ids_on_node(self.status, text)? } else { listed };
+        Ok(ids.into_iter().map(str::to_owned).collect())
     }
 
     /// Returns the allocations of the one container of this node that a command may change. Empty if there is
@@ -64,7 +64,7 @@ fn matches_only_id_prefix(found: &Container, text: &str) -> bool {
 
 /// Opens the container of an allocation, which the operator has named by `text`.
 fn open_allocation(allocation: &AllocationStatus, text: &str) -> CommandResult<(Container, PodNetns)> {
-    container::open_attached(allocation).ok_or_else(|| {
+    container::open_attached(allocation)?.ok_or_else(|| {
         CommandError::NoSuchContainer(format!(
             "{text} has the address {}, but neither podman, Docker nor `ip netns` knows it: name one of its processes",
             allocation.address
