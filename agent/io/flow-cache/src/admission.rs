@@ -3,31 +3,33 @@
 //! The cache has three BPF programs (`bpf/cache.c`), and two more for the [shortcut](crate::shortcut):
 //!
 //! - `Notice` runs on the bridge. It finds busy pods whose ports have no program yet.
-//! - `Repeat` runs where packets arrive. It sends the agent a *report* about each busy flow, and forwards the cached flows.
-//! - `Witness` runs where packets leave. If a packet has passed the firewall and the routes as expected, it gives the flow a
-//!   *lease*: for 100 ms, `Repeat` forwards the next packets directly.
+//! - `Repeat` runs where packets arrive. It sends the agent a *report* about each busy flow, and forwards the
+//!   cached flows.
+//! - `Witness` runs where packets leave. If a packet has passed the firewall and the routes as expected, it
+//!   gives the flow a *lease*: for 100 ms, `Repeat` forwards the next packets directly.
 //!
-//! A flow gets leases only while it has a *permit*: an entry in the programs' map, for ten seconds. This module answers a report
-//! with a permit after it has checked what `Witness` cannot see:
+//! A flow gets leases only while it has a *permit*: an entry in the programs' map, for ten seconds. This
+//! module answers a report with a permit after it has checked what `Witness` cannot see:
 //!
-//! - The flow arrives by the device of the route to its source. Otherwise a forged packet could get the lease of a true one.
+//! - The flow arrives by the device of the route to its source. Otherwise a forged packet could get the lease
+//!   of a true one.
 //! - That device has no qdisc for arriving packets.
 //! - The flow leaves to a pod, or to a peer.
 //! - No other program has marked or labelled the connection, or translates its content.
 //! - The connection is not DNS, whose answers the agent must see for policies with domain names.
 //!
-//! Connection tracking misses the cached packets, and so sees *gaps* in TCP's sequence numbers. Its checks are relaxed when a
-//! permit starts ([`Connection::tolerate_gaps`]), and its state is corrected at the end ([`Connection::end_gaps`]). With relaxed
-//! checks, it accepts a FIN or a reset with any sequence number. So the programs check that number. If it was wrong, the agent
-//! marks the connection as established again ([`Connection::keep_open`]).
+//! Connection tracking misses the cached packets, and so sees *gaps* in TCP's sequence numbers. Its checks
+//! are relaxed when a permit starts ([`Connection::tolerate_gaps`]), and its state is corrected at the end
+//! ([`Connection::end_gaps`]). With relaxed checks, it accepts a FIN or a reset with any sequence number. So
+//! the programs check that number. If it was wrong, the agent marks the connection as established again
+//! ([`Connection::keep_open`]).
 //!
 //! Cached packets to a pod also skip its port, unless the port has a qdisc, or another BPF program for them.
 
 use std::collections::BTreeMap;
-use std::io::PipeReader;
+use std::io::{self, PipeReader};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 use weave_kernel::Netlink;
@@ -37,6 +39,7 @@ use weave_proto::Names;
 
 use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs, TUNNELS, has_pod};
+use crate::error::{Error, Result, describe};
 use crate::layout::{Entry, Flow, Report, State};
 use crate::programs::{Program, Programs};
 use crate::published::{Origin, Published};
@@ -44,16 +47,18 @@ use crate::shortcut::Shortcut;
 
 /// The size of the programs' map of flows. Further flows are not cached.
 pub(crate) const MAX_FLOWS: usize = 8192;
-/// The interval between two *ticks*, at which permits end, counters are read, and new devices get their programs.
+/// The interval between two *ticks*, at which permits end, counters are read, and new devices get their
+/// programs.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// The interval between two ticks while there are no permits.
 const IDLE_TICK: Duration = Duration::from_secs(5);
-/// The most reports of one device that are examined per tick. With this limit, a pod has less than a third of all permits.
+/// The most reports of one device that are examined per tick. With this limit, a pod has less than a third of
+/// all permits.
 const MAX_REPORTS_PER_DEVICE: usize = 250;
-/// The most reports of all devices per tick, so that pods cannot keep the agent busy. Further ones wait, or are lost.
+/// The most reports of all devices per tick, so that pods cannot keep the agent busy. Further ones wait, or
+/// are lost.
 const MAX_REPORTS: usize = 4000;
 const DNS_PORT: u16 = 53;
-const TOO_MANY: &str = "there are too many busy flows, and some take the ordinary way";
 
 struct Permit {
     expires_at: Instant,
@@ -71,8 +76,8 @@ struct RecentError {
 }
 
 impl RecentError {
-    fn new(error: &anyhow::Error, now: Instant) -> Self {
-        Self { reason: format!("{error:#}"), shown_until: now + PERMIT_LIFETIME }
+    fn new(error: &Error, now: Instant) -> Self {
+        Self { reason: describe(error), shown_until: now + PERMIT_LIFETIME }
     }
 }
 
@@ -185,8 +190,7 @@ impl<'a> Admission<'a> {
             files.push(PollFd::new(&self.programs.reports, PollFlags::IN));
         }
 
-        let timeout = Timespec::try_from(until_tick)?;
-        let ready_files = rustix::io::retry_on_intr(|| poll(&mut files, Some(&timeout)))?;
+        let ready_files = poll_for(&mut files, until_tick).map_err(Error::Poll)?;
         let mut are_ready = files.iter().map(|file| !file.revents().is_empty());
         let is_stopped = are_ready.next() == Some(true);
         let has_ipsec_changed = ipsec.is_some() && are_ready.next() == Some(true);
@@ -221,8 +225,14 @@ impl<'a> Admission<'a> {
         let mut result = Ok(());
         let expiries: Vec<_> = self.permits.iter().map(|(&flow, permit)| (flow, permit.expires_at)).collect();
         for (flow, expires_at) in expiries {
-            self.collect_traffic(flow);
-            let state = self.state_of(flow);
+            let state = match self.refresh_flow(flow) {
+                Ok(state) => state,
+                // A flow that cannot be observed must not stay cached.
+                Err(error) => {
+                    result = result.and(Err(error));
+                    State::Closed
+                }
+            };
             if !state.is_cached() || expires_at <= time {
                 let ended = self.end_permit(flow, state);
                 result = result.and(ended);
@@ -233,12 +243,12 @@ impl<'a> Admission<'a> {
 
     /// Corrects the tracked state of connections that still had a permit when an earlier agent was killed.
     fn end_leftover_gaps(&self) -> Result<()> {
-        let is_pod = |address| self.devices.towards(address).is_some_and(|device| device.is_port);
-        for connection in
-            Connection::with_gaps(&self.conntrack).context("cannot list the tracked connections")?
-        {
-            if is_pod(connection.original.source) || is_pod(connection.replies.source) {
-                connection.end_gaps(&self.conntrack).context("cannot change a tracked connection")?;
+        let is_pod = |address| -> Result<bool> {
+            Ok(self.devices.towards(address)?.is_some_and(|device| device.is_port))
+        };
+        for connection in Connection::with_gaps(&self.conntrack).map_err(Error::ListConnections)? {
+            if is_pod(connection.original.source)? || is_pod(connection.replies.source)? {
+                connection.end_gaps(&self.conntrack).map_err(Error::ChangeConnection)?;
             }
         }
         Ok(())
@@ -257,7 +267,7 @@ impl<'a> Admission<'a> {
     /// Checks the uplinks, publishes the shortcut's status, and ends the expired permits of peers.
     fn tick_shortcut(&mut self, now: Instant) -> Result<()> {
         let Some(shortcut) = &mut self.shortcut else { return Ok(()) };
-        shortcut.refresh(&mut self.devices, &mut self.programs, now);
+        let refreshed = shortcut.refresh(&mut self.devices, &mut self.programs, now);
 
         let mut status = shortcut.status();
         if status.reason.is_none() && self.permits.values().any(|permit| permit.has_ipv6_underlay) {
@@ -269,21 +279,23 @@ impl<'a> Admission<'a> {
             published.status.shortcut = Some(status);
             has_new_reason
         });
-        shortcut.end_permits(&mut self.programs, now)
+        let ended = shortcut.end_permits(&mut self.programs, now);
+        refreshed.and(ended)
     }
 
-    /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching a program delays all changes of
-    /// devices. So a node without pods attaches none, and joins the mesh sooner.
+    /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching a program delays
+    /// all changes of devices. So a node without pods attaches none, and joins the mesh sooner.
     fn attach_to_node(&mut self, now: Instant) -> Result<()> {
         self.bridge = None;
-        if !has_pod(self.names).context("cannot list the devices")? {
+        if !has_pod(self.names).map_err(Error::ListDevices)? {
             return Ok(());
         }
-        if let Some(bridge) = Device::named(self.names.bridge) {
+        if let Some(bridge) = Device::named(self.names.bridge)? {
             self.bridge = Some(bridge.index);
             self.programs.attach(Program::Notice, &bridge, now)?;
         }
-        for tunnel in TUNNELS.into_iter().filter_map(Device::named) {
+        for name in TUNNELS {
+            let Some(tunnel) = Device::named(name)? else { continue };
             self.programs.attach(Program::Repeat, &tunnel, now)?;
             if let Some(shortcut) = &self.shortcut
                 && tunnel.name == VXLAN
@@ -318,13 +330,15 @@ impl<'a> Admission<'a> {
     fn count_flow_report(&mut self, device: u32) -> Result<()> {
         let reports = self.flow_reports.entry(device).or_default();
         *reports += 1;
-        ensure!(*reports <= MAX_REPORTS_PER_DEVICE, TOO_MANY);
+        if *reports > MAX_REPORTS_PER_DEVICE {
+            return Err(Error::TooManyFlows);
+        }
         Ok(())
     }
 
     /// Gives a busy flow a permit if it meets the requirements.
     fn admit(&mut self, flow: Flow, now: Instant) -> Result<()> {
-        let Some(input) = self.devices.towards(flow.tuple().source) else { return Ok(()) };
+        let Some(input) = self.devices.towards(flow.tuple().source)? else { return Ok(()) };
         if self.devices.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
         }
@@ -338,13 +352,14 @@ impl<'a> Admission<'a> {
         }
 
         let has_room = self.permits.contains_key(&flow) || self.permits.len() < MAX_FLOWS;
-        ensure!(has_room, TOO_MANY);
+        if !has_room {
+            return Err(Error::TooManyFlows);
+        }
         let Some(passage) = self.find_passage(flow)? else { return Ok(()) };
         self.prepare_passage(&input, &passage, now)?;
 
-        self.collect_traffic(flow);
-        let has_live_permit = self.permits.contains_key(&flow) && self.state_of(flow).is_cached();
-        if has_live_permit {
+        let state = self.refresh_flow(flow)?;
+        if state.is_cached() {
             return Ok(());
         }
         self.grant_permit(flow, &input, &passage, now)
@@ -357,7 +372,7 @@ impl<'a> Admission<'a> {
             return Ok(None);
         }
         let translated = connection.translate(flow.tuple());
-        let output = self.devices.towards(translated.destination);
+        let output = self.devices.towards(translated.destination)?;
         Ok(output.map(|output| Passage { connection, translated, output }))
     }
 
@@ -365,12 +380,16 @@ impl<'a> Admission<'a> {
     fn prepare_passage(&mut self, input: &Device, passage: &Passage, now: Instant) -> Result<()> {
         self.programs.attach(Program::Repeat, input, now)?;
         self.programs.attach(Program::Witness, &passage.output, now)?;
-        passage.connection.tolerate_gaps(&self.conntrack).context("cannot change a tracked connection")
+        passage.connection.tolerate_gaps(&self.conntrack).map_err(Error::ChangeConnection)
     }
 
-    /// Returns whether cached packets may go directly into the pod, because nothing else on its port needs to see them.
+    /// Returns whether cached packets may go directly into the pod, because nothing else on its port needs to
+    /// see them.
     fn may_skip_port(&mut self, output: &Device) -> Result<bool> {
-        Ok(output.is_port && self.devices.qdiscs_of(output)? == Qdiscs::Default && output.has_only_witness())
+        // That one program is `Witness`. A later one could drop packets that `Witness` has seen as delivered.
+        Ok(output.is_port
+            && self.devices.qdiscs_of(output)? == Qdiscs::Default
+            && output.has_one_egress_program()?)
     }
 
     /// Writes the flow's entry into the programs' map. Replaces an earlier permit.
@@ -391,12 +410,7 @@ impl<'a> Admission<'a> {
     }
 
     fn connection_of(&self, flow: Flow) -> Result<Option<Connection>> {
-        Connection::find(&self.conntrack, flow.tuple()).context("cannot read a tracked connection")
-    }
-
-    /// Returns what the programs have seen of a flow. One without an entry counts as closed.
-    fn state_of(&self, flow: Flow) -> State {
-        self.programs.entry(flow).map_or(State::Closed, |entry| entry.state())
+        Connection::find(&self.conntrack, flow.tuple()).map_err(Error::ReadConnection)
     }
 
     fn end_permit(&mut self, flow: Flow, state: State) -> Result<()> {
@@ -408,18 +422,26 @@ impl<'a> Admission<'a> {
             State::Stray => connection.keep_open(&self.conntrack),
             State::New | State::Open | State::Closed => connection.end_gaps(&self.conntrack),
         };
-        corrected.context("cannot change a tracked connection")
+        corrected.map_err(Error::ChangeConnection)
     }
 
     /// Adds the packets that a flow's entry has counted since the last call to the published sums.
-    fn collect_traffic(&mut self, flow: Flow) {
-        let Some(permit) = self.permits.get_mut(&flow) else { return };
-        let Some(entry) = self.programs.entry(flow) else { return };
+    /// Returns the flow's state, which is `Closed` without a permit or an entry.
+    fn refresh_flow(&mut self, flow: Flow) -> Result<State> {
+        let Some(permit) = self.permits.get_mut(&flow) else { return Ok(State::Closed) };
+        let Some(entry) = self.programs.entry(flow)? else { return Ok(State::Closed) };
         let before = std::mem::replace(&mut permit.last_read, entry);
         self.published.send_if_modified(|published| {
             published.add_traffic(permit.origin, &before, &entry);
             // New counts wake no receiver.
             false
         });
+        Ok(entry.state())
     }
+}
+
+/// Blocks until a file is ready or the timeout has passed. Returns the number of ready files.
+pub(crate) fn poll_for(files: &mut [PollFd<'_>], timeout: Duration) -> io::Result<usize> {
+    let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
+    Ok(rustix::io::retry_on_intr(|| poll(files, Some(&timeout)))?)
 }

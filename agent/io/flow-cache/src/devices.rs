@@ -1,6 +1,7 @@
 //! Finds the devices by which a flow's packets arrive and leave, and their qdiscs.
 //!
-//! `admission.rs` attaches the flow cache's programs to these devices. A cached packet must not bypass another program's qdisc.
+//! `admission.rs` attaches the flow cache's programs to these devices. A cached packet must not bypass
+//! another program's qdisc.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,12 +12,15 @@ use std::os::fd::AsFd as _;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
+use rustix::io::Errno;
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
+use weave_kernel::netlink::route::is_unroutable;
 use weave_kernel::uapi::RTMGRP_TC;
-use weave_kernel::{KernelError, Netlink, read_u32, sys};
+use weave_kernel::{KernelError, Netlink, errno, read_u32, sys};
 use weave_proto::Names;
 
 use crate::BUSY_PACKETS;
+use crate::error::{Error, Result};
 use crate::notifications::Notifications;
 
 /// The devices between pods of different nodes.
@@ -27,12 +31,13 @@ const DEVICE_INDEX: usize = 4;
 /// Where the handle and the parent are in `struct tcmsg`.
 const QDISC_HANDLE: usize = 8;
 const QDISC_PARENT: usize = 12;
-/// The number of counters that `/proc/net/dev` has for each direction, and the position of the packets among them.
+/// The number of counters that `/proc/net/dev` has for each direction, and the position of the packets among
+/// them.
 const COLUMNS_PER_DIRECTION: usize = 8;
 const PACKETS_COLUMN: usize = 1;
 
-/// Which packets of a device other programs can limit or filter. The plugin `bandwidth` adds a qdisc for each direction.
-/// A device with both kinds counts as `Ingress`, the highest variant.
+/// Which packets of a device other programs can limit or filter. The plugin `bandwidth` adds a qdisc for each
+/// direction. A device with both kinds counts as `Ingress`, the highest variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Qdiscs {
     /// The device has only its default qdisc.
@@ -52,20 +57,33 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// Finds the bridge or a tunnel device. A failed lookup counts as a missing device, and the next tick repeats it.
-    pub(crate) fn named(name: &str) -> Option<Self> {
-        Some(Self { index: sys::device_index(name).ok()?, name: name.to_owned(), is_port: false })
+    /// Finds the bridge or a tunnel device. Returns `None` if it is missing.
+    pub(crate) fn named(name: &str) -> Result<Option<Self>> {
+        match sys::device_index(name) {
+            Ok(index) => Ok(Some(Self { index, name: name.to_owned(), is_port: false })),
+            Err(error) if errno(&error) == Some(Errno::NODEV) => Ok(None),
+            Err(error) => Err(Error::FindDevice(error)),
+        }
     }
 
-    /// Returns whether the name still belongs to this device. The kernel reports a missing name as an error.
-    pub(crate) fn exists(&self) -> bool {
-        sys::device_index(&self.name).is_ok_and(|index| index == self.index)
+    /// Returns whether the name still belongs to this device.
+    pub(crate) fn exists(&self) -> Result<bool> {
+        Ok(Self::named(&self.name)?.is_some_and(|device| device.index == self.index))
     }
 
-    /// Returns whether the cache's program `Witness` is the device's only egress program. A later one could drop packets that
-    /// `Witness` has seen as delivered.
-    pub(crate) fn has_only_witness(&self) -> bool {
-        sys::tcx_programs(self.index, sys::TcxHook::Egress).is_ok_and(|programs| programs == 1)
+    /// Returns how many programs TCX runs at a hook.
+    pub(crate) fn program_count(&self, hook: sys::TcxHook) -> Result<u32> {
+        sys::tcx_programs(self.index, hook)
+            .map_err(|source| Error::CountPrograms { device: self.name.clone(), source })
+    }
+
+    /// Returns whether exactly one program sees the packets that leave. False if the device is gone.
+    pub(crate) fn has_one_egress_program(&self) -> Result<bool> {
+        match self.program_count(sys::TcxHook::Egress) {
+            Ok(count) => Ok(count == 1),
+            Err(Error::CountPrograms { source, .. }) if errno(&source) == Some(Errno::NODEV) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     pub(crate) fn is_vxlan(&self) -> bool {
@@ -88,8 +106,8 @@ pub(crate) fn has_busy_pod(names: &Names) -> io::Result<bool> {
     has_port_with(names, BUSY_PACKETS)
 }
 
-/// Returns whether the node has a pod that has sent or received at least `min_packets`. Unlike a request by netlink, this does
-/// not wait for the kernel's lock for devices.
+/// Returns whether the node has a pod that has sent or received at least `min_packets`. Unlike a request by
+/// netlink, this does not wait for the kernel's lock for devices.
 fn has_port_with(names: &Names, min_packets: u64) -> io::Result<bool> {
     for line in BufReader::new(File::open("/proc/thread-self/net/dev")?).split(b'\n') {
         if port_packets(names, &line?).is_some_and(|packets| packets >= min_packets) {
@@ -99,7 +117,8 @@ fn has_port_with(names: &Names, min_packets: u64) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Returns the packets of the busier direction in a line of `/proc/net/dev`. `None` unless the device is a pod's port.
+/// Returns the packets of the busier direction in a line of `/proc/net/dev`. `None` unless the device is a
+/// pod's port.
 fn port_packets(names: &Names, line: &[u8]) -> Option<u64> {
     // The agent's own devices have names in ASCII.
     let line = str::from_utf8(line).ok()?;
@@ -113,7 +132,7 @@ fn port_packets(names: &Names, line: &[u8]) -> Option<u64> {
 
 /// Asks the kernel about routes and devices.
 pub(crate) struct Devices {
-    route: Netlink,
+    netlink: Netlink,
     names: &'static Names,
     /// The qdiscs by device, as they were last listed.
     qdiscs: BTreeMap<u32, Qdiscs>,
@@ -124,33 +143,38 @@ impl Devices {
     pub(crate) fn open(names: &'static Names) -> Result<Self, KernelError> {
         let qdisc_changes = Notifications::subscribe(NETLINK_ROUTE, RTMGRP_TC)
             .map_err(|error| KernelError::Socket { what: "netlink", error })?;
-        Ok(Self { route: Netlink::open_route()?, names, qdiscs: BTreeMap::new(), qdisc_changes })
+        Ok(Self { netlink: Netlink::open_route()?, names, qdiscs: BTreeMap::new(), qdisc_changes })
     }
 
     /// Returns the device of the route to an address, if that is a pod's port or one of the [`TUNNELS`].
-    ///
-    /// The kernel reports a missing route as an error. So each error gives `None`, and the flow is not cached.
-    pub(crate) fn towards(&self, address: IpAddr) -> Option<Device> {
-        let index = self.route.output_index(None, address).ok().flatten()?;
-        let name = rustix::net::netdevice::index_to_name(self.route.as_fd(), index).ok()?;
+    pub(crate) fn towards(&self, address: IpAddr) -> Result<Option<Device>> {
+        let Some(index) = output_index(&self.netlink, address)? else { return Ok(None) };
+        let name = match rustix::net::netdevice::index_to_name(self.netlink.as_fd(), index) {
+            Ok(name) => name,
+            // The device is gone, or its name is not UTF-8 and so not one of the agent's.
+            Err(Errno::NODEV | Errno::ILSEQ) => return Ok(None),
+            Err(error) => return Err(Error::FindDevice(error.into())),
+        };
         if let IpAddr::V6(address) = address
             && name == self.names.bridge
         {
             // A pod's IPv6 address ends with its IPv4 address, and only that has a route to the port.
             let [.., a, b, c, d] = address.octets();
-            return self.towards([a, b, c, d].into()).filter(|device| device.is_port);
+            return Ok(self.towards([a, b, c, d].into())?.filter(|device| device.is_port));
         }
         let is_port = self.names.is_port(&name);
-        if is_port || TUNNELS.contains(&name.as_str()) { Some(Device { index, name, is_port }) } else { None }
+        let is_tunnel = TUNNELS.contains(&name.as_str());
+        Ok((is_port || is_tunnel).then_some(Device { index, name, is_port }))
     }
 
     pub(crate) const fn netlink(&self) -> &Netlink {
-        &self.route
+        &self.netlink
     }
 
     /// Returns the qdiscs that a device has now. Lists them only after a change, or for a new device.
-    pub(crate) fn qdiscs_of(&mut self, device: &Device) -> io::Result<Qdiscs> {
-        if self.qdisc_changes.discard() {
+    pub(crate) fn qdiscs_of(&mut self, device: &Device) -> Result<Qdiscs> {
+        let has_changed = self.qdisc_changes.discard();
+        if has_changed {
             self.qdiscs.clear();
         }
         if !self.qdiscs.contains_key(&device.index) {
@@ -160,16 +184,24 @@ impl Devices {
     }
 
     /// Returns the qdiscs of the devices that are up, by index.
-    fn list_qdiscs(&self) -> io::Result<BTreeMap<u32, Qdiscs>> {
+    fn list_qdiscs(&self) -> Result<BTreeMap<u32, Qdiscs>> {
         let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-        let qdiscs = self.route.list_with("qdiscs", request, |_, qdisc| parse_qdisc(qdisc));
+        let qdiscs = self.netlink.list_with("qdiscs", request, |_, qdisc| parse_qdisc(qdisc))?;
 
         let mut devices = BTreeMap::new();
-        for (device, kind) in qdiscs.map_err(io::Error::other)? {
+        for (device, kind) in qdiscs {
             let known = devices.entry(device).or_insert(kind);
             *known = kind.max(*known);
         }
         Ok(devices)
+    }
+}
+
+/// Returns the index of the device of the route to an address. `None` if there is no such route.
+pub(crate) fn output_index(netlink: &Netlink, to: IpAddr) -> Result<Option<u32>> {
+    match netlink.output_index(None, to) {
+        Err(error) if is_unroutable(&error) => Ok(None),
+        found => found.map_err(Error::FindRoute),
     }
 }
 
@@ -198,7 +230,7 @@ mod tests {
         let node = TempNetns::new();
         node.run("ip link add port up type veth peer name pod");
         let mut devices = node.inside(|| Devices::open(&weave_proto::names::USUAL).unwrap());
-        let port = node.inside(|| Device::named("port").unwrap());
+        let port = node.inside(|| Device::named("port").unwrap().unwrap());
         assert_eq!(devices.qdiscs_of(&port).unwrap(), Qdiscs::Default);
         for (change, expected) in [
             ("add dev port root pfifo", Qdiscs::Egress),

@@ -1,27 +1,31 @@
-//! The flow cache: lets most packets of a busy flow skip the bridge, the routes and netfilter. A *flow* is one direction of a TCP
-//! or UDP connection.
+//! The flow cache: lets most packets of a busy flow skip the bridge, the routes and netfilter. A *flow* is
+//! one direction of a TCP or UDP connection.
 //!
 //! ```text
 //!   port or a tunnel ── repeat ─┬─ no lease: guard, bridge, NAT, policies, routes, other firewalls ── witness ─┬─ port or a tunnel
 //!                               └─ lease: the changes that the witness has seen ───────────────────────────────┘
 //! ```
-//! The cache decides nothing, and knows neither policies nor peers. Its BPF programs, `repeat` and `witness` above, are in
-//! `bpf/cache.c`. The *ordinary way* is the upper line: a packet's way through the kernel without the cache.
+//! The cache decides nothing, and knows neither policies nor peers. Its BPF programs, `repeat` and `witness`
+//! above, are in `bpf/cache.c`. The *ordinary way* is the upper line: a packet's way through the kernel
+//! without the cache.
 //!
 //! 1. `repeat` counts the packets of each flow, and reports a busy one.
-//! 2. The agent gives the flow a *permit* for ten seconds, with the translation that connection tracking has for it ([`admission`]).
-//! 3. The next packet takes the ordinary way. If it reaches `witness` as expected, the flow has a *lease* for 100 ms.
-//! 4. `repeat` changes and forwards packets like that one, unless they are larger. It puts those for a pod directly into the pod.
-//!    After the lease, step 3 follows again.
+//! 2. The agent gives the flow a *permit* for ten seconds, with the translation that connection tracking has
+//!    for it ([`admission`]).
+//! 3. The next packet takes the ordinary way. If it reaches `witness` as expected, the flow has a *lease* for
+//!    100 ms.
+//! 4. `repeat` changes and forwards packets like that one, unless they are larger. It puts those for a pod
+//!    directly into the pod. After the lease, step 3 follows again.
 //!
-//! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the agent's process.
-//! docs/adr/0023 has the reasons. The outer headers of VXLAN have leases of their own, which also serve short
-//! connections ([`shortcut`]).
+//! So each change of the ordinary way applies within 100 ms, whoever makes it. The programs end with the
+//! agent's process. docs/adr/0023 has the reasons. The outer headers of VXLAN have leases of their own, which
+//! also serve short connections ([`shortcut`]).
 //!
 //! The crate also loads the agent's only other program, which serves encrypted tunnels ([`steering`]).
 
 mod admission;
 mod devices;
+mod error;
 mod ipsec;
 mod layout;
 mod notifications;
@@ -36,29 +40,31 @@ use std::io::{self, PipeReader, PipeWriter};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
 use aya::EbpfLoader;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{oneshot, watch};
 use weave_kernel::tun::Steering;
 use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ShortcutStatus};
 use weave_proto::{Names, PeerName};
 
-use self::admission::{Admission, TICK};
+use self::admission::{Admission, TICK, poll_for};
 use self::devices::has_busy_pod;
+use self::error::{Error, Result, describe};
 use self::programs::Programs;
 use self::published::Published;
 use self::shortcut::Shortcut;
 
-/// A flow can be busy only after its pod has sent or received this many packets. `bpf/busy.h` has the same constant.
+/// A flow can be busy only after its pod has sent or received this many packets. `bpf/busy.h` has the same
+/// constant.
 const BUSY_PACKETS: u64 = 64;
 
 /// After this time, a flow or a peer must be busy again, and still meet the requirements.
 const PERMIT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// How long a node without a busy pod waits before it loads the programs. That takes about 50 ms of processor time and the kernel's
-/// lock for devices. A new node needs both to join the mesh and to attach its first pods.
+/// How long a node without a busy pod waits before it loads the programs. That takes about 50 ms of processor
+/// time and the kernel's lock for devices. A new node needs both to join the mesh and to attach its first
+/// pods.
 const LOAD_DELAY: Duration = Duration::from_secs(60);
 
 /// What the cache's thread needs to start.
@@ -104,8 +110,8 @@ impl FlowCache {
         Self { published, changes }
     }
 
-    /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has traffic, or after a
-    /// minute. If the kernel refuses them, the status says why.
+    /// Starts the thread in the network namespace of the caller. It loads the programs when a pod has
+    /// traffic, or after a minute. If the kernel refuses them, the status says why.
     pub fn start(settings: CacheSettings) -> io::Result<(Self, CacheThread)> {
         let cache = Self::off();
         let (stop_pipe, stop_writer) = io::pipe()?;
@@ -119,7 +125,7 @@ impl FlowCache {
         });
         std::thread::Builder::new().name("weave-flows".to_owned()).spawn(move || {
             if let Err(error) = run(settings, &published, &stop_pipe) {
-                let reason = format!("{error:#}");
+                let reason = describe(&error);
                 tracing::info!(reason, "all packets take the ordinary way, without the flow cache");
                 published.send_modify(|published| published.set_unavailable(reason));
             }
@@ -159,7 +165,7 @@ impl FlowCache {
     }
 }
 
-/// Returns whether the agent has the right to load programs.
+/// Returns whether the agent has the right to load programs. False if its capabilities are unreadable.
 pub fn is_permitted() -> bool {
     let sufficient = CapabilitySet::BPF | CapabilitySet::SYS_ADMIN;
     capabilities(None).is_ok_and(|own| own.effective.intersects(sufficient))
@@ -168,28 +174,31 @@ pub fn is_permitted() -> bool {
 /// Runs the cache until the other end of `stop_pipe` is closed.
 fn run(settings: CacheSettings, published: &watch::Sender<Published>, stop_pipe: &PipeReader) -> Result<()> {
     let CacheSettings { names, steering, has_shortcut } = settings;
-    ensure!(is_permitted(), "the agent lacks the capability BPF");
+    if !is_permitted() {
+        return Err(Error::NotPermitted);
+    }
     if wait_until_needed(names, stop_pipe)?.is_break() {
         return Ok(());
     }
     let programs = load(steering, published);
-    // The loader has read the descriptions of all types of the kernel.
+    // The loader has read the descriptions of all types of the kernel (BTF), even if it has failed.
+    // They are freed now, but the allocator would keep their memory.
     weave_kernel::sys::release_free_memory();
     let programs = programs?;
     let shortcut = if has_shortcut { Some(Shortcut::new(names.vxlan_port)) } else { None };
     Admission::new(names, programs, shortcut, published)?.run(stop_pipe)
 }
 
-/// Waits until a pod is busy, or for [`LOAD_DELAY`]. Returns `Break` if the other end of `stop_pipe` is closed first.
+/// Waits until a pod is busy, or for [`LOAD_DELAY`]. Returns `Break` if the other end of `stop_pipe` is
+/// closed first.
 fn wait_until_needed(names: &Names, stop_pipe: &PipeReader) -> Result<ControlFlow<()>> {
     let load_at = Instant::now() + LOAD_DELAY;
     while Instant::now() < load_at {
-        if has_busy_pod(names).context("cannot list the devices")? {
+        if has_busy_pod(names).map_err(Error::ListDevices)? {
             break;
         }
         let mut awaited = [PollFd::new(stop_pipe, PollFlags::IN)];
-        let timeout = Timespec::try_from(TICK)?;
-        let ready_files = rustix::io::retry_on_intr(|| poll(&mut awaited, Some(&timeout)))?;
+        let ready_files = poll_for(&mut awaited, TICK).map_err(Error::Poll)?;
         if ready_files > 0 {
             return Ok(ControlFlow::Break(()));
         }
@@ -205,7 +214,8 @@ fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Res
         && let Err(error) = steering::attach(&mut loader, &steering)
     {
         let warning = format!(
-            "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {error:#}"
+            "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {}",
+            describe(&error)
         );
         published.send_modify(|published| published.warning = Some(warning));
     }

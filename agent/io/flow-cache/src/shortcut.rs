@@ -6,38 +6,43 @@
 //!   uplink ── unwrap ─┬─ firewall, IPsec, UDP, VXLAN ───┬─ weave-vx ── repeat ── …
 //!                     └─ lease: removes the same headers ┘
 //! ```
-//! `witness`, `wrapped`, `unwrap` and `repeat` are the BPF programs at these points. A *lease* lets them repeat, for 100 ms,
-//! what the kernel has done with one packet.
+//! `witness`, `wrapped`, `unwrap` and `repeat` are the BPF programs at these points. A *lease* lets them
+//! repeat, for 100 ms, what the kernel has done with one packet.
 //!
-//! A lease belongs to an *outer flow*: the VXLAN packets to or from one peer that have the same source port. `weave-vx` has few source
-//! ports, so short connections share these leases. Their inner packets take the ordinary way. If the inner flow has a lease, too,
-//! `repeat` and `unwrap` apply both, and the packet passes directly between the pod and the uplink.
+//! A lease belongs to an *outer flow*: the VXLAN packets to or from one peer that have the same source port.
+//! `weave-vx` has few source ports, so short connections share these leases. Their inner packets take the
+//! ordinary way. If the inner flow has a lease, too, `repeat` and `unwrap` apply both, and the packet passes
+//! directly between the pod and the uplink.
 //!
-//! The programs (`bpf/shortcut.h`) report each peer with many packets, and this module answers with a *permit* for ten seconds.
+//! The programs (`bpf/shortcut.h`) report each peer with many packets, and this module answers with a
+//! *permit* for ten seconds.
 //!
-//! The packet that begins a lease passes all of the upper line. So routes, neighbours and firewalls decide about the outer headers.
-//! This module checks what that packet cannot show. An uplink has its two programs only while all of this holds:
+//! The packet that begins a lease passes all of the upper line. So routes, neighbours and firewalls decide
+//! about the outer headers. This module checks what that packet cannot show. An uplink has its two programs
+//! only while all of this holds:
 //!
-//! - The node has no IPsec policy. A card may encrypt a packet after `wrapped`, and a decrypted one passes `unwrap` like a plain one.
+//! - The node has no IPsec policy. A card may encrypt a packet after `wrapped`, and a decrypted one passes
+//!   `unwrap` like a plain one.
 //! - The uplink is plain Ethernet.
 //! - No qdisc and no other BPF program would miss packets, on the uplink or on `weave-vx`.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_kernel::names::VXLAN;
 use weave_proto::PeerName;
 use weave_proto::local::status::ShortcutStatus;
 
 use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs};
+use crate::error::{Error, Result, describe};
 use crate::ipsec::Ipsec;
 use crate::layout::{Node, PeerEntry, ShortcutCounts};
 use crate::notifications::Notifications;
 use crate::programs::{Program, Programs};
-use crate::uplink;
+use crate::uplink::{self, UplinkError};
 
 /// The size of the programs' map of peers. The packets of further peers pass `weave-vx`.
 pub(crate) const MAX_PEERS: usize = 1024;
@@ -49,11 +54,33 @@ const MAX_MISSES: u32 = 64;
 /// What the agent knows about a busy peer.
 struct Permit {
     expires_at: Instant,
-    /// The index of the device that leads to the peer. `None` if it is unknown. The peer then has no entry in the programs' map.
+    /// The index of the device that leads to the peer. `None` if it is unknown. The peer then has no entry in
+    /// the programs' map.
     uplink: Option<u32>,
     /// The counters of the peer's entry, as they were last read.
     counts: ShortcutCounts,
     misses: u32,
+}
+
+/// Why an uplink has no shortcut.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("cannot read the IPsec policies")]
+    IpsecUnreadable(#[source] Arc<io::Error>),
+    #[error("the node has IPsec policies")]
+    IpsecPolicies,
+    #[error("{VXLAN} is missing")]
+    NoVxlan,
+    #[error("{VXLAN} has a qdisc")]
+    VxlanQdisc,
+    #[error("{device} has an ingress qdisc")]
+    IngressQdisc { device: String },
+    #[error("{device} has another BPF program")]
+    OtherProgram { device: String },
+    #[error(transparent)]
+    Uplink(#[from] UplinkError),
+    #[error(transparent)]
+    Failed(#[from] Error),
 }
 
 /// The result of checking an uplink.
@@ -67,7 +94,7 @@ enum Review {
 pub(crate) struct Shortcut {
     vxlan_port: u16,
     /// An error closes the shortcut on all uplinks, and is reported for each.
-    ipsec: io::Result<Ipsec>,
+    ipsec: Result<Ipsec, Arc<io::Error>>,
     permits: BTreeMap<PeerName, Permit>,
     /// The uplinks that were checked at the last tick or since, by index.
     reviews: BTreeMap<u32, Review>,
@@ -79,7 +106,7 @@ impl Shortcut {
     pub(crate) fn new(vxlan_port: u16) -> Self {
         Self {
             vxlan_port,
-            ipsec: Ipsec::open(),
+            ipsec: Ipsec::open().map_err(Arc::new),
             permits: BTreeMap::new(),
             reviews: BTreeMap::new(),
             totals: ShortcutCounts::default(),
@@ -124,11 +151,13 @@ impl Shortcut {
         if self.permits.contains_key(&peer) {
             return Ok(());
         }
-        ensure!(self.permits.len() < MAX_PEERS, "there are too many busy peers, and some have no shortcut");
+        if self.permits.len() >= MAX_PEERS {
+            return Err(Error::TooManyPeers);
+        }
         // Without the device, the report is an old one, and no packet needs a permit.
-        let Some(vxlan) = Device::named(VXLAN) else { return Ok(()) };
+        let Some(vxlan) = Device::named(VXLAN)? else { return Ok(()) };
 
-        let uplink = uplink::index_for(devices.netlink(), &vxlan, peer);
+        let uplink = uplink::index_for(devices.netlink(), &vxlan, peer)?;
         if let Some(uplink) = uplink {
             self.update_uplink(uplink, devices, programs, now);
             programs.insert_peer(peer, &PeerEntry::new(uplink))?;
@@ -140,7 +169,12 @@ impl Shortcut {
     }
 
     /// Checks the uplinks of all permits again, and reads the peers' counters.
-    pub(crate) fn refresh(&mut self, devices: &mut Devices, programs: &mut Programs, now: Instant) {
+    pub(crate) fn refresh(
+        &mut self,
+        devices: &mut Devices,
+        programs: &mut Programs,
+        now: Instant,
+    ) -> Result<()> {
         self.reviews.clear();
         let uplinks: Vec<u32> = self.permits.values().filter_map(|permit| permit.uplink).collect();
         for uplink in uplinks {
@@ -148,13 +182,14 @@ impl Shortcut {
         }
 
         for (&peer, permit) in &mut self.permits {
-            let Some(entry) = programs.peer_entry(peer) else { continue };
+            let Some(entry) = programs.peer_entry(peer)? else { continue };
             let counts = entry.counts();
             self.totals.sent += counts.sent.saturating_sub(permit.counts.sent);
             self.totals.received += counts.received.saturating_sub(permit.counts.received);
             permit.counts = counts;
             permit.misses = entry.misses();
         }
+        Ok(())
     }
 
     /// Ends the permits that have expired. The programs report a peer again if it is still busy.
@@ -171,7 +206,7 @@ impl Shortcut {
 
     /// Returns the counters, and the first reason why a busy peer has no shortcut.
     pub(crate) fn status(&self) -> ShortcutStatus {
-        let reason = self.permits.values().find_map(|permit| self.obstacle(permit));
+        let reason = self.permits.values().find_map(|permit| self.reason_for(permit));
         ShortcutStatus {
             reason: reason.map(str::to_owned),
             sent: self.totals.sent,
@@ -179,7 +214,7 @@ impl Shortcut {
         }
     }
 
-    fn obstacle(&self, permit: &Permit) -> Option<&str> {
+    fn reason_for(&self, permit: &Permit) -> Option<&str> {
         const CHANGED: &str =
             "a rule or a route marks, changes or diverts VXLAN packets, or checksum offload is off";
         let Some(uplink) = permit.uplink else { return Some("the uplink to a peer is unknown") };
@@ -190,7 +225,8 @@ impl Shortcut {
         }
     }
 
-    /// Gives an uplink its programs if it passes the checks, and takes them away otherwise. Does so once per tick.
+    /// Gives an uplink its programs if it passes the checks, and takes them away otherwise. Does so once per
+    /// tick.
     fn update_uplink(&mut self, uplink: u32, devices: &mut Devices, programs: &mut Programs, now: Instant) {
         if self.reviews.contains_key(&uplink) {
             return;
@@ -203,32 +239,45 @@ impl Shortcut {
                 for program in PROGRAMS {
                     programs.detach(program, uplink);
                 }
-                Review::Closed { reason: format!("{error:#}") }
+                Review::Closed { reason: describe(&error) }
             }
         };
         self.reviews.insert(uplink, review);
     }
 
     /// Returns the uplink with this index, or an error with the first requirement that is not met.
-    fn suitable_uplink(&self, uplink: u32, devices: &mut Devices, programs: &Programs) -> Result<Device> {
-        const UNREADABLE: &str = "cannot read the IPsec policies";
-        let ipsec = self.ipsec.as_ref().map_err(|error| anyhow!("{UNREADABLE}: {error}"))?;
-        ensure!(!ipsec.has_policies().context(UNREADABLE)?, "the node has IPsec policies");
-        let vxlan = Device::named(VXLAN).with_context(|| format!("{VXLAN} is missing"))?;
+    fn suitable_uplink(
+        &self,
+        uplink: u32,
+        devices: &mut Devices,
+        programs: &Programs,
+    ) -> Result<Device, Obstacle> {
+        let ipsec = self.ipsec.as_ref().map_err(|error| Obstacle::IpsecUnreadable(Arc::clone(error)))?;
+        if ipsec.has_policies().map_err(|error| Obstacle::IpsecUnreadable(Arc::new(error)))? {
+            return Err(Obstacle::IpsecPolicies);
+        }
+
+        let vxlan = Device::named(VXLAN)?.ok_or(Obstacle::NoVxlan)?;
         let uplink = uplink::plain_ethernet(devices.netlink(), uplink)?;
-        ensure!(devices.qdiscs_of(&vxlan)? == Qdiscs::Default, "{VXLAN} has a qdisc");
-        ensure!(devices.qdiscs_of(&uplink)? != Qdiscs::Ingress, "{} has an ingress qdisc", uplink.name);
+        if devices.qdiscs_of(&vxlan)? != Qdiscs::Default {
+            return Err(Obstacle::VxlanQdisc);
+        }
+        if devices.qdiscs_of(&uplink)? == Qdiscs::Ingress {
+            return Err(Obstacle::IngressQdisc { device: uplink.name });
+        }
         for device in [&vxlan, &uplink] {
-            ensure!(!programs.has_others_on(device)?, "{} has another BPF program", device.name);
+            if programs.has_others_on(device)? {
+                return Err(Obstacle::OtherProgram { device: device.name.clone() });
+            }
         }
         Ok(uplink)
     }
 }
 
 /// Attaches the programs to an uplink, and lets packets take the shortcut.
-fn open(uplink: &Device, programs: &mut Programs, now: Instant) -> Result<()> {
+fn open(uplink: &Device, programs: &mut Programs, now: Instant) -> Result<(), Obstacle> {
     for program in PROGRAMS {
         programs.attach(program, uplink, now)?;
     }
-    programs.update_node(Node::open_shortcut)
+    Ok(programs.update_node(Node::open_shortcut)?)
 }

@@ -1,64 +1,87 @@
 //! Finds the *uplink* for a peer: the device by which the VXLAN packets for that peer leave.
-//!
-//! A failed lookup gives `None`, whatever its cause. The peer then has no shortcut, and the status reports an unknown uplink.
 
+use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 
-use anyhow::{Context as _, Result, bail, ensure};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use weave_kernel::Netlink;
+use rustix::io::Errno;
+use weave_kernel::{KernelError, Netlink, errno};
 use weave_proto::PeerName;
 
-use crate::devices::Device;
+use crate::devices::{Device, output_index};
+use crate::error::{Error, Result};
 
-/// Returns the index of a peer's uplink. Follows its FDB entry, and the route to the address in that entry.
-pub(crate) fn index_for(route: &Netlink, vxlan: &Device, peer: PeerName) -> Option<u32> {
-    let endpoint = tunnel_endpoint_of(route, vxlan, peer)?;
-    route.output_index(None, endpoint.into()).ok().flatten()
+/// Why an uplink does not count as plain Ethernet.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UplinkError {
+    #[error("an uplink has disappeared")]
+    UnknownIndex(#[source] Errno),
+    #[error("an uplink has disappeared")]
+    UnknownName,
+    #[error("the uplink {name} has no Ethernet")]
+    NoEthernet { name: String },
+    #[error("the uplink {name} belongs to another device")]
+    HasController { name: String },
+    #[error("the uplink {name} is a device of type {kind}")]
+    Virtual { name: String, kind: InfoKind },
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
 }
 
-/// Returns the address in a peer's FDB entry.
-fn tunnel_endpoint_of(route: &Netlink, vxlan: &Device, peer: PeerName) -> Option<Ipv4Addr> {
+/// Returns the index of a peer's uplink. Follows its FDB entry, and the route to the address in that entry.
+/// `None` if either is missing.
+pub(crate) fn index_for(netlink: &Netlink, vxlan: &Device, peer: PeerName) -> Result<Option<u32>> {
+    let Some(endpoint) = tunnel_endpoint_of(netlink, vxlan, peer)? else { return Ok(None) };
+    output_index(netlink, endpoint.into())
+}
+
+/// Returns the address in a peer's FDB entry. `None` if it has no entry with an IPv4 address.
+fn tunnel_endpoint_of(netlink: &Netlink, vxlan: &Device, peer: PeerName) -> Result<Option<Ipv4Addr>> {
     let mut request = NeighbourMessage::default();
     request.header.family = AddressFamily::Bridge;
     request.header.flags = NeighbourFlags::Own;
     request.header.ifindex = vxlan.index;
     request.attributes.push(NeighbourAttribute::LinkLayerAddress(peer.mac().to_vec()));
 
-    let Ok(RouteNetlinkMessage::NewNeighbour(found)) = route.find(RouteNetlinkMessage::GetNeighbour(request))
-    else {
-        return None;
+    let found = match netlink.find(RouteNetlinkMessage::GetNeighbour(request)) {
+        Ok(RouteNetlinkMessage::NewNeighbour(found)) => found,
+        Ok(_) => return Err(Error::FindFdbEntry(io::ErrorKind::InvalidData.into())),
+        Err(error) if matches!(errno(&error), Some(Errno::NOENT | Errno::NODEV)) => return Ok(None),
+        Err(error) => return Err(Error::FindFdbEntry(error)),
     };
     for attribute in found.attributes {
-        if let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute {
-            return <[u8; 4]>::try_from(octets).ok().map(Ipv4Addr::from);
+        if let NeighbourAttribute::Destination(NeighbourAddress::Other(octets)) = attribute
+            && let [a, b, c, d] = octets[..]
+        {
+            return Ok(Some(Ipv4Addr::new(a, b, c, d)));
         }
     }
-    None
+    Ok(None)
 }
 
 /// Returns the uplink with this index, or an error unless it is an Ethernet card or a veth that stands alone.
-pub(crate) fn plain_ethernet(route: &Netlink, index: u32) -> Result<Device> {
-    const GONE: &str = "an uplink has disappeared";
-    let name = rustix::net::netdevice::index_to_name(route.as_fd(), index).context(GONE)?;
-    let device = route.device(&name)?.context(GONE)?;
-    ensure!(device.header.link_layer_type == LinkLayerType::Ether, "the uplink {name} has no Ethernet");
+pub(crate) fn plain_ethernet(netlink: &Netlink, index: u32) -> Result<Device, UplinkError> {
+    let name =
+        rustix::net::netdevice::index_to_name(netlink.as_fd(), index).map_err(UplinkError::UnknownIndex)?;
+    let device = netlink.device(&name)?.ok_or(UplinkError::UnknownName)?;
+    if device.header.link_layer_type != LinkLayerType::Ether {
+        return Err(UplinkError::NoEthernet { name });
+    }
     for attribute in &device.attributes {
-        ensure!(
-            !matches!(attribute, LinkAttribute::Controller(_)),
-            "the uplink {name} belongs to another device"
-        );
+        if matches!(attribute, LinkAttribute::Controller(_)) {
+            return Err(UplinkError::HasController { name });
+        }
         let LinkAttribute::LinkInfo(infos) = attribute else { continue };
         for info in infos {
             if let LinkInfo::Kind(kind) = info
                 && *kind != InfoKind::Veth
             {
-                bail!("the uplink {name} is a device of type {kind}");
+                return Err(UplinkError::Virtual { name, kind: kind.clone() });
             }
         }
     }
@@ -80,8 +103,8 @@ mod tests {
         node.run("ip link add link card name stacked type macvlan");
         node.run("ip tuntap add vpn mode tun");
         node.inside(|| {
-            let route = Netlink::open_route().unwrap();
-            let check = |name: &str| plain_ethernet(&route, Device::named(name).unwrap().index);
+            let netlink = Netlink::open_route().unwrap();
+            let check = |name: &str| plain_ethernet(&netlink, Device::named(name).unwrap().unwrap().index);
             assert_eq!(check("card").unwrap().name, "card");
             for (name, reason) in [
                 ("lan", "is a device of type bridge"),
