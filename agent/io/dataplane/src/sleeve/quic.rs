@@ -134,7 +134,7 @@ async fn read(quic: QuicConnection, shared: &Shared, mut receiver: RecordReceive
         }
         match first {
             None => {}
-            Some(Ok(first)) => receive_all(&quic, &mut run, &mut receiver, &first).await,
+            Some(Ok(first)) => receive_turn(&quic, &mut run, &mut receiver, &first).await,
             Some(Err(error)) => {
                 return shared.emit(Event::QuicLost { quic, reason: error.to_string() });
             }
@@ -142,20 +142,17 @@ async fn read(quic: QuicConnection, shared: &Shared, mut receiver: RecordReceive
     }
 }
 
-/// Handles `first` and all other datagrams that have arrived.
-async fn receive_all(quic: &QuicConnection, run: &mut Run, receiver: &mut RecordReceiver, first: &Bytes) {
+/// Handles `first` and the datagrams that wait behind it, at most [`DATAGRAMS_PER_TURN`] in all.
+async fn receive_turn(quic: &QuicConnection, run: &mut Run, receiver: &mut RecordReceiver, first: &Bytes) {
     run.push(first, receiver);
     for _ in 1..DATAGRAMS_PER_TURN {
         match quic.connection().read_datagram().now_or_never() {
             Some(Ok(datagram)) => run.push(&datagram, receiver),
             // An error is returned again by the next call.
-            Some(Err(_)) | None => {
-                run.deliver(receiver);
-                return receiver.flush();
-            }
+            Some(Err(_)) | None => return run.finish(receiver),
         }
     }
-    run.deliver(receiver);
+    run.finish(receiver);
     tokio::task::yield_now().await;
 }
 
@@ -173,9 +170,16 @@ impl Run {
         let fits = datagram.len() <= self.segment && self.bytes.len() + datagram.len() <= RUN_LEN;
         if !is_open || !fits {
             self.deliver(receiver);
+            // An empty datagram must not cause a segment length of 0.
             self.segment = datagram.len().max(1);
         }
         self.bytes.extend_from_slice(datagram);
+    }
+
+    /// Delivers the run, and the packet that is being coalesced. That must not wait for another datagram.
+    fn finish(&mut self, receiver: &mut RecordReceiver) {
+        self.deliver(receiver);
+        receiver.flush();
     }
 
     fn deliver(&mut self, receiver: &mut RecordReceiver) {
