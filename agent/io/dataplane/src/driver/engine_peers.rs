@@ -46,6 +46,8 @@ impl Driver {
         let direct_mtu = self.max_direct_packet(peer);
         let route = self.table.route(peer);
         let is_on_demand = route.is_some_and(|route| route.is_on_demand);
+        // Without a route or its QUIC connection, UDP is the default. `send_via` checks that the peer accepts
+        // it.
         let egress = route.and_then(|route| self.egress(peer, route.path)).unwrap_or(Egress::Udp);
         let mtu = route.and_then(|route| route.mtu).or(direct_mtu).unwrap_or(FALLBACK_MAX_PACKET);
         let record_len = mtu as usize + egress.overhead();
@@ -64,6 +66,7 @@ impl Driver {
             return None;
         }
         if let Some(route) = self.table.route(peer) {
+            // An on-demand peer closes idle sessions, so it may have dropped the keys of a silent one.
             let may_lack_keys = route.is_on_demand && !session.is_live(now);
             if may_lack_keys || route.awaits_path {
                 return None;

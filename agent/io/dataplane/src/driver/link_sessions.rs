@@ -1,7 +1,8 @@
 //! Opens a session for each link, with keys from the link's TLS secret.
 //!
 //! Both peers send an *offer* with their parameters. [`weave_sessions::offers`] decides when, and derives the
-//! session.
+//! session. An *index* is the number by which this node identifies a session. The *engine* is
+//! [`crate::sleeve`], which encrypts the packets.
 
 use std::time::Instant;
 
@@ -68,6 +69,7 @@ impl Driver {
             export: |context: &[u8]| self.keys.export(link, context),
         };
         let Some((settings, secret)) = self.links.negotiate(link, inputs, now) else {
+            // If the negotiation has failed, `links` has the error, which the router must get.
             self.mark_dirty();
             return;
         };
@@ -80,6 +82,7 @@ impl Driver {
             tunnel.engine.set_remote_link_port(settings.index, port);
         }
         self.sessions.open(settings, Some(link), now);
+        // The tick sends the peer the first record of the new session.
         self.on_tick();
     }
 

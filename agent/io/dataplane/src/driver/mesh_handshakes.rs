@@ -47,9 +47,9 @@ const RESPONDER_DELAY: Duration = Duration::from_millis(200);
 const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Minimum time between a started handshake and the next one that the peer requests.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Replaces [`ATTEMPT_TIMEOUT`] while the peer has not answered the first flight. It exceeds
+/// Replaces [`MIN_RESTART_INTERVAL`] while the peer has not answered the first flight. It exceeds
 /// [`MIN_ANSWER_INTERVAL`].
 const UNANSWERED_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -93,7 +93,7 @@ struct PeerHandshake {
     session: Option<OpenedSession>,
     /// The source address of VXLAN packets that was sent in the last handshake.
     vxlan_source: Option<IpAddr>,
-    /// When to start or request a handshake. `None` if there is a session.
+    /// When to start or request a handshake. `None` while the session needs no renewal.
     next_start: Option<Instant>,
     backoff: Backoff,
     /// When a handshake was last begun or answered.
@@ -124,6 +124,7 @@ impl MeshHandshakes {
 
     /// Replaces the list of peers. Returns the own indices of the sessions with removed and restarted peers.
     pub(super) fn set_peers(&mut self, unlinked: Vec<UnlinkedPeer>, now: Instant) -> Vec<u32> {
+        // The entries that are not taken over stay here, and their sessions end.
         let mut before = std::mem::take(&mut self.peers);
         for unlinked in unlinked {
             let entry = match before.entry(unlinked.name) {
@@ -209,9 +210,8 @@ impl MeshHandshakes {
     pub(super) fn drop_untrusted(&mut self, now: Instant) -> Vec<u32> {
         let mut gone = Vec::new();
         for entry in self.peers.values_mut() {
-            if let Some(session) =
-                entry.session.take_if(|session| !self.trust.is_trusted(&session.certificate))
-            {
+            let untrusted = entry.session.take_if(|session| !self.trust.is_trusted(&session.certificate));
+            if let Some(session) = untrusted {
                 gone.push(session.own_index);
             }
             // With the new secrets, a handshake that failed before may succeed.
@@ -296,7 +296,7 @@ impl PeerHandshake {
     fn on_request(&mut self, now: Instant) {
         // After a restart, the peer drops flights until the mesh has told it of this node.
         let is_unanswered = self.running.as_ref().is_some_and(|running| running.flights_received == 0);
-        let wait = if is_unanswered { UNANSWERED_TIMEOUT } else { ATTEMPT_TIMEOUT };
+        let wait = if is_unanswered { UNANSWERED_TIMEOUT } else { MIN_RESTART_INTERVAL };
         let soonest = self.last_start.map_or(now, |last| now.max(last + wait));
         if self.next_start.is_none_or(|next| next > soonest) {
             self.next_start = Some(soonest);
@@ -367,6 +367,7 @@ impl PeerHandshake {
         let answer = self.next_flight().map(|message| (self.unlinked.name, message));
         let mut completed = None;
         match peer_offer {
+            // The handshake needs another flight.
             Ok(None) => {}
             Ok(Some(offer)) => completed = self.complete(offer),
             Err(error) => self.fail(&error),

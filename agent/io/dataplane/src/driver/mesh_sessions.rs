@@ -47,7 +47,7 @@ impl Driver {
 
     /// Handles a change of the cluster secrets: retires the sessions that a withdrawn one has admitted, and
     /// starts new handshakes.
-    pub(super) fn on_secrets(&mut self) {
+    pub(super) fn on_secrets_changed(&mut self) {
         let now = Instant::now();
         // A retired session cannot be checked against the new secrets, because its certificate is no longer
         // known. With an on-demand peer, traffic could keep it open for ever. So it counts as withdrawn.
@@ -90,6 +90,7 @@ impl Driver {
             self.emit(DriverEvent::VxlanSource(peer, addr));
         }
 
+        // The same session serves the direct path and the relayed ones, so it gets the larger limit.
         let max_direct = unlinked.underlay.map(|address| self.underlay.max_packet(address));
         let max_packet =
             self.max_relayed_packet(peer, max_direct).max(max_direct.unwrap_or(FALLBACK_MAX_PACKET));
@@ -111,8 +112,10 @@ impl Driver {
         };
         let (settings, secret) = match ends.session(&verified.offer.records, inputs) {
             Ok(Some(session)) => session,
-            // TLS has exported no secret.
-            Ok(None) => return,
+            Ok(None) => {
+                tracing::debug!(%peer, "TLS has exported no secret for the session");
+                return;
+            }
             Err(error) => {
                 tracing::warn!(%peer, reason = error.to_string(), "cannot agree on a session");
                 return;

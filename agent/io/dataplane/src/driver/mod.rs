@@ -77,7 +77,7 @@ use self::vxlan_prober::{ReceivedProbe, VxlanProbers};
 use self::vxlan_traffic::VxlanTraffic;
 use super::sleeve::{Event, PeerConfig};
 
-/// Maximum number of commands that are handled before changes are published.
+/// Maximum number of commands that are handled after the first one, before changes are published.
 const COMMANDS_PER_TURN: usize = 64;
 
 /// The settings of this node's data plane.
@@ -148,12 +148,15 @@ pub struct Driver {
 
 /// What woke the task.
 enum Wake {
-    Command(Option<DriverCommand>),
-    Engine(Option<Event>),
+    Command(DriverCommand),
+    CommandsClosed,
+    Engine(Event),
+    EngineEnded,
     VxlanProbe(ReceivedProbe),
     UnderlayChanged,
     Traffic(Vec<PeerName>),
-    QuicConnection(Option<DataConnectionEvent>),
+    QuicConnection(DataConnectionEvent),
+    QuicListenerEnded,
     SecretsChanged,
     OffloadRound,
     Tick,
@@ -211,10 +214,10 @@ impl Driver {
         let mut offload_fixes = self.start_offload_fixes(&notes);
         loop {
             match self.wait(&mut underlay_watch, &notes).await {
-                Wake::Command(None) => return,
-                Wake::Command(Some(command)) => self.handle_commands(command),
-                Wake::Engine(Some(event)) => self.on_engine_event(event),
-                Wake::Engine(None) => self.on_device_lost(),
+                Wake::CommandsClosed => return,
+                Wake::Command(command) => self.handle_commands(command),
+                Wake::Engine(event) => self.on_engine_event(event),
+                Wake::EngineEnded => self.on_device_lost(),
                 Wake::VxlanProbe(probe) => self.on_vxlan_probe(probe),
                 Wake::UnderlayChanged => {
                     self.underlay.invalidate();
@@ -222,13 +225,15 @@ impl Driver {
                 }
                 Wake::Traffic(peers) => self.report_traffic(peers),
                 Wake::QuicConnection(event) => self.on_connection_event(event),
-                Wake::SecretsChanged => self.on_secrets(),
+                Wake::QuicListenerEnded => self.on_quic_listener_ended(),
+                Wake::SecretsChanged => self.on_secrets_changed(),
                 Wake::OffloadRound => self.offload_tests.handle_timeout(Instant::now()),
                 Wake::Tick => self.on_tick(),
             }
 
             self.run_offload_actions(&mut offload_fixes);
-            if std::mem::take(&mut self.is_dirty) {
+            if self.is_dirty {
+                self.is_dirty = false;
                 self.publish_changes();
             }
         }
@@ -243,13 +248,13 @@ impl Driver {
         let underlay_change = or_pending(underlay_watch.as_mut().map(UnderlayWatch::changed));
 
         tokio::select! {
-            command = self.commands.recv() => Wake::Command(command),
-            event = engine_event => Wake::Engine(event),
+            command = self.commands.recv() => command.map_or(Wake::CommandsClosed, Wake::Command),
+            event = engine_event => event.map_or(Wake::EngineEnded, Wake::Engine),
             probe = self.probers.ipv4.recv() => Wake::VxlanProbe(probe),
             probe = self.probers.ipv6.recv() => Wake::VxlanProbe(probe),
             () = underlay_change => Wake::UnderlayChanged,
             peers = self.vxlan_traffic.next_sample(notes) => Wake::Traffic(peers),
-            event = quic_event => Wake::QuicConnection(event),
+            event = quic_event => event.map_or(Wake::QuicListenerEnded, Wake::QuicConnection),
             () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
             () = round => Wake::OffloadRound,
             () = tick => Wake::Tick,
@@ -400,7 +405,8 @@ impl Driver {
     }
 }
 
-/// Starts to watch the MTU of the node's devices. If that fails, it sets a warning and returns `None`.
+/// Starts to watch the MTU of the node's devices. Returns `None` if that fails. An error of the kernel
+/// becomes a warning.
 async fn open_underlay_watch(notes: &Notes) -> Option<UnderlayWatch> {
     // Opening the watch lists the devices, and so waits while other programs change any.
     match tokio::task::spawn_blocking(UnderlayWatch::open).await {
@@ -410,8 +416,10 @@ async fn open_underlay_watch(notes: &Notes) -> Option<UnderlayWatch> {
             notes.set(ProblemKind::UnderlayMtu, Some(warning));
             None
         }
-        // The runtime is shutting down, or the thread has panicked.
-        Err(_cancelled) => None,
+        Err(error) => {
+            tracing::debug!(%error, "the thread that opens the underlay watch has not finished");
+            None
+        }
     }
 }
 

@@ -1,4 +1,7 @@
 //! Carries out the [tests of offloads](super::offload_test), and reports their results.
+//!
+//! A test sends *rounds* of probes: some that need the NIC's offloads, and a *control* that needs none. The
+//! probes of a round share a nonce, and each has its number in the field `len`.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -35,8 +38,15 @@ pub(super) struct OffloadFixes {
 impl OffloadFixes {
     /// Returns the description of the NIC for which an earlier agent has turned UDP segmentation off.
     fn saved_udp_fault(&self) -> Option<String> {
-        // The file is normally missing. If it is unreadable, the next test finds the fault again.
-        fs::read_to_string(&self.udp_file).ok()
+        match fs::read_to_string(&self.udp_file) {
+            Ok(nic) => Some(nic),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                // If there is a fault, the next test finds it again.
+                tracing::warn!(%error, "cannot read whether UDP segmentation was off");
+                None
+            }
+        }
     }
 
     fn save_udp_fault(&self, nic: &str) {
@@ -47,8 +57,11 @@ impl OffloadFixes {
     }
 
     fn forget_udp_fault(&self) {
-        // Fails only if the file could not be written.
-        let _ = fs::remove_file(&self.udp_file);
+        if let Err(error) = fs::remove_file(&self.udp_file)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "cannot save that UDP segmentation is on again");
+        }
     }
 }
 
@@ -112,7 +125,8 @@ impl Driver {
         }
     }
 
-    /// A probe that cannot be sent says nothing about the NIC, so its round gets no control.
+    /// Sends a round, and stops at the first error. The control goes last: if it were answered while another
+    /// probe was never sent, the NIC would look faulty.
     fn send_vxlan_round(&mut self, peer: PeerName, underlay: IpAddr, nonce: u64) -> io::Result<()> {
         let prober = self.probers.towards(underlay);
         prober.send_in_tcp(peer, &requests(nonce, CHECKSUMMED))?;

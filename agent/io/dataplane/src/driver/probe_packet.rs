@@ -50,15 +50,20 @@ pub(super) enum Kind {
 pub(super) struct ProbePacket {
     pub(super) kind: Kind,
     pub(super) nonce: u64,
-    /// Length of the pod packet that the probe represents, in bytes.
+    /// Length of the pod packet that the probe represents, in bytes. 0 for an unpadded probe. A [test of
+    /// offloads](super::offload_test) numbers its probes in this field instead.
     pub(super) len: u32,
 }
 
 impl ProbePacket {
+    /// It gets no reply, so it needs no nonce.
+    pub(super) const KEY_CONFIRMATION: Self = Self { kind: Kind::KeyConfirmation, nonce: 0, len: 0 };
+
     pub(super) const fn request(nonce: u64, len: u32) -> Self {
         Self { kind: Kind::Request { urgent: false }, nonce, len }
     }
 
+    /// Returns the reply to this request. This agent always answers probes in TCP.
     pub(super) const fn reply(self) -> Self {
         Self { kind: Kind::Reply { answers_tcp: true }, ..self }
     }

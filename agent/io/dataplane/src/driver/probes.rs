@@ -20,7 +20,8 @@ use crate::sleeve::{Egress, RecordSource};
 /// How long a sent probe is remembered. The router waits less for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The two ends of a session in a LAN open it within this time of each other.
+/// Maximum age of the probes that are repeated when a session is confirmed. The peer may have lacked the keys
+/// for them. In a LAN, both ends open a session within this time.
 const REPEAT_WINDOW: Duration = Duration::from_millis(50);
 
 /// The length that asks for the smallest probe packet. Other lengths test the path MTU.
@@ -107,7 +108,8 @@ impl Driver {
         }
     }
 
-    /// Sends the small probes to a peer again that are so recent that their round trip time stays true.
+    /// Repeats the unpadded probes to a peer from the last [`REPEAT_WINDOW`]. The reply to an older one would
+    /// distort the measured round trip time.
     fn repeat_recent_probes(&self, peer: PeerName) {
         // Nonces increase, so the last probe is the newest.
         for &PendingProbe { probe, sent } in self.pending_probes.values().rev() {
@@ -151,8 +153,8 @@ impl Driver {
         }
     }
 
-    /// Reports a reply to the router, if it comes from the probed peer and is encrypted if and only if the
-    /// probe was.
+    /// Reports a reply to the router, if its peer, length and encryption are those of a pending probe, and
+    /// the path does not damage packets. Also informs the tests of offloads.
     fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, method: Method) {
         let now = Instant::now();
         let tested = TestedPath { peer, method };
@@ -196,6 +198,7 @@ impl Driver {
 
         let Probe { nonce, packet_len, .. } = probe;
         let packet = request_packet(probe);
+        // No IP packet is longer.
         let len = packet_len.min(u16::MAX.into()) as usize;
         let is_sent = match probe.path.method {
             Method::FastDp => self.probe_vxlan(probe.peer, packet, len),
@@ -268,7 +271,7 @@ impl Driver {
     /// Sends a key confirmation in a session, over every transport that may reach the peer.
     pub(super) fn send_key_confirmation(&self, index: u32) {
         let Some(session) = self.sessions.get(index) else { return };
-        let confirmation = ProbePacket { kind: Kind::KeyConfirmation, ..ProbePacket::request(0, 0) };
+        let confirmation = ProbePacket::KEY_CONFIRMATION;
 
         // If this confirmation is lost, the next one serves as well.
         for port in Port::ALL {

@@ -1,8 +1,8 @@
 //! Publishes the driver's state, and reports the state of each transport to the router.
 //!
-//! A *transport* is a method, or relaying. Its event says
-//! whether this node can send to a peer by it, and up to which packet size. Probes then find out whether the
-//! packets arrive.
+//! A *transport* is a direct method (`fastdp`, which is VXLAN, `sleeve` or `quic`), or relaying. Its event
+//! says whether this node can send to a peer by it, and up to which packet size. Probes then find out whether
+//! the packets arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -102,8 +102,8 @@ impl Driver {
     /// Reports the state of `fastdp` for the peers whose address, device or MTU may have changed.
     fn report_vxlan(&mut self) {
         let peers: Vec<_> = self.table.vteps.iter().map(|vtep| (vtep.peer, vtep.underlay)).collect();
-        let ipv4_device = self.device_state(IpAddr::is_ipv4);
-        let ipv6_device = self.device_state(IpAddr::is_ipv6);
+        let ipv4_device = self.open_prober(IpAddr::is_ipv4);
+        let ipv6_device = self.open_prober(IpAddr::is_ipv6);
 
         let mut last = std::mem::take(&mut self.reported_vxlan);
         for (gone, _) in difference(&last.peers, &peers) {
@@ -194,8 +194,8 @@ impl Driver {
         self.report_transport(peer, Transport::Relay, Ok(max_relayed));
     }
 
-    /// Returns the state of the VXLAN device for the underlay addresses of one family.
-    fn device_state(&mut self, is_of_family: fn(&IpAddr) -> bool) -> DeviceState {
+    /// Opens the prober for one family of underlay addresses, if a peer needs it. Returns its device's state.
+    fn open_prober(&mut self, is_of_family: fn(&IpAddr) -> bool) -> DeviceState {
         let mut underlays = self.table.vteps.iter().map(|vtep| vtep.underlay);
         let Some(underlay) = underlays.find(is_of_family) else { return DeviceState::Unknown };
         let timeout = if self.table.is_large { LARGE_CREATION_TIMEOUT } else { CREATION_TIMEOUT };
@@ -248,12 +248,13 @@ fn transport_event(
     }
 }
 
-/// Returns the items of one sorted list that another lacks.
+/// Returns the items of one sorted list that another lacks, in one pass over both.
 fn difference<T: Ord + Copy>(one: &[T], other: &[T]) -> impl Iterator<Item = T> {
-    let mut other = other.iter().peekable();
+    let mut rest = other;
     one.iter().copied().filter(move |item| {
-        while other.next_if(|smaller| *smaller < item).is_some() {}
-        other.next_if_eq(&item).is_none()
+        let smaller = rest.iter().take_while(|&other| other < item).count();
+        rest = &rest[smaller..];
+        rest.first() != Some(item)
     })
 }
 

@@ -31,11 +31,11 @@ pub(super) struct TunnelConnection {
 }
 
 impl Driver {
-    /// Handles a new connection or a failed attempt. `event` is `None` if the listener has ended.
-    pub(super) fn on_connection_event(&mut self, event: Option<DataConnectionEvent>) {
+    /// Handles a new connection or a failed attempt.
+    pub(super) fn on_connection_event(&mut self, event: DataConnectionEvent) {
         let now = Instant::now();
         match event {
-            Some(DataConnectionEvent::Up { peer, direction, protocol, connection }) => {
+            DataConnectionEvent::Up { peer, direction, protocol, connection } => {
                 match self.attach_connection(peer, connection, protocol) {
                     Some(attached) => {
                         let dialled = direction == Direction::Outbound;
@@ -48,17 +48,22 @@ impl Driver {
                     }
                 }
             }
-            Some(DataConnectionEvent::Failed { peer, reason }) => {
+            DataConnectionEvent::Failed { peer, reason } => {
                 tracing::info!(%peer, reason = reason.text, "cannot open a QUIC connection for packets");
                 self.quic_connector.on_dial_failed(peer, reason.text, now);
             }
-            None => self.quic = None,
         }
         self.run_quic_actions(now);
         self.mark_dirty();
     }
 
-    /// Lets the engine use a new connection. Without an engine, closes the connection and returns `None`.
+    /// Disables the method `quic`.
+    pub(super) fn on_quic_listener_ended(&mut self) {
+        self.quic = None;
+        self.mark_dirty();
+    }
+
+    /// Lets the engine use a new connection. Without an engine, drops the connection and returns `None`.
     fn attach_connection(
         &self,
         peer: PeerName,

@@ -21,7 +21,7 @@ impl Driver {
     /// Reads the counters, and reports them if that is due.
     pub(super) fn report_stats(&mut self, now: Instant) {
         let Ok(Tunnel { engine, .. }) = &self.tunnel else { return };
-        if !self.stats_reporter.is_due(now) {
+        if !self.stats_reporter.is_read_due(now) {
             return;
         }
 
@@ -50,11 +50,12 @@ pub(super) struct StatsReporter {
 
 impl StatsReporter {
     /// Returns true if the counters should be read now.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
+    pub(super) fn is_read_due(&self, now: Instant) -> bool {
         self.last_read.is_none_or(|at| now >= at + DROPS_REPORT_INTERVAL)
     }
 
-    /// Returns `counted` if it should be reported now.
+    /// Records a reading of the counters. Returns it if it must be reported, and then remembers it as
+    /// reported.
     pub(super) fn next_report(&mut self, counted: DataplaneStats, now: Instant) -> Option<DataplaneStats> {
         self.last_read = Some(now);
         let is_due = match &self.last_report {
@@ -144,9 +145,9 @@ mod tests {
         };
         assert!(reporter.next_report(counted(&count), at(0)).is_some());
         count.bytes_sent = 7;
-        assert!(!reporter.is_due(at(500)) && reporter.is_due(at(1000)));
+        assert!(!reporter.is_read_due(at(500)) && reporter.is_read_due(at(1000)));
         assert_eq!(reporter.next_report(counted(&count), at(1000)), None);
-        assert!(!reporter.is_due(at(1500)), "a read without a report counts too");
+        assert!(!reporter.is_read_due(at(1500)), "a read without a report counts too");
         count.forged = 1;
         let report = reporter.next_report(counted(&count), at(2000)).unwrap();
         assert_eq!((report.tunnels.drops["forged"], report.tunnels.sent_bytes), (1, 7));

@@ -25,7 +25,7 @@ const CHECKSUM_OFFSET: u16 = 16;
 /// Returns an IPv4 packet with these probes, and the header that leaves its checksum and its segmentation to
 /// the device.
 pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(VnetHeader, Vec<u8>)> {
-    let tcp_len = (TcpHeader::MIN_LEN + probes.len() * SEGMENT_LEN) as u16;
+    let tcp_len = u16::try_from(TcpHeader::MIN_LEN + probes.len() * SEGMENT_LEN).map_err(io::Error::other)?;
     let mut ip =
         Ipv4Header::new(tcp_len, TTL, IpNumber::TCP, SOURCE, DESTINATION).map_err(io::Error::other)?;
     ip.header_checksum = ip.calc_header_checksum();
@@ -33,7 +33,8 @@ pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(
     let mut tcp = TcpHeader::new(source_port, DISCARD_PORT, 0, u16::MAX);
     tcp.ack = true;
     tcp.psh = true;
-    // The device expects the sum of the pseudo header in this field.
+    // The device expects the sum of the pseudo header in this field, not its complement. etherparse returns
+    // only the complement, in network byte order, while the field takes a number in host order.
     tcp.checksum = !pseudo_header_sum(tcp_len).ones_complement().to_be();
 
     let mut packet = [&ip.to_bytes()[..], &tcp.to_bytes()].concat();
@@ -57,16 +58,16 @@ pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(
     Ok((offloads, packet))
 }
 
-/// Returns the probes of a received IPv4 packet. `None` if a pod would drop it.
-pub(super) fn unwrap(offloads: VnetHeader, packet: &[u8]) -> Option<Vec<ProbePacket>> {
+/// Returns the probes of a received IPv4 packet. `None` if it is malformed or has a wrong checksum.
+pub(super) fn extract(offloads: VnetHeader, packet: &[u8]) -> Option<Vec<ProbePacket>> {
     let ip = Ipv4Slice::from_slice(packet).ok()?;
     if Sum16BitWords::new().add_slice(ip.header().slice()).ones_complement() != 0 {
         return None;
     }
 
     let segment = ip.payload().payload;
-    // An open checksum means that GRO has merged verified segments, or that the packet has never been on a
-    // wire.
+    // An unfinished checksum means that GRO has merged verified segments, or that the packet has never been
+    // on a wire.
     if !offloads.needs_csum
         && pseudo_header_sum(segment.len() as u16).add_slice(segment).ones_complement() != 0
     {
@@ -90,16 +91,16 @@ mod tests {
     fn probe_from_a_wire_needs_a_complete_checksum() {
         let probe = ProbePacket::request(7, 1);
         let (offloads, mut packet) = wrap(&[probe.to_bytes()], 50_000).unwrap();
-        assert_eq!(unwrap(offloads, &packet), Some(vec![probe]));
-        assert_eq!(unwrap(VnetHeader::default(), &packet), None);
+        assert_eq!(extract(offloads, &packet), Some(vec![probe]));
+        assert_eq!(extract(VnetHeader::default(), &packet), None);
 
         let checksum = Sum16BitWords::new().add_slice(&packet[20..]).ones_complement();
         packet[36..38].copy_from_slice(&checksum.to_ne_bytes());
-        assert_eq!(unwrap(VnetHeader::default(), &packet), Some(vec![probe]));
+        assert_eq!(extract(VnetHeader::default(), &packet), Some(vec![probe]));
         for index in 0..packet.len() {
             let mut damaged = packet.clone();
             damaged[index] ^= 1;
-            assert_eq!(unwrap(VnetHeader::default(), &damaged), None, "byte {index}");
+            assert_eq!(extract(VnetHeader::default(), &damaged), None, "byte {index}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! [kernel is asked](super::vxlan_traffic).
 //!
 //! A relay cannot tell probes from packets, because the frames are encrypted. So relayed frames count as
-//! traffic only if there are more of them than probing alone can cause ([`MAX_PROBE_FRAMES`]).
+//! traffic only if there are more of them than probing alone can cause ([`MAX_PROBE_RATE`]).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const MAX_ADVANCE: Duration = Duration::from_millis(300);
 
 /// Up to this number per second and peer, relayed frames may all be probes. Two peers whose probes to each
 /// other have gone unanswered send 7 requests and 7 replies each.
-const MAX_PROBE_FRAMES: u64 = 30;
+const MAX_PROBE_RATE: u64 = 30;
 
 /// The counters of one session at the time of a sample.
 struct SessionSample {
@@ -50,21 +50,22 @@ impl Driver {
             let counts = engine?.session_counts(index)?;
             Some(SessionSample { index, peer, counts })
         });
-        let ActivePeers { mut sent, received, relayed } = self.traffic.sample(sessions, now);
+        let ActivePeers { sent: mut active, received, relayed } = self.traffic.sample(sessions, now);
 
-        // Both peers must keep a session on demand, even if only one of them sends. A NAT that has forgotten
-        // a flow opens again only for a packet from inside, so a site that only receives must probe, too.
+        // Received packets count for two kinds of peers. A session with an on-demand peer stays open only
+        // while it has traffic. A remote peer may be beyond a NAT, which only packets from inside keep open.
         for peer in received {
             if self.table.is_on_demand(peer) || self.table.remote_peers.contains(&peer) {
-                sent.push(peer);
+                active.push(peer);
             }
         }
-        self.report_traffic(sent);
+        self.report_traffic(active);
         if !relayed.is_empty() {
             self.emit(DriverEvent::Relayed(relayed));
         }
     }
 
+    /// Reports peers with traffic to the router, and to the tests of offloads.
     pub(super) fn report_traffic(&mut self, peers: Vec<PeerName>) {
         self.offload_tests.handle_traffic(&peers, Instant::now());
         if !peers.is_empty() {
@@ -115,7 +116,7 @@ impl Traffic {
 fn max_probe_frames(span: Duration) -> u64 {
     const MILLIS_PER_SECOND: u64 = 1000;
     let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-    MAX_PROBE_FRAMES * millis / MILLIS_PER_SECOND
+    MAX_PROBE_RATE.saturating_mul(millis) / MILLIS_PER_SECOND
 }
 
 #[cfg(test)]
@@ -136,9 +137,9 @@ mod tests {
             traffic.sample(samples.into_iter(), start + Duration::from_secs(second))
         };
         assert_eq!(look(0, 5, 500), ActivePeers::default(), "nothing to compare with");
-        assert_eq!(look(1, 5, 500 + MAX_PROBE_FRAMES), ActivePeers::default());
+        assert_eq!(look(1, 5, 500 + MAX_PROBE_RATE), ActivePeers::default());
         assert_eq!(
-            look(2, 6, 501 + 2 * MAX_PROBE_FRAMES),
+            look(2, 6, 501 + 2 * MAX_PROBE_RATE),
             ActivePeers { sent: vec![one], received: vec![other], relayed: vec![other] }
         );
     }

@@ -75,10 +75,9 @@ impl Tunnel {
         settings: &DriverSettings,
         steering: Option<Steering>,
     ) -> Result<Self, TunnelError> {
-        let tun = Tun::open(names::TUN, stream_queues() + u8::from(settings.has_express_queue))?;
-        let queues = u8::try_from(tun.queues.len()).unwrap_or(1);
-        let steering = take_over_steering(steering, &tun);
-        let steering = if settings.has_express_queue { steering } else { None };
+        let queues = stream_queues() + u8::from(settings.has_express_queue);
+        let tun = Tun::open(names::TUN, queues)?;
+        let steering = if settings.has_express_queue { take_over_steering(steering, &tun) } else { None };
 
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);
         let (to_changes, changes) = mpsc::unbounded_channel();
@@ -135,7 +134,7 @@ fn take_over_steering(former: Option<Steering>, tun: &Tun) -> Option<Steering> {
 fn event_sink(probes: mpsc::Sender<Event>, changes: mpsc::UnboundedSender<Event>) -> EventSink {
     Box::new(move |event| {
         if matches!(event, Event::Probe { .. }) {
-            // Fails if the queue is full. The peer repeats its probe.
+            // Fails if the queue is full, or the driver has ended. The peer repeats its probe.
             let _ = probes.try_send(event);
         } else {
             // Fails only if the driver has ended.
@@ -149,13 +148,18 @@ fn event_sink(probes: mpsc::Sender<Event>, changes: mpsc::UnboundedSender<Event>
 fn stream_queues() -> u8 {
     const MAX_QUEUES: usize = 4;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    u8::try_from((processors / 2).clamp(1, MAX_QUEUES)).unwrap_or(1)
+    (processors / 2).clamp(1, MAX_QUEUES) as u8
 }
 
-/// Returns the wildcard address: that of both families if the kernel has IPv6, or else that of IPv4.
+/// Returns the wildcard address: that of both families if an IPv6 socket can be bound, or else that of IPv4.
 fn any_address() -> IpAddr {
-    let has_ipv6 = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-    if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+    match std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(error) => {
+            tracing::debug!(%error, "cannot bind an IPv6 socket; tunnels use only IPv4");
+            Ipv4Addr::UNSPECIFIED.into()
+        }
+    }
 }
 
 #[cfg(test)]

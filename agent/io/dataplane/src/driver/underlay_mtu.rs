@@ -34,6 +34,7 @@ pub(super) struct UnderlayMtu {
     vxlan_port: u16,
     max_packets: BTreeMap<IpAddr, u32>,
     sources: BTreeMap<IpAddr, Option<IpAddr>>,
+    /// Opened when it is first needed.
     lookup: Option<mtu::UnderlayLookup>,
     /// Whether an answer was forgotten since the last [`Self::take_invalidated`].
     was_invalidated: bool,
@@ -67,10 +68,16 @@ impl UnderlayMtu {
     }
 
     /// Returns the source address of the VXLAN packets that the kernel sends to this address. `None` if there
-    /// is no route.
+    /// is no route, or the lookup fails.
     pub(super) fn source(&mut self, to: IpAddr) -> Option<IpAddr> {
         let to = to.to_canonical();
-        *self.sources.entry(to).or_insert_with(|| source(self.vxlan_port, to).ok())
+        *self.sources.entry(to).or_insert_with(|| match source(self.vxlan_port, to) {
+            Ok(source) => Some(source),
+            Err(error) => {
+                tracing::debug!(%to, %error, "cannot find the source address");
+                None
+            }
+        })
     }
 
     /// Returns the largest packet that fits into a record for this address, by the MTU of this node's devices
@@ -84,7 +91,10 @@ impl UnderlayMtu {
         // If the kernel cannot be asked, Ethernet's MTU is assumed until the next refresh. That is safe,
         // because probes lower the size to what the path carries.
         if self.lookup.is_none() {
-            self.lookup = mtu::UnderlayLookup::new().ok();
+            match mtu::UnderlayLookup::new() {
+                Ok(lookup) => self.lookup = Some(lookup),
+                Err(error) => tracing::debug!(%error, "cannot look up the MTU of the underlay"),
+            }
         }
         let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(to));
         let vxlan_mtu = found.unwrap_or(mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD);

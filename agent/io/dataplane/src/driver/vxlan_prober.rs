@@ -165,7 +165,8 @@ impl VxlanProber {
 
     /// Sends probes as one TCP packet, whose checksums and segments the NIC computes if it can.
     pub(super) fn send_in_tcp(&mut self, to: PeerName, probes: &[[u8; PROBE_LEN]]) -> io::Result<()> {
-        // With one port, a single broken link among several (ECMP) would look like a faulty NIC.
+        // With one port, a single broken link among several (ECMP) would look like a faulty NIC. Port 0 is
+        // reserved.
         let port = u16::from_ne_bytes(weave_os::random::random_bytes()).max(1);
         let (offloads, packet) = tcp_probe::wrap(probes, port)?;
         self.send_frame(to, offloads, EtherType::IPV4, &packet)
@@ -208,8 +209,11 @@ impl VxlanProber {
             match received.await {
                 Ok(Some(probes)) => self.received = probes,
                 Ok(None) => {}
-                // The device is down or was removed. The next probe opens the socket again.
-                Err(_) => self.bound = None,
+                Err(error) => {
+                    // Usually the device is down or was removed. The next probe opens the socket again.
+                    tracing::debug!(device = self.device, %error, "cannot receive VXLAN probes");
+                    self.bound = None;
+                }
             }
         }
     }
@@ -225,7 +229,7 @@ impl VxlanProber {
 
         let packets = match header.ether_type {
             EtherType(PROBE_ETHERTYPE) => vec![ProbePacket::parse(content)?],
-            EtherType::IPV4 => tcp_probe::unwrap(VnetHeader::parse(offloads).ok()?, content)?,
+            EtherType::IPV4 => tcp_probe::extract(VnetHeader::parse(offloads).ok()?, content)?,
             _ => return None,
         };
         Some(packets.into_iter().map(|packet| ReceivedProbe { from, packet }).collect())

@@ -1,8 +1,8 @@
 //! Asks the kernel to which peers it has sent VXLAN packets.
 //!
-//! The kernel reports when each peer's forwarding entry was last used. Probes do not count. The request is one
-//! system call for all peers. It runs on a blocking thread, because the kernel may hold its lock for devices.
-//! Without traffic, that thread repeats the request on its own, and wakes no other.
+//! The kernel reports when each peer's forwarding entry was last used. Probes do not count. The request is
+//! one system call for all peers. It runs on a blocking thread, because the kernel may hold its lock for
+//! devices. Without traffic, that thread repeats the request on its own, and wakes no other.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -81,30 +81,33 @@ impl VxlanTraffic {
         let (stop, stopped) = mpsc::channel();
         let thread = tokio::task::spawn_blocking(move || match reader {
             Some(reader) => reader.wait_for_traffic(interval, &stopped),
-            None => KernelReader::open(),
+            None => KernelReader::first_sample(),
         });
         self.state = RequestState::Running { thread, _stop: stop };
     }
 
-    /// Waits for the peers that the kernel has sent VXLAN packets to. Cancel-safe.
+    /// Waits for the peers that the kernel has sent VXLAN packets to. Returns none if the request fails.
+    /// Without a running request, it waits forever. Cancel-safe.
     pub(super) async fn next_sample(&mut self, notes: &Notes) -> Vec<PeerName> {
         let RequestState::Running { thread, .. } = &mut self.state else {
             return std::future::pending().await;
         };
         let result = thread.await;
         self.state = RequestState::Closed;
-        // The request was cancelled or has panicked. The next tick starts another one.
-        let Ok(sample) = result else { return Vec::new() };
 
-        match sample {
-            Ok(KernelSample { reader, sent }) => {
+        match result {
+            Ok(Ok(KernelSample { reader, sent })) => {
                 notes.set(ProblemKind::VxlanTraffic, None);
                 self.state = RequestState::Idle(reader);
                 sent
             }
-            Err(error) => {
+            Ok(Err(error)) => {
                 let warning = format!("a failure of VXLAN is noticed late or not at all: {error}");
                 notes.set(ProblemKind::VxlanTraffic, Some(warning));
+                Vec::new()
+            }
+            Err(error) => {
+                tracing::debug!(%error, "the thread that samples VXLAN traffic has not finished");
                 Vec::new()
             }
         }
@@ -113,12 +116,14 @@ impl VxlanTraffic {
 
 impl KernelReader {
     /// Opens the socket and takes one sample, so that a warning ends even without traffic.
-    fn open() -> Result<KernelSample, KernelError> {
+    fn first_sample() -> Result<KernelSample, KernelError> {
         let mut reader = Self { socket: VxlanUsage::open()?, last_read: Instant::now() };
         let sent = reader.read(SAMPLE_INTERVAL)?;
         Ok(KernelSample { reader, sent })
     }
 
+    /// Takes samples until one has traffic, the sender of `stopped` is dropped, or [`MAX_EMPTY_SAMPLES`] are
+    /// taken.
     fn wait_for_traffic(
         mut self,
         interval: Duration,
@@ -156,7 +161,7 @@ mod tests {
     async fn failed_sample_is_a_warning_until_the_next_one() {
         let (mut traffic, notes) = (VxlanTraffic::default(), Notes::default());
         let failure = KernelError::Socket { what: "route", error: std::io::ErrorKind::OutOfMemory.into() };
-        for (sample, warns) in [(Err(failure), true), (KernelReader::open(), false)] {
+        for (sample, warns) in [(Err(failure), true), (KernelReader::first_sample(), false)] {
             let thread = tokio::task::spawn_blocking(|| sample);
             traffic.state = RequestState::Running { thread, _stop: mpsc::channel().0 };
             traffic.next_sample(&notes).await;

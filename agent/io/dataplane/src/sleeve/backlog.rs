@@ -24,6 +24,10 @@ pub(super) struct QueuedBatch {
     pub(super) segment: usize,
 }
 
+/// The queue has no room for a batch.
+#[derive(Debug)]
+pub(super) struct QueueFull;
+
 pub(super) struct Backlog {
     max_bytes: usize,
     queues: BTreeMap<u8, Queue>,
@@ -45,15 +49,15 @@ impl Backlog {
         Self { max_bytes, queues: BTreeMap::new(), last_served: 0 }
     }
 
-    /// Adds a batch. Returns false if its queue is full.
-    pub(super) fn push(&mut self, queue: u8, batch: QueuedBatch) -> bool {
+    /// Adds a batch to the end of a queue.
+    pub(super) fn push(&mut self, queue: u8, batch: QueuedBatch) -> Result<(), QueueFull> {
         let queue = self.queues.entry(queue).or_default();
-        let fits = queue.bytes + batch.datagrams.len() <= self.max_bytes;
-        if fits {
-            queue.bytes += batch.datagrams.len();
-            queue.batches.push_back(batch);
+        if queue.bytes + batch.datagrams.len() > self.max_bytes {
+            return Err(QueueFull);
         }
-        fits
+        queue.bytes += batch.datagrams.len();
+        queue.batches.push_back(batch);
+        Ok(())
     }
 
     /// Takes the oldest batch of the next queue that has one.
@@ -81,10 +85,10 @@ mod tests {
     fn queues_take_turns_and_keep_their_order() {
         let mut backlog = Backlog::new(Protocol::Udp);
         for (queue, number) in [(1, 10), (1, 11), (1, 12), (2, 20), (2, 21)] {
-            assert!(backlog.push(queue, batch(number)));
+            assert!(backlog.push(queue, batch(number)).is_ok());
         }
         assert_eq!(backlog.pop(), Some(batch(10)));
-        assert!(backlog.push(0, batch(1)));
+        assert!(backlog.push(0, batch(1)).is_ok());
         let rest: Vec<_> = std::iter::from_fn(|| backlog.pop()).map(|batch| batch.segment).collect();
         assert_eq!(rest, [20, 1, 11, 21, 12]);
     }
@@ -92,10 +96,10 @@ mod tests {
     #[test]
     fn full_queue_refuses_only_its_own_batches() {
         let mut backlog = Backlog::new(Protocol::Udp);
-        assert!((0..4).all(|number| backlog.push(1, batch(number))));
-        assert!(!backlog.push(1, batch(4)));
-        assert!(backlog.push(0, batch(5)));
+        assert!((0..4).all(|number| backlog.push(1, batch(number)).is_ok()));
+        assert!(backlog.push(1, batch(4)).is_err());
+        assert!(backlog.push(0, batch(5)).is_ok());
         assert_eq!(backlog.pop(), Some(batch(0)));
-        assert!(backlog.push(1, batch(6)));
+        assert!(backlog.push(1, batch(6)).is_ok());
     }
 }

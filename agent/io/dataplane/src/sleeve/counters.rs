@@ -135,17 +135,16 @@ pub(super) struct PeerCounters {
 
 impl PeerCounters {
     /// Returns the counters of a peer. They are kept while a clone of the result exists.
-    pub(super) fn of(&mut self, peer: PeerName) -> Arc<Counters> {
+    pub(super) fn get_or_insert(&mut self, peer: PeerName) -> Arc<Counters> {
         Arc::clone(self.peers.entry(peer).or_default())
     }
 
     /// Forgets the peers that no session and no table refers to. Their counts stay in the total.
     pub(super) fn forget_unused(&mut self) {
-        self.peers.retain(|_, count| {
-            let Some(unused) = Arc::get_mut(count) else { return true };
-            self.former = self.former + unused.snapshot();
-            false
-        });
+        let unused = self.peers.extract_if(.., |_, count| Arc::get_mut(count).is_some());
+        for (_, count) in unused {
+            self.former = self.former + count.snapshot();
+        }
     }
 
     pub(super) fn by_peer(&self) -> impl Iterator<Item = (PeerName, CountersSnapshot)> {
@@ -184,7 +183,7 @@ mod tests {
     #[test]
     fn total_keeps_the_counts_of_a_forgotten_peer() {
         let mut counters = PeerCounters::default();
-        let in_table = counters.of(PeerName::from_bits([2, 0, 0, 0, 0, 1]));
+        let in_table = counters.get_or_insert(PeerName::from_bits([2, 0, 0, 0, 0, 1]));
         counters.forget_unused();
         in_table.forged.add(3);
         assert_eq!((counters.by_peer().count(), counters.total().forged), (1, 3));

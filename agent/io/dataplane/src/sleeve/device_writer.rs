@@ -2,6 +2,8 @@
 //!
 //! If the kernel refuses a type of GSO packet, the packet is written in segments. That type is then no longer
 //! *coalesced*: consecutive packets of a flow are not joined to one GSO packet any more.
+//!
+//! Errors are counted and not logged, because each packet can cause one.
 
 use std::net::IpAddr;
 
@@ -84,6 +86,7 @@ impl PacketSink for DeviceWriter<'_> {
         self.delivered.bursts += usize::from(is_burst(frame));
         match self.tun.write(frame) {
             Ok(()) => self.count.device_writes.increment(),
+            // The kernel returns EINVAL for a type of GSO that it does not know.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.deliver_segments(frame),
             Err(_) => self.count.device_write_failures.increment(),
         }
@@ -104,6 +107,7 @@ impl DeviceWriter<'_> {
         }
 
         let single = VnetHeader { gso: Gso::None, gso_size: 0, ..vnet };
+        // No path limits the length here, so the segments keep the packet's `gso_size`.
         let Ok(mut segmenter) = Segmenter::new(packet, usize::MAX) else {
             return self.count.device_write_failures.increment();
         };

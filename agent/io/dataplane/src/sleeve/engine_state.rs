@@ -1,8 +1,10 @@
 //! Holds the configured peers and open sessions, and builds the tables of the packet threads from them.
 //!
 //! The state is behind a lock. The driver changes it, and so does a packet thread that sees a new epoch or a
-//! peer's new address. After a change, `take_table` builds the immutable `Table` that the threads read without
-//! the lock.
+//! peer's new address. After a change, `take_table` builds the immutable `Table` that the threads read
+//! without the lock.
+//!
+//! An *epoch* is one generation of a session's keys. A session's *index* is this node's number for it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,18 +31,18 @@ use super::table::{PeerSlot, ReceiveSession, RelayRoute, SendRoute, Table};
 pub struct PeerConfig {
     /// The peer's name.
     pub peer: PeerName,
-    /// The addresses of the peer's pods. Packets to them are sent to the peer, and packets from it must have such a
-    /// source address.
+    /// The addresses of the peer's pods. Packets to them are sent to the peer, and packets from it must have
+    /// such a source address.
     pub ranges: Arc<[Cidr]>,
-    /// How packets are sent to the peer. `None` if another method carries them. Records from the peer are received in
-    /// any case.
+    /// How packets are sent to the peer. `None` if another method carries them. Records from the peer are
+    /// received in any case.
     pub send_with: Option<SendVia>,
     /// Whether packets wait while `send_with` is `None`, and cause [`Event::Demand`](super::Event::Demand).
     pub is_on_demand: bool,
     /// The next hop of relay frames to the peer. `None` if there is no route.
     pub hop: Option<NextHop>,
-    /// Maximum length of a datagram that `send_with` can carry, in bytes. It includes the relay header, if there is
-    /// one.
+    /// Maximum length of a datagram that `send_with` can carry, in bytes. It includes the relay header, if
+    /// there is one.
     pub record_len: usize,
 }
 
@@ -93,7 +95,7 @@ impl EngineState {
     pub(super) fn open_session(&mut self, settings: SessionSettings, exported: &[u8], now: Instant) {
         let SessionSettings { index, peer, remote, .. } = settings;
         let ports = self.initial_ports(peer, remote);
-        let count = self.counters.of(peer);
+        let count = self.counters.get_or_insert(peer);
         self.sessions.insert(index, SessionState::new(settings, ports, exported, count, now));
         self.changed = true;
     }
@@ -153,7 +155,8 @@ impl EngineState {
         }
     }
 
-    /// Notes that a record of this epoch was decrypted. Sent records confirm the newest such epoch to the peer.
+    /// Notes that a record of this epoch was decrypted. Sent records confirm the newest such epoch to the
+    /// peer.
     pub(super) fn handle_opened(&mut self, index: u32, epoch: u8, now: Instant) {
         if let Some(session) = self.sessions.get_mut(&index) {
             session.protocol.handle_opened(epoch, now);
@@ -202,11 +205,16 @@ impl EngineState {
             return false;
         };
         let relay_bytes = relay_header.map(RelayHeader::to_bytes);
-        let Some(params) = session.probe_params(len, relay_bytes.as_slice().as_flattened()) else {
+        let prefix: &[u8] = match &relay_bytes {
+            Some(header) => header,
+            None => &[],
+        };
+        let Some(params) = session.probe_params(len, prefix) else {
             return false;
         };
 
-        // The transport returns no result. It only counts the records that it could not send.
+        // The transport returns no result. It only counts the records that it could not send. A packet
+        // thread can raise the same counters meanwhile, and the probe then counts as lost.
         let count = &*session.status.count;
         let unsent_before = count.unsent();
         let mut out = EndpointWriter { socket, endpoint: &endpoint, count };
@@ -222,8 +230,8 @@ impl EngineState {
         is_sent
     }
 
-    /// Sends probes of `len` bytes each by UDP, as one batch. Sends none if one cannot be encrypted, because a
-    /// partial batch would look like a faulty NIC.
+    /// Sends probes of `len` bytes each by UDP, as one batch. Sends none if one cannot be encrypted, because
+    /// a partial batch would look like a faulty NIC.
     pub(super) fn probe_in_batch(
         &mut self,
         index: u32,
@@ -264,7 +272,7 @@ impl EngineState {
         for (slot, (&name, peer)) in (0_u32..).zip(&self.peers) {
             let route = self.send_route(peer);
             let on_demand = if peer.is_on_demand { Some(name) } else { None };
-            let count = self.counters.of(name);
+            let count = self.counters.get_or_insert(name);
             table.peers.push(PeerSlot { route, on_demand, count });
 
             if let Some(route) = self.relay_route(peer) {
@@ -288,7 +296,8 @@ impl EngineState {
         table
     }
 
-    /// Returns `None` if packets cannot be sent to the peer: its session, its keys or its transport is missing.
+    /// Returns `None` if packets cannot be sent to the peer: its session, its keys or its transport is
+    /// missing.
     fn send_route(&self, peer: &PeerConfig) -> Option<Arc<SendRoute>> {
         let SendVia { session, egress } = peer.send_with.as_ref()?;
         let session = self.session_with(*session, peer.peer)?;
@@ -320,6 +329,7 @@ impl EngineState {
                 let RelayRoute { endpoint, receiver, .. } = self.direct_hop(*next)?;
                 let to = session.peer;
                 let from = self.name;
+                // Probes use the first queue. `send_route` makes a header for each of the others.
                 let relay_header = RelayHeader { hops_left: MAX_HOPS, queue: 0, receiver, to, from };
                 Some(ResolvedEgress { endpoint, relay_header: Some(relay_header) })
             }

@@ -11,7 +11,7 @@ use weave_sessions::ports::{PerPort, Port};
 
 use super::endpoint::RecordSource;
 use super::record_receiver::{RecordReceiver, RunInfo};
-use super::shared::Worker;
+use super::shared::{Turn, Worker};
 
 /// Maximum number of receive calls before the other direction is served.
 const RECEIVES_PER_TURN: usize = 2;
@@ -77,21 +77,23 @@ impl Inbound {
         }
     }
 
-    /// Receives datagrams, up to a limit, and writes their packets to the device. Returns true if the socket
-    /// is empty.
-    pub(super) fn turn(&mut self) -> bool {
+    /// Receives datagrams, up to a limit, and writes their packets to the device.
+    pub(super) fn turn(&mut self) -> Turn {
         self.turns_since_poll = self.turns_since_poll.wrapping_add(1);
-        let mut is_empty = true;
+        let mut turn = Turn::Drained;
         for port in Port::ALL {
             if self.is_active[port] || self.turns_since_poll.is_multiple_of(TURNS_PER_IDLE_READ) {
-                is_empty &= self.receive(port);
+                match self.receive(port) {
+                    Turn::Drained => {}
+                    Turn::LimitReached => turn = Turn::LimitReached,
+                }
             }
         }
-        if is_empty {
+        if turn == Turn::Drained {
             self.receiver.flush();
             self.after_burst = false;
         }
-        is_empty
+        turn
     }
 
     /// Returns how many packets were written to the device since the last call. A GSO packet counts as one.
@@ -99,14 +101,15 @@ impl Inbound {
         std::mem::take(&mut self.delivered) + self.receiver.take_delivered().packets
     }
 
-    /// Returns true if the socket is empty.
-    fn receive(&mut self, port: Port) -> bool {
+    /// Receives on one port, with at most [`RECEIVES_PER_TURN`] calls.
+    fn receive(&mut self, port: Port) -> Turn {
         for _ in 0..RECEIVES_PER_TURN {
             let max_runs = self.max_runs;
             let count = match self.worker.socket.receive(port, &mut self.buffers, max_runs) {
                 Ok(count) => count,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return true,
-                // The socket also reports ICMP errors of earlier sends here. Receiving still works.
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Turn::Drained,
+                // A UDP socket stays usable after any error, such as the ICMP error of an earlier send. Other
+                // hosts can cause one per packet, so none is logged.
                 Err(_) => continue,
             };
             self.is_active[port] = true;
@@ -126,15 +129,14 @@ impl Inbound {
             self.after_burst = delivered.bursts > 0;
             self.max_runs = next_max_runs(count, bytes, self.after_burst);
             if count < max_runs {
-                return true;
+                return Turn::Drained;
             }
         }
-        false
+        Turn::LimitReached
     }
 
-    /// Handles a run of the last receive call, and returns its length.
+    /// Handles a run of the last receive call, and returns its length. Drops a truncated one, and returns 0.
     fn handle_run(&mut self, port: Port, at: usize) -> usize {
-        // An empty datagram is no fault: peers open their NAT with it. The receiver finds no record in it.
         let run = self.buffers.run(at).filter(|(received, _)| !received.truncated);
         let Some((received, run)) = run else {
             self.worker.shared.count.unknown_records.increment();
@@ -145,6 +147,7 @@ impl Inbound {
             segment: received.segment,
             traffic_class: received.traffic_class,
         };
+        // Peers open their NAT with empty datagrams. The receiver counts no drop for those.
         self.receiver.receive_run(run, &info);
         received.len
     }

@@ -112,6 +112,7 @@ pub enum EngineError {
 /// The running engine. Dropping it stops the threads and waits for them. The device persists.
 pub struct Engine {
     shared: Arc<Shared>,
+    /// One per queue of the device. The driver sends with the first, and `Tun::open` opens at least one.
     workers: Vec<Worker>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -127,6 +128,7 @@ impl Engine {
         listen: SocketAddr,
         events: EventSink,
     ) -> Result<Self, EngineError> {
+        // A record names its queue in one byte.
         let queues = u8::try_from(tun.queues.len()).unwrap_or(u8::MAX);
         let sockets =
             Socket::bind_group(listen, queues).map_err(|source| EngineError::Bind { listen, source })?;
@@ -240,7 +242,7 @@ impl Engine {
     }
 
     /// Sends a probe with `content` in a session, in a datagram that is padded to `len` bytes. Returns false
-    /// if the session or the transport does not exist, or the datagram exceeds the known path MTU.
+    /// if it was not sent, for example without the session or the transport, or beyond the known path MTU.
     pub fn probe(&self, session: u32, egress: &Egress, content: &[u8], len: usize) -> bool {
         let Some(Worker { socket, .. }) = self.workers.first() else { return false };
         self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
@@ -292,8 +294,10 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::Relaxed);
-        // Cannot fail: the counter is zero. It is never read, so every thread that polls sees it.
-        let _: Result<usize, _> = rustix::io::write(&self.shared.wake, &1_u64.to_ne_bytes());
+        // The event file is never read, so it wakes every thread that polls.
+        if let Err(error) = rustix::io::write(&self.shared.wake, &1_u64.to_ne_bytes()) {
+            tracing::error!(%error, "cannot wake the sleeve threads");
+        }
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a sleeve thread has panicked");

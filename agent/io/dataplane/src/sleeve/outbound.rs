@@ -16,10 +16,10 @@ use weave_sleeve::segment::TunPacket;
 use weave_sleeve::vnet::VNET_LEN;
 
 use super::endpoint::EndpointWriter;
-use super::shared::{Event, Shared, Worker};
+use super::shared::{Event, Shared, Turn, Worker};
 use super::socket::Socket;
 use super::table::{PeerSlot, SendRoute, Table};
-use super::waiting::Frame;
+use super::waiting::{Frame, Release};
 
 /// Length of a virtio header and the longest packet. An IPv6 packet's length field does not count its header.
 const BUFFER_LEN: usize = VNET_LEN + Ipv6Header::LEN + u16::MAX as usize;
@@ -39,6 +39,8 @@ pub(super) struct Outbound {
     buffer: Box<[u8]>,
     /// The route of the packets in the present batch.
     route: Option<Arc<SendRoute>>,
+    /// Only the first error of the device is logged, because each read may repeat it.
+    has_logged_error: bool,
 }
 
 impl Outbound {
@@ -48,20 +50,30 @@ impl Outbound {
         let newest_table = Cache::new(Arc::clone(&shared.table));
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
         let encapsulator = Encapsulator::new();
-        Self { queue, tun, socket, shared, table, newest_table, encapsulator, buffer, route: None }
+        Self {
+            queue,
+            tun,
+            socket,
+            shared,
+            table,
+            newest_table,
+            encapsulator,
+            buffer,
+            route: None,
+            has_logged_error: false,
+        }
     }
 
-    /// Reads up to `limit` packets from the device, and sends them. Returns true if the device is empty.
-    pub(super) fn turn(&mut self, limit: usize) -> bool {
+    /// Reads up to `limit` packets from the device, and sends them.
+    pub(super) fn turn(&mut self, limit: usize) -> Turn {
         let mut buffer = std::mem::take(&mut self.buffer);
-        let drained = self.read(&mut buffer, limit);
+        let turn = self.read(&mut buffer, limit);
         self.buffer = buffer;
         self.flush();
-        drained
+        turn
     }
 
-    /// Returns true if the device is empty.
-    fn read(&mut self, buffer: &mut [u8], limit: usize) -> bool {
+    fn read(&mut self, buffer: &mut [u8], limit: usize) -> Turn {
         for _ in 0..limit {
             match self.tun.read(buffer) {
                 Ok(len) => {
@@ -69,11 +81,18 @@ impl Outbound {
                     self.push_packet(&mut buffer[..len]);
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                // The device is empty or down. In both cases, poll reports when that changes.
-                Err(_) => return true,
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return Turn::Drained,
+                Err(error) => {
+                    // If the device was removed, the thread's next `poll` reports that.
+                    if !self.has_logged_error {
+                        self.has_logged_error = true;
+                        tracing::debug!(%error, "cannot read from the tunnel device");
+                    }
+                    return Turn::Drained;
+                }
             }
         }
-        false
+        Turn::LimitReached
     }
 
     fn push_packet(&mut self, frame: &mut [u8]) {
@@ -112,7 +131,8 @@ impl Outbound {
 
         let mut waiting = self.shared.waiting();
         let now = Instant::now();
-        if waiting.push(name, &peer.count, frame, now) {
+        let is_report_due = waiting.push(name, &peer.count, frame, now);
+        if is_report_due {
             self.shared.emit(Event::Demand(name));
         }
 
@@ -137,20 +157,19 @@ impl Outbound {
     }
 }
 
-/// Sends one packet that has waited for a session. `encapsulator` must be empty. Returns false if it has no
-/// route.
+/// Sends one packet that has waited for a session. `encapsulator` must be empty.
 pub(super) fn send_now(
     frame: &mut [u8],
     table: &Table,
     queue: usize,
     socket: &Socket,
     encapsulator: &mut Encapsulator,
-) -> bool {
-    let Ok(packet) = TunPacket::parse(frame) else { return false };
-    let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else { return false };
+) -> Release {
+    let Ok(packet) = TunPacket::parse(frame) else { return Release::KeepWaiting };
+    let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else { return Release::KeepWaiting };
     let Some((params, mut out)) = peer.route.as_ref().and_then(|route| prepare_send(route, queue, socket))
     else {
-        return false;
+        return Release::KeepWaiting;
     };
 
     let pushed = encapsulator.push(packet, &params, &mut out);
@@ -158,7 +177,7 @@ pub(super) fn send_now(
     if let Err(error) = pushed.and(flushed) {
         count_drop(error, peer);
     }
-    true
+    Release::Done
 }
 
 fn count_drop(error: EncapsulateError, peer: &PeerSlot) {
@@ -177,7 +196,8 @@ fn prepare_send<'a>(
     socket: &'a Socket,
 ) -> Option<(SendParams<'a>, EndpointWriter<'a>)> {
     let keys = &route.send_keys.keys;
-    let at = queue % keys.len().max(1);
+    // The session may have fewer queues than the device. Some threads then share a key.
+    let at = queue.checked_rem(keys.len())?;
     let key = keys.get(at)?;
     let confirmed = route.status.opened_epoch.load(Ordering::Relaxed);
     let relay_header = route.relay_headers.get(at).map_or(&[][..], |relay_header| relay_header);

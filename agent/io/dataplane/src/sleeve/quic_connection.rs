@@ -16,7 +16,7 @@ use weave_peer::Protocol;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
 
-use super::backlog::{Backlog, QueuedBatch};
+use super::backlog::{Backlog, QueueFull, QueuedBatch};
 use super::counters::Counters;
 
 /// A QUIC connection with a peer that carries records. It is equal only to its clones.
@@ -64,7 +64,7 @@ impl QuicConnection {
         self.0.connection.close(VarInt::from_u32(0), reason.as_bytes());
     }
 
-    /// Adds a batch to the backlog of a queue, or counts why it is dropped.
+    /// Adds a batch to the backlog of a queue, or counts why it is dropped. A queued batch counts as sent.
     pub(super) fn send(&self, queue: u8, batch: &Batch<'_>, count: &Counters) {
         let Batch { datagrams, segment, .. } = *batch;
         let records = datagrams.len().div_ceil(segment) as u64;
@@ -72,7 +72,8 @@ impl QuicConnection {
             return count.too_long_sent.add(records);
         }
         let copy = QueuedBatch { datagrams: Bytes::copy_from_slice(datagrams), segment };
-        if !self.backlog().push(queue, copy) {
+        let pushed = self.backlog().push(queue, copy);
+        if let Err(QueueFull) = pushed {
             return count.quic_queue_full.add(records);
         }
         self.0.has_backlog.notify_one();
@@ -92,7 +93,12 @@ impl QuicConnection {
                 match self.connection().send_datagram_wait(datagram).await {
                     Ok(()) => {}
                     Err(SendDatagramError::TooLarge) => count.too_long_sent.increment(),
-                    Err(_) => count.send_failures.increment(),
+                    // The receiving half reports these: as a lost connection, or as a maximum length of 0.
+                    Err(
+                        SendDatagramError::ConnectionLost(_)
+                        | SendDatagramError::UnsupportedByPeer
+                        | SendDatagramError::Disabled,
+                    ) => count.send_failures.increment(),
                 }
             }
             // A failed send returns at once. Yield now and then, so that the receiving half of this task

@@ -17,6 +17,7 @@ use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, Record};
 use weave_sleeve::ecn::Ecn;
 use weave_sleeve::encapsulate::Batch;
 use weave_sleeve::header::{Header, OVERHEAD};
+use weave_sleeve::keys::AuthenticationFailed;
 use weave_sleeve::relay::{HopLimitExceeded, RELAY_LEN, RelayHeader};
 use weave_sleeve::replay::Replayed;
 
@@ -31,7 +32,7 @@ use super::table::{ReceiveQueue, ReceiveSession, Table};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunInfo {
     pub(super) source: RecordSource,
-    /// Length of each datagram in bytes. The last one may be shorter.
+    /// Length of each datagram in bytes. The last one may be shorter. Never 0 in a run with data.
     pub(super) segment: usize,
     /// The IPv4 TOS or IPv6 traffic class byte. Zero if it is unknown.
     pub(super) traffic_class: u8,
@@ -181,8 +182,10 @@ impl RecordReceiver {
         let frames = run.len().div_ceil(info.segment) as u64;
         let Some(route) = table.relay_route(header.to) else { return count.relay_no_route.add(frames) };
         let leads_back = route.next == previous_hop.peer || route.next == header.from;
-        // Rewriting fails for a frame that has no hops left.
-        if leads_back || rewrite_headers(run, info.segment, route.receiver).is_err() {
+        if leads_back {
+            return count.relay_loops.add(frames);
+        }
+        if let Err(HopLimitExceeded) = rewrite_headers(run, info.segment, route.receiver) {
             return count.relay_loops.add(frames);
         }
 
@@ -201,37 +204,46 @@ impl RecordReceiver {
     ) {
         let mut rest = records.peekable();
         while let Some(record) = rest.peek() {
-            let session = Header::parse(record).ok().and_then(|header| table.session(header.receiver));
-            let Some(session) = session else {
-                self.shared.count.unknown_records.increment();
+            let Some(origin) = self.find_origin(table, record, info) else {
                 rest.next();
                 continue;
             };
-            self.receive_batch(table, session, info, &mut rest);
+            self.receive_batch(table, &origin, &mut rest);
         }
+    }
+
+    /// Finds the session and the key for a record. Counts the record as unknown if there are none.
+    #[inline]
+    fn find_origin<'a>(&self, table: &'a Table, record: &[u8], info: &'a RunInfo) -> Option<BatchOrigin<'a>> {
+        if let Ok(first) = Header::parse(record)
+            && let Some(session) = table.session(first.receiver)
+        {
+            if let Some(keys) = session.keys(first.epoch)
+                && let Some(queue) = keys.queues.get(usize::from(first.queue))
+            {
+                return Some(BatchOrigin { session, queue, first, info });
+            }
+            session.status.count.unknown_records.increment();
+        } else {
+            self.shared.count.unknown_records.increment();
+        }
+        None
     }
 
     /// Handles the next records of the same session, queue and epoch. Normally that is the entire batch.
     fn receive_batch<'r>(
         &mut self,
         table: &Table,
-        session: &ReceiveSession,
-        info: &RunInfo,
+        origin: &BatchOrigin<'_>,
         records: &mut std::iter::Peekable<impl Iterator<Item = &'r [u8]>>,
     ) {
+        let BatchOrigin { session, first, info, .. } = *origin;
         let count = &*session.status.count;
-        let Some(Ok(first)) = records.peek().map(|record| Header::parse(record)) else { return };
-        let queue = session.keys(first.epoch).and_then(|keys| keys.queues.get(usize::from(first.queue)));
-        let Some(queue) = queue else {
-            count.unknown_records.increment();
-            records.next();
-            return;
-        };
-
-        let opened = self.open_batch(table, &BatchOrigin { session, queue, first, info }, records);
+        let opened = self.open_batch(table, origin, records);
         count.records_opened.add(opened.records);
         count.packets_opened.add(opened.packets);
         count.packet_bytes_opened.add(opened.packet_bytes as u64);
+        // The device may have refused a type of GSO packet during this batch.
         self.decapsulator.set_coalescing(self.coalescing);
         if let Some(confirmed) = opened.confirmed {
             session.status.received.fetch_add(opened.records, Ordering::Relaxed);
@@ -282,7 +294,7 @@ impl RecordReceiver {
                     from: info.source,
                     content: plain.into(),
                 }),
-                Err(_) => {
+                Err(AuthenticationFailed) => {
                     count.forged.increment();
                     continue;
                 }

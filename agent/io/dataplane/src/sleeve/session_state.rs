@@ -1,6 +1,7 @@
 //! Holds the keys, addresses and counters of one open session.
 //!
-//! To *seal* a record is to encrypt it, and to *open* a record is to decrypt it.
+//! To *seal* a record is to encrypt it, and to *open* a record is to decrypt it. An *epoch* is one generation
+//! of the session's keys.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +50,7 @@ impl SessionState {
     /// Derives the first keys from the `exported` secret. `count` are the peer's counters.
     pub(super) fn new(
         settings: SessionSettings,
-        start: InitialPorts,
+        ports: InitialPorts,
         exported: &[u8],
         count: Arc<Counters>,
         now: Instant,
@@ -59,8 +60,8 @@ impl SessionState {
             protocol: Session::new(config, exported, now),
             peer,
             remote_index: config.remote_index,
-            remote: PerPort([remote, start.link_address]),
-            port_choice: PortChoice::new(start.selected),
+            remote: PerPort([remote, ports.link_address]),
+            port_choice: PortChoice::new(ports.selected),
             send_keys: None,
             receive_keys: Vec::new(),
             status: Arc::new(SharedSessionState { count, ..Default::default() }),
@@ -116,7 +117,7 @@ impl SessionState {
         self.remote[Port::Link].udp().is_some_and(|address| address.ip() == ip)
     }
 
-    /// Returns how many records with packets were sent.
+    /// Returns how many records with packets were encrypted.
     fn sealed_records(&self) -> u64 {
         let keys = self.send_keys.iter().flat_map(|epoch| &epoch.keys);
         let all: u64 = keys.map(|key| key.used()).sum();

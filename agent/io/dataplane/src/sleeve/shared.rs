@@ -60,6 +60,15 @@ pub enum Event {
 /// Receives events. It is called from the packet threads, so it must not block.
 pub type EventSink = Box<dyn Fn(Event) + Send + Sync>;
 
+/// How a thread's turn has left the device or the socket that it reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// There is nothing more to read for now.
+    Drained,
+    /// More packets may wait.
+    LimitReached,
+}
+
 /// The files and shared state of one queue's thread.
 #[derive(Clone)]
 pub(super) struct Worker {
@@ -113,16 +122,19 @@ impl Shared {
         (self.events)(event);
     }
 
+    /// Notes that a record was decrypted with another *epoch*: a generation of the session's keys.
     #[cold]
     pub(super) fn on_opened(&self, session: u32, epoch: u8) {
         self.change(|state| state.handle_opened(session, epoch, Instant::now()));
     }
 
+    /// Notes that the peer has received a record of this epoch.
     #[cold]
     pub(super) fn on_confirmed(&self, session: u32, epoch: u8) {
         self.change(|state| state.handle_confirmed(session, epoch));
     }
 
+    /// Stores the peer's new address and reports it, unless another thread has done so.
     #[cold]
     pub(super) fn on_roamed(&self, session: &ReceiveSession, port: Port, to: SocketAddr) {
         let has_moved = self.change(|state| state.handle_source(session.index, port, to));

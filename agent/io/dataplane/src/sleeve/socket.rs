@@ -47,7 +47,7 @@ pub(super) struct Socket {
     pub(super) queue: u8,
     fds: PerPort<OwnedFd>,
     is_ipv6: bool,
-    /// Whether batches are sent with GSO. It stays false once GSO has turned out not to work.
+    /// Whether batches are sent with GSO. A failure of GSO clears it, until [`Self::set_gso`] is called.
     uses_gso: AtomicBool,
     /// The error number that the next send with GSO returns. 0 for none.
     #[cfg(test)]
@@ -98,14 +98,17 @@ impl Socket {
         sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
 
         sys::set_option(socket, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
-        set_buffer_size(socket, libc::SO_RCVBUFFORCE, libc::SO_RCVBUF, RECEIVE_BUFFER)?;
-        set_buffer_size(socket, libc::SO_SNDBUFFORCE, libc::SO_SNDBUF, SEND_BUFFER)?;
+        set_buffer_size(socket, Buffer::Receive)?;
+        set_buffer_size(socket, Buffer::Send)?;
         // Without GRO, the kernel returns single datagrams. That is slower, but works.
-        drop(sys::set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 1));
+        if let Err(error) = sys::set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 1) {
+            tracing::debug!(%error, "cannot enable UDP GRO");
+        }
         Ok(fd)
     }
 
-    /// Binds the second socket to the address of the links' socket. All `queues` must do so in their order.
+    /// Binds the second socket to the address of the links' socket. All `queues` must do so in their order,
+    /// because the kernel numbers the sockets of a port in the order in which they are bound.
     pub(super) fn share_link_port(&self, listen: SocketAddr, queues: u32) -> io::Result<()> {
         let fd = self.fd(Port::Link);
         sys::set_option(fd, libc::IPPROTO_IP, libc::IP_TTL, LINK_PORT_TTL)?;
@@ -241,16 +244,29 @@ impl Socket {
     }
 
     #[cfg(test)]
-    pub(super) fn segments(&self) -> bool {
+    pub(super) fn uses_gso(&self) -> bool {
         self.uses_gso.load(Ordering::Relaxed)
     }
 }
 
-/// Sets a buffer's size with the option `forced`, which exceeds the system's limit. Without the right to, it
-/// uses `limited`.
-fn set_buffer_size(socket: BorrowedFd<'_>, forced: i32, limited: i32, size: i32) -> io::Result<()> {
-    sys::set_option(socket, libc::SOL_SOCKET, forced, size)
-        .or_else(|_| sys::set_option(socket, libc::SOL_SOCKET, limited, size))
+#[derive(Clone, Copy)]
+enum Buffer {
+    Receive,
+    Send,
+}
+
+/// Sets a buffer's size. It exceeds the system's limit only if the kernel allows that, which needs
+/// CAP_NET_ADMIN.
+fn set_buffer_size(socket: BorrowedFd<'_>, buffer: Buffer) -> io::Result<()> {
+    let (forced, limited, size) = match buffer {
+        Buffer::Receive => (libc::SO_RCVBUFFORCE, libc::SO_RCVBUF, RECEIVE_BUFFER),
+        Buffer::Send => (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF, SEND_BUFFER),
+    };
+    if let Err(error) = sys::set_option(socket, libc::SOL_SOCKET, forced, size) {
+        tracing::debug!(%error, "cannot exceed the limit for socket buffers");
+        sys::set_option(socket, libc::SOL_SOCKET, limited, size)?;
+    }
+    Ok(())
 }
 
 /// Returns true if the datagrams of a failed batch should be sent one by one. A device without checksum

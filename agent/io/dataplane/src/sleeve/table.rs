@@ -2,7 +2,7 @@
 //! a whole.
 //!
 //! `engine_state.rs` builds them. A peer's *slot* is its index in `Table::peers`. A session's *index* is the
-//! number by which its receiver identifies it.
+//! number by which its receiver identifies it. An *epoch* is one generation of a session's keys.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -35,7 +35,8 @@ pub(super) struct Table {
 
 /// A peer as the destination of packets.
 pub(super) struct PeerSlot {
-    /// `None` if the peer has no session. Its packets are dropped and counted, unless they wait.
+    /// `None` if the peer lacks its session, keys or transport. Its packets are dropped and counted, unless
+    /// they wait.
     pub(super) route: Option<Arc<SendRoute>>,
     /// The peer's name, if its packets wait for a route.
     pub(super) on_demand: Option<PeerName>,

@@ -179,7 +179,7 @@ fn batches_are_sent_one_by_one_if_the_kernel_refuses_gso() {
         socket.fault.store(error, Ordering::Relaxed);
         bulk(&lab, 1 << 20);
         assert!(a.engine.counters().unsegmented_batches > 0, "error {error}");
-        assert_eq!(socket.segments(), !disables_gso, "error {error}");
+        assert_eq!(socket.uses_gso(), !disables_gso, "error {error}");
         assert_eq!(b.engine.counters().forged, 0);
     }
 }

@@ -46,6 +46,15 @@ pub(super) struct Frame<'a> {
     pub(super) bytes: &'a [u8],
 }
 
+/// The result of an attempt to send a waiting frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    /// The frame was sent, or was dropped and counted.
+    Done,
+    /// The frame still has no route.
+    KeepWaiting,
+}
+
 struct WaitingFrame {
     expires_at: Instant,
     source: IpAddr,
@@ -96,18 +105,21 @@ impl WaitingPackets {
 
     /// Drops and counts the frames that are too old.
     pub(super) fn drop_expired(&mut self, now: Instant) {
-        self.release(|_| false, now);
+        self.release(|_| Release::KeepWaiting, now);
     }
 
     /// Drops and counts the frames that are too old. Passes the others of each peer to `send`, oldest first,
-    /// until it returns false for one. That frame and the following ones wait on.
-    pub(super) fn release(&mut self, mut send: impl FnMut(&mut [u8]) -> bool, now: Instant) {
+    /// until one must keep waiting. The frames behind it wait, too.
+    pub(super) fn release(&mut self, mut send: impl FnMut(&mut [u8]) -> Release, now: Instant) {
         for queue in self.peers.values_mut() {
             while let Some(WaitingFrame { expires_at, source, bytes: frame }) = queue.frames.front_mut() {
                 if now >= *expires_at {
                     queue.count.no_route.increment();
-                } else if !send(frame) {
-                    break;
+                } else {
+                    match send(frame) {
+                        Release::Done => {}
+                        Release::KeepWaiting => break,
+                    }
                 }
                 let bytes = counted_bytes(frame);
                 queue.bytes -= bytes;
@@ -136,6 +148,7 @@ impl PeerQueue {
 /// Returns how many more bytes a source may add to a space of `max` bytes. Of the `used` ones, `own` are from
 /// this source.
 const fn share(max: usize, used: usize, own: usize) -> usize {
+    // `own <= used <= max`, because no frame is kept that exceeds its share.
     let left_by_others = max - (used - own);
     (left_by_others / 2).saturating_sub(own)
 }

@@ -3,7 +3,6 @@
 //! *Inbound* is from the UDP socket to the device `weave-tun`, and *outbound* is the reverse. Each `turn`
 //! handles a limited number of packets, so that neither direction starves the other.
 
-use std::io;
 use std::num::NonZeroU64;
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,7 @@ use weave_sessions::ports::{PerPort, Port};
 
 use super::inbound::Inbound;
 use super::outbound::{Outbound, READS_PER_TURN};
-use super::shared::{Event, Worker};
+use super::shared::{Event, Turn, Worker};
 
 /// A sleep shorter than this costs more than it saves. It is about the time to fall asleep and wake up.
 const SHORT_SLEEP: Duration = Duration::from_micros(100);
@@ -80,7 +79,7 @@ pub(super) fn run(worker: &Worker) {
         }
 
         let sleep_start = Instant::now();
-        let Some(woken) = sleep(worker, &mut inbound) else {
+        let Some(woken) = wait_for_packets(worker, &mut inbound) else {
             worker.shared.emit(Event::DeviceLost);
             return;
         };
@@ -95,20 +94,24 @@ pub(super) fn run(worker: &Worker) {
 /// Asks the kernel to wake this thread punctually. The thread also works if the kernel refuses.
 fn tune_scheduling() {
     // Without this, the kernel may double a sleep of GATHER_DELAY.
-    let _: Result<(), Errno> = rustix::thread::set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS));
+    if let Err(error) = rustix::thread::set_current_timer_slack(NonZeroU64::new(TIMER_SLACK_NS)) {
+        tracing::debug!(%error, "cannot set the timer slack");
+    }
     // Older kernels do not support this, and a container may forbid it. Packets then wait longer on a busy
     // machine.
-    let _: io::Result<()> = sys::set_sched_slice(SCHED_SLICE);
+    if let Err(error) = sys::set_sched_slice(SCHED_SLICE) {
+        tracing::debug!(%error, "cannot set the time slice");
+    }
 }
 
 /// Gives each direction one turn. Returns the files to serve next, or `None` if the thread may sleep.
 #[inline]
 fn serve_both_directions(ready: Ready, inbound: &mut Inbound, outbound: &mut Outbound) -> Option<Ready> {
     // Receive first: pods have often answered these packets by the time the device is read.
-    let is_socket_empty = if ready.socket { inbound.turn() } else { true };
-    let is_busy = !is_socket_empty;
+    let socket_turn = if ready.socket { inbound.turn() } else { Turn::Drained };
+    let is_busy = socket_turn == Turn::LimitReached;
     let read_limit = ready.read_limit(inbound.take_delivered(), is_busy);
-    let is_device_empty = outbound.turn(read_limit);
+    let is_device_empty = outbound.turn(read_limit) == Turn::Drained;
 
     if is_busy {
         return Some(Ready { tun: !is_device_empty, socket: true });
@@ -123,7 +126,7 @@ fn serve_both_directions(ready: Ready, inbound: &mut Inbound, outbound: &mut Out
 
 /// Sleeps until there are packets or the engine stops. Returns `None` if the device was removed. The thread
 /// must then end, because `poll` would always return at once.
-fn sleep(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
+fn wait_for_packets(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
     let mut files = [
         PollFd::from_borrowed_fd(worker.tun.as_fd(), PollFlags::IN),
         PollFd::from_borrowed_fd(worker.socket.fd(Port::Sleeve), PollFlags::IN),

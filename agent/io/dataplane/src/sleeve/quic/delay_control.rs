@@ -39,8 +39,9 @@ struct DelayController {
     limit: u64,
     /// When the limit was last examined. That happens once per round trip.
     round_began: Instant,
-    /// The bytes that were acknowledged since then, and the shortest time that any of them took.
+    /// The bytes that were acknowledged in this round.
     acked: u64,
+    /// The shortest round trip time in this round. `Duration::MAX` before its first acknowledgement.
     shortest_trip: Duration,
 }
 
@@ -53,6 +54,7 @@ impl DelayController {
     fn handle_ack(&mut self, sent: Instant, bytes: u64, idle_trip: Duration, now: Instant) {
         self.acked += bytes;
         self.shortest_trip = self.shortest_trip.min(now.saturating_duration_since(sent));
+        // A round ends when a packet that was sent during it is acknowledged.
         if sent <= self.round_began {
             return;
         }
@@ -73,6 +75,7 @@ impl Controller for DelayController {
         self.handle_ack(sent, bytes, rtt.min(), now);
     }
 
+    /// Does nothing, because TCP hides the loss on the path.
     fn on_congestion_event(&mut self, _now: Instant, _sent: Instant, _persistent: bool, _lost_bytes: u64) {}
 
     fn on_mtu_update(&mut self, _new_mtu: u16) {}

@@ -16,7 +16,7 @@ fn release_all(waiting: &mut WaitingPackets, now: Instant) -> Vec<u8> {
     let mut sent = Vec::new();
     let send = |frame: &mut [u8]| {
         sent.push(frame[0]);
-        true
+        Release::Done
     };
     waiting.release(send, now);
     sent
@@ -30,7 +30,7 @@ fn first_packets_are_kept_in_order_and_reported_once() {
             .filter(|&number| waiting.push(peer(1), &count, &frame(1, &vec![number; len]), now))
             .count();
         assert_eq!((reports, count.no_route.get()), (1, 200 - u64::from(kept)));
-        waiting.release(|_| false, now);
+        waiting.release(|_| Release::KeepWaiting, now);
         assert_eq!(release_all(&mut waiting, now), (0..kept).collect::<Vec<_>>());
         assert!(!waiting.push(peer(1), &count, &frame(1, &[0]), now));
         assert!(waiting.push(peer(1), &count, &frame(1, &[0]), now + DEMAND_INTERVAL));
