@@ -30,7 +30,11 @@ pub(crate) enum Transport {
     Tcp,
 }
 
-/// Returns the resolvers in a file like `/etc/resolv.conf`. Without any, the C library asks the host itself.
+/// Returns the resolvers in a file like `/etc/resolv.conf`. Like the C library, it skips invalid lines, and
+/// returns the host itself if the file names no resolver.
+///
+/// # Errors
+/// Returns an error if the file cannot be read.
 pub fn resolvers(path: &Path) -> io::Result<Vec<SocketAddr>> {
     let text = std::fs::read(path)?;
     let without_bom = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
@@ -47,13 +51,20 @@ fn socket_address(resolver: ScopedIp) -> SocketAddr {
     }
 }
 
-/// Returns the index of the device after the `%` of an IPv6 address. 0 if there is no such device.
+/// Returns the index of the device after the `%` of an IPv6 address. If the lookup fails, it returns 0, which
+/// means no scope. The other resolvers of the file then stay usable.
 fn scope_id(device: &str) -> u32 {
-    device.parse().or_else(|_| weave_kernel::sys::device_index(device)).unwrap_or(0)
+    if let Ok(index) = device.parse() {
+        return index;
+    }
+    weave_kernel::sys::device_index(device).unwrap_or_else(|error| {
+        tracing::trace!(device, %error, "cannot find the device of a resolver");
+        0
+    })
 }
 
-/// Sends a request, and returns the answer with the same ID. Each request has its own socket, and so a random
-/// port.
+/// Sends a request, and waits for the answer without a timeout. Each request has its own socket, and so a
+/// random port. Over UDP, datagrams with another ID are ignored.
 pub(crate) async fn exchange(
     server: SocketAddr,
     request: &[u8],

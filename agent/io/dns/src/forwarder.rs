@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
+use weave_os::sync::lock;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -59,7 +61,7 @@ pub(crate) struct Forwarder {
     /// Where this server listens. It must not ask itself.
     own_address: watch::Receiver<Option<IpAddr>>,
     notes: Notes,
-    down: watch::Sender<BTreeSet<SocketAddr>>,
+    down: Mutex<BTreeSet<SocketAddr>>,
     /// The number of queries that no resolver has answered since the last answer.
     failures: AtomicUsize,
     needs_probe: Notify,
@@ -75,7 +77,7 @@ impl Forwarder {
             resolv_conf,
             own_address,
             notes,
-            down: watch::Sender::default(),
+            down: Mutex::default(),
             failures: AtomicUsize::new(0),
             needs_probe: Notify::new(),
         }
@@ -83,13 +85,16 @@ impl Forwarder {
 
     /// Returns the first answer that is no failure, or else the last failure. `None` if no resolver answers.
     pub(crate) async fn forward(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        // An unreadable file counts as a failed query below. The probe that follows reports the error.
-        let resolvers = self.resolvers().unwrap_or_default();
+        let Ok(resolvers) = self.resolvers() else {
+            // The probe reads the file again, and reports the error.
+            self.note_failed_query();
+            return None;
+        };
         let mut last_answer = None;
-        for resolver in &resolvers {
-            let limit = if Some(resolver) == resolvers.last() {
+        for (position, resolver) in resolvers.iter().enumerate() {
+            let limit = if position + 1 == resolvers.len() {
                 LAST_TIMEOUT
-            } else if self.down.borrow().contains(resolver) {
+            } else if lock(&self.down).contains(resolver) {
                 DOWN_TIMEOUT
             } else {
                 RESOLVER_TIMEOUT
@@ -97,15 +102,22 @@ impl Forwarder {
             match self.ask(*resolver, request, transport, limit).await {
                 Ok(answer) if is_failure(&answer) => last_answer = Some(answer),
                 Ok(answer) => return Some(answer),
-                Err(_) => self.needs_probe.notify_one(),
+                Err(error) => {
+                    tracing::trace!(%resolver, %error, "resolver has not answered");
+                    self.needs_probe.notify_one();
+                }
             }
         }
 
         if last_answer.is_none() {
-            self.failures.fetch_add(1, Ordering::Relaxed);
-            self.needs_probe.notify_one();
+            self.note_failed_query();
         }
         last_answer
+    }
+
+    fn note_failed_query(&self) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        self.needs_probe.notify_one();
     }
 
     /// Probes the resolvers whenever one has left a query unanswered. Warns if all are down. Never returns.
@@ -129,7 +141,7 @@ impl Forwarder {
     async fn probe(&self) -> Result<(), ProbeError> {
         let resolvers = self.resolvers()?;
         let request = query(Name::root(), RecordType::NS)?;
-        self.down.send_modify(|down| down.retain(|resolver| resolvers.contains(resolver)));
+        lock(&self.down).retain(|resolver| resolvers.contains(resolver));
 
         let mut error = ProbeError::NoResolver;
         for resolver in resolvers {
@@ -137,12 +149,12 @@ impl Forwarder {
                 return Ok(());
             };
             error = ProbeError::NoAnswer { resolver: resolver.ip(), cause };
-            self.down.send_if_modified(|down| down.insert(resolver));
+            lock(&self.down).insert(resolver);
         }
         Err(error)
     }
 
-    /// Asks one resolver. Any answer shows that it is up.
+    /// Asks one resolver. Any answer shows that it is up, resets the count of failures, and ends the warning.
     async fn ask(
         &self,
         resolver: SocketAddr,
@@ -151,7 +163,7 @@ impl Forwarder {
         limit: Duration,
     ) -> io::Result<Vec<u8>> {
         let answer = timeout(limit, exchange(resolver, request, transport)).await??;
-        self.down.send_if_modified(|down| down.remove(&resolver));
+        lock(&self.down).remove(&resolver);
         self.failures.store(0, Ordering::Relaxed);
         self.notes.set(ProblemKind::Resolvers, None);
         Ok(answer)

@@ -2,7 +2,7 @@
 //!
 //! Only the responding node knows whether a name has a healthy replica for its client. So the names of an
 //! unhealthy container stay in its node's listing, next to a *mark*: an entry without an address, which has
-//! no effect on older agents.
+//! no effect on older agents. A *listing* is one peer's part of the directory of names.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,8 +10,8 @@ use weave_proto::peer::directory::{Listing, NameEntry};
 
 const MARK_SUFFIX: &str = ".unhealthy";
 
-/// Returns the mark of a container. Both its addresses have the same, because the IPv6 one ends with the IPv4
-/// one.
+/// Returns the mark of the container with this address. A container's IPv6 address ends with its IPv4
+/// address, so the last 32 bits identify it in both families.
 pub(crate) fn mark(address: IpAddr) -> NameEntry {
     let bits = match address {
         IpAddr::V4(address) => address.to_bits(),
@@ -36,6 +36,7 @@ pub(crate) fn prefer_healthy(addresses: Vec<IpAddr>, listings: &[&Listing]) -> V
     let mut healthy = addresses.clone();
     healthy.retain(|&address| {
         let mark = mark(address);
+        // The names of a listing are sorted.
         listings.iter().all(|listing| listing.entries.names.binary_search(&mark).is_err())
     });
     if healthy.is_empty() { addresses } else { healthy }

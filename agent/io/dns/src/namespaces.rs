@@ -1,8 +1,8 @@
 //! Finds the namespace of the container behind a DNS name.
 //!
-//! A container's identity names its namespace. But names and identities travel apart, and agents of 0.2.0
-//! list no identities without a folder of policies. The name that Compose gives a container,
-//! `PROJECT-SERVICE-NUMBER`, then stands in.
+//! A container's [identity](weave_proto::identity) has its namespace. But a DNS name can arrive before the
+//! identity, and agents of 0.2.0 publish identities only if they have a policy directory. The namespace is
+//! then derived from the name that Compose gives a container, `PROJECT-SERVICE-NUMBER`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,8 +24,8 @@ pub(crate) fn namespace_of(
         return None;
     }
     if let Identified::Known(identity) = identities.of(entry.address) {
-        // The identity may be that of another holder of the address. A container of Compose always has its
-        // own name in DNS.
+        // Addresses are reused, so the identity may belong to another container. Only an identity from
+        // Compose can be checked, because such a container always has its own name in DNS.
         let is_same_container = !identity.labels.contains_key(COMPOSE_SERVICE)
             || identity.name == entry.container
             || has_name(entries, entry.address, &identity.name.to_ascii_lowercase());

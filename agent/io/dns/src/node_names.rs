@@ -12,17 +12,18 @@ pub(crate) const NODES: &str = "node";
 /// The nodes' DNS names without the domain, by their own addresses in the range.
 pub type NodeNames = BTreeMap<IpAddr, String>;
 
-/// Returns the DNS name for a node's nickname, such as `hub.node` for `Hub.example.com`.
+/// Returns the DNS name for a node's nickname, such as `hub.node` for `Hub.example.com`. `None` if that is no
+/// valid name.
 pub fn node_name(nickname: &str) -> Option<String> {
-    // The first numbers of an address are the same on many nodes.
+    // A nickname that is an IP address is used whole, because many nodes share its first number.
     let host = if nickname.parse::<IpAddr>().is_ok() { nickname } else { nickname.split('.').next()? };
     let host = host.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let name = format!("{host}.{NODES}");
     if is_valid_name(&name) { Some(name) } else { None }
 }
 
-/// Returns the names of the nodes with these nicknames. If the first labels of two are equal, their whole
-/// nicknames count.
+/// Returns the names of the nodes with these nicknames. Nodes whose first labels are equal are named by their
+/// whole nicknames, such as `hub-example-com.node`. Nodes without a valid name are left out.
 pub fn node_names(nicknames: &BTreeMap<IpAddr, Nickname>) -> NodeNames {
     let mut counts = BTreeMap::<_, usize>::new();
     for nickname in nicknames.values() {
@@ -32,7 +33,7 @@ pub fn node_names(nicknames: &BTreeMap<IpAddr, Nickname>) -> NodeNames {
     let mut names = NodeNames::new();
     for (&address, nickname) in nicknames {
         let mut name = node_name(nickname.as_str());
-        if counts[&name] > 1 {
+        if counts.get(&name).is_some_and(|&count| count > 1) {
             name = node_name(&nickname.as_str().replace('.', "-"));
         }
         if let Some(name) = name {

@@ -171,7 +171,8 @@ impl NameRegistry {
         }
     }
 
-    /// Removes the selected addresses of the selected names. Returns whether there were any.
+    /// Removes the selected addresses of the selected names. Returns whether there were any. An empty list of
+    /// names or addresses selects all of them.
     ///
     /// # Errors
     /// Returns an error if a name is invalid.
@@ -191,7 +192,8 @@ impl NameRegistry {
         self.remove_if(|known| known.attachment.as_ref() == Some(attachment));
     }
 
-    /// Removes one name of a container's interface, and the warning if that name was invalid.
+    /// Removes one name of a container's interface. For a name that cannot have been added, it ends the
+    /// interface's warning about an invalid name instead.
     pub fn remove_container_name(&self, attachment: &AttachmentKey, name: &str) {
         let Ok(name) = self.domain.relative(name) else {
             self.invalid.remove(attachment);
@@ -205,6 +207,7 @@ impl NameRegistry {
         self.names.borrow().iter().filter_map(|known| known.attachment.clone()).collect()
     }
 
+    /// Returns whether any name was removed. That makes room, and so ends the warning about too many names.
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
         let is_changed = self.names.send_if_modified(|all| {
             let before = all.len();
@@ -292,8 +295,10 @@ impl NameRegistry {
                         RETRY_INTERVAL
                     }
                 };
-                // A shutdown ends the pause early.
-                let _ = tokio::time::timeout(pause, wait_for_shutdown(&mut shutdown)).await;
+                tokio::select! {
+                    () = tokio::time::sleep(pause) => {}
+                    () = wait_for_shutdown(&mut shutdown) => {}
+                }
             }
         }
     }

@@ -139,6 +139,7 @@ impl Scope<'_> {
     /// Looks up `NAME.NAMESPACE` or `HOST.node`.
     fn by_qualified_name(&self, name: &str) -> Option<Meaning> {
         let (first, last) = name.rsplit_once('.')?;
+        // The client may use the name of a Compose project. Its namespace has hyphens for the underscores.
         let service = self.by_service(first, &last.replace('_', "-"));
         if service.is_some() || last != NODES {
             return service;
@@ -199,7 +200,7 @@ impl Scope<'_> {
     fn depends_on_client_namespace(&self, name: &str) -> bool {
         let is_host_name = || self.has_holder(&format!("{name}{HOST_NAME_SUFFIX}"));
         let is_dotted_container_name = || name.contains('.') && self.has_holder(name);
-        self.is_service(name) || is_host_name() || is_dotted_container_name()
+        self.is_namespaced(name) || is_host_name() || is_dotted_container_name()
     }
 
     /// Returns whether several namespaces have this service, and nothing shows which one is the client's.
@@ -212,11 +213,11 @@ impl Scope<'_> {
 
     /// Returns whether the client's own service may run on a peer whose listing has not arrived yet.
     fn may_be_in_missing_listing(&self, name: &str) -> bool {
-        self.is_starting && self.is_service(name) && self.is_missing_in_own_namespace(name)
+        self.is_starting && self.is_namespaced(name) && self.is_missing_in_own_namespace(name)
     }
 
     /// Returns whether a namespace other than `default` has this name.
-    fn is_service(&self, name: &str) -> bool {
+    fn is_namespaced(&self, name: &str) -> bool {
         self.services.namespace_count(name) > 0
             || self.holders(name).iter().any(|holder| holder.namespace != DEFAULT_NAMESPACE)
     }
@@ -265,6 +266,7 @@ impl Scope<'_> {
         if holders.is_empty() {
             return BTreeSet::new();
         }
+        // Unlike `client_namespace`, this also returns `default`.
         let reported = self.identities.namespace_of(self.client).map(str::to_owned);
         match reported.or_else(|| self.client_namespace()) {
             Some(namespace) => addresses_in(holders, &namespace),

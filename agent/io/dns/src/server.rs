@@ -69,16 +69,20 @@ pub struct Network {
 
 /// What the server answers from.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the types explain the fields")]
 pub struct ServerInputs {
+    /// The names of all peers. Each peer's part is its *listing*.
     pub directory: watch::Receiver<Directory>,
+    /// The namespace of the container behind each address.
     pub identities: watch::Receiver<IdentityTable>,
+    /// The names that each namespace has, also while their containers do not run.
     pub services: ServiceRegistry,
+    /// The names of the nodes themselves.
     pub nodes: watch::Receiver<NodeNames>,
+    /// Where to listen, and whom to serve.
     pub network: watch::Receiver<Network>,
 }
 
-/// The server.
+/// Answers queries for the mesh's names, and forwards the others.
 #[derive(Debug)]
 pub struct Server {
     zone: Zone,
@@ -195,12 +199,14 @@ impl Server {
 
     /// Counts a query, and waits if the client has sent too many.
     async fn throttle(&self, client: IpAddr) {
-        if self.rates.add_query(client, Instant::now()) > MAX_QUERIES {
+        let count = self.rates.add_query(client, Instant::now());
+        if count > MAX_QUERIES {
             sleep(RATE_INTERVAL).await;
         }
     }
 
-    /// Answers from the directory if possible. Otherwise reserves a slot for [`Self::answer_later`].
+    /// Answers from the directory if possible. Otherwise reserves a slot for [`Self::answer_later`]. Answers
+    /// SERVFAIL if the client gets none.
     fn answer_or_reserve(&self, request: &Message, client: IpAddr) -> Decision {
         if let Lookup::Found(answer) = self.look_up(request, client) {
             return Decision::Answer(answer);
@@ -266,7 +272,7 @@ impl Server {
             let warning = last.map(|last| self.excess_warning(last));
             self.notes.set(ProblemKind::DnsQueries, warning);
             sleep(EXCESS_LIFETIME).await;
-            if !excess.has_changed().unwrap_or(false) {
+            if !excess.borrow().has_changed() {
                 self.notes.set(ProblemKind::DnsQueries, None);
             }
         }
@@ -288,9 +294,16 @@ impl Server {
     }
 }
 
+/// Logs the error of a listening socket, and pauses so that a lasting error causes no busy loop.
+pub(crate) async fn back_off(error: std::io::Error) {
+    tracing::debug!(%error, "cannot receive DNS queries");
+    sleep(ERROR_DELAY).await;
+}
+
 /// What happens with a request.
 enum Decision {
     Answer(Message),
+    /// The request waits for a resolver or for its client's identity, and holds the slot meanwhile.
     Later(Slot),
 }
 

@@ -95,7 +95,7 @@ impl ServiceRegistry {
         !self.unhealthy.borrow().is_empty()
     }
 
-    /// Returns a receiver that reports each later change.
+    /// Returns a receiver that reports each later change of the services or of the unhealthy containers.
     pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
         self.services.subscribe()
     }
@@ -112,7 +112,7 @@ impl ServiceRegistry {
     ) {
         loop {
             let started = Instant::now();
-            // The server takes the three locks in the same order.
+            // `Server::look_up` also locks the directory, the identities and the services in this order.
             self.learn_once(&directory.borrow_and_update(), &identities.borrow_and_update());
             let pause = started.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
             sleep(pause).await;
@@ -139,8 +139,10 @@ impl ServiceRegistry {
         }
         while changes.changed().await.is_ok() {
             let services = changes.borrow_and_update().clone();
-            if self.file.write_json_async(&services).await.is_err() {
-                // The status shows the error. Try again after the pause.
+            let written = self.file.write_json_async(&services).await;
+            if written.is_err() {
+                // The file reports its errors to the status itself (`reporting_to`). Try again after the
+                // pause.
                 changes.mark_changed();
             }
             sleep(WRITE_INTERVAL).await;

@@ -19,7 +19,7 @@ use weave_proto::peer::directory::{Listing, NameEntry, is_valid_name};
 use crate::namespaces::namespace_of;
 
 const ANNOUNCEMENT_SUFFIX: &str = "._service";
-/// For how many days a service is announced and kept after its last sign. A job may run only once a month.
+/// For how many days a service is announced and kept after it was last seen. A job may run only once a month.
 const LIFETIME_DAYS: u64 = 35;
 /// The most services that a node announces. The rest of its listing is for containers.
 const MAX_ANNOUNCED: usize = 256;
@@ -105,10 +105,12 @@ impl Services {
         }
         for container in identities.local.values().flatten() {
             let workload = container.workload_name();
+            // A container that belongs to no service is its own workload.
             if workload != container.name {
                 is_changed |= self.add_local(&workload, &container.namespace, today);
             }
         }
+        // Until the runtimes have reported their containers, it is unknown which namespaces are in use.
         if !identities.is_starting {
             is_changed |= self.forget_old(&listed, identities, today);
         }
@@ -116,7 +118,7 @@ impl Services {
     }
 
     /// Forgets expired and surplus services. None expires while a container of its namespace runs here, and
-    /// may ask for it.
+    /// may ask for it. Returns whether any was forgotten.
     fn forget_old(
         &mut self,
         listed: &BTreeSet<(&str, String)>,

@@ -73,7 +73,7 @@ impl Pool {
     /// Takes a slot. If the client has its quota, returns `None` and reports the client that holds the most.
     pub(crate) fn take(&self, client: IpAddr) -> Option<Slot> {
         let mut held = lock(&self.held);
-        if held.get(&client).copied().unwrap_or(0) >= self.free(&held) {
+        if held.get(&client).copied().unwrap_or(0) >= self.free_slots(&held) {
             let largest = held.iter().max_by_key(|&(_, count)| count);
             self.excess.send_replace(largest.map(|(&client, _)| Excess { client, quota: self.quota }));
             return None;
@@ -82,7 +82,8 @@ impl Pool {
         Some(Slot { pool: self.clone(), client })
     }
 
-    fn free(&self, held: &BTreeMap<IpAddr, usize>) -> usize {
+    /// `take` gives out a slot only while one is free, so the sum never exceeds the size.
+    fn free_slots(&self, held: &BTreeMap<IpAddr, usize>) -> usize {
         self.size - held.values().sum::<usize>()
     }
 }
@@ -91,7 +92,7 @@ impl Slot {
     /// Returns whether the client would get this slot again. A quota shrinks when other clients take slots.
     pub(crate) fn is_within_quota(&self) -> bool {
         let held = lock(&self.pool.held);
-        let free_without_this = self.pool.free(&held) + 1;
+        let free_without_this = self.pool.free_slots(&held) + 1;
         held.get(&self.client).is_none_or(|&count| count <= free_without_this)
     }
 }
@@ -99,9 +100,11 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut held = lock(&self.pool.held);
-        let count = held.remove(&self.client).unwrap_or(0);
-        if count > 1 {
-            held.insert(self.client, count - 1);
+        match held.get_mut(&self.client) {
+            Some(count) if *count > 1 => *count -= 1,
+            Some(_) | None => {
+                held.remove(&self.client);
+            }
         }
     }
 }

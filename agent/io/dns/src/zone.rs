@@ -51,7 +51,7 @@ impl Zone {
     /// Returns whether it is too early to answer a request: see [`Scope::must_wait`].
     pub(crate) fn must_wait(&self, request: &Message, scope: &Scope<'_>) -> bool {
         let [query] = &request.queries[..] else { return false };
-        let name = text(&query.name);
+        let name = normalized(&query.name);
         match self.domain.strip(&name) {
             Some(relative) => scope.must_wait(relative),
             None => scope.must_wait(&name) || scope.needs_networks(&name),
@@ -66,6 +66,7 @@ impl Zone {
         }
         let [query] = &request.queries[..] else { return Some(response(request, ResponseCode::FormErr)) };
         if request.version() > 0 {
+            // Only version 0 of EDNS is defined (RFC 6891 section 6.1.3).
             return Some(response(request, ResponseCode::BADVERS));
         }
 
@@ -75,9 +76,9 @@ impl Zone {
             return None;
         }
 
-        // NXDOMAIN would say that no name below this one exists either (RFC 8020). A namespace gets it
-        // nevertheless: after an empty answer for `shop.weave.local`, musl would not try its other search
-        // domains for a host `shop`.
+        // NXDOMAIN says that no name below this one exists either (RFC 8020), so a parent gets an empty
+        // answer. A namespace such as `shop` does not count as a parent. After an empty answer for
+        // `shop.weave.local`, musl would not try its other search domains for a host `shop`.
         let exists = !records.is_empty() || self.has_names_below(&query.name, scope.listings);
         let code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
 
@@ -115,7 +116,7 @@ impl Zone {
 
     /// Finds the addresses of a name, or the SOA record of the domain itself.
     fn find_forward(&self, query: &Query, scope: &Scope<'_>) -> Found {
-        let name = text(&query.name);
+        let name = normalized(&query.name);
         let relative = self.domain.strip(&name);
         let meaning = match relative {
             Some("") => {
@@ -152,8 +153,8 @@ impl Zone {
     }
 
     fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
-        let text = text(name);
-        let Some(parent) = self.domain.strip(&text) else { return false };
+        let name = normalized(name);
+        let Some(parent) = self.domain.strip(&name) else { return false };
         if parent.is_empty() {
             return true;
         }
@@ -163,10 +164,10 @@ impl Zone {
 
     /// Returns the SOA record, if `name` is in the domain.
     fn soa_above(&self, name: &Name) -> Option<Record> {
-        if self.domain.strip(&text(name)).is_some() { self.soa() } else { None }
+        if self.domain.strip(&normalized(name)).is_some() { self.soa() } else { None }
     }
 
-    /// Returns the SOA record of the domain.
+    /// Returns the SOA record of the domain. [`Domain`] limits its length, so both names in it are valid.
     fn soa(&self) -> Option<Record> {
         let domain = Name::from_labels(self.domain.to_string().split('.').map(str::as_bytes)).ok()?;
         let mailbox = self.absolute("nobody")?;
@@ -197,7 +198,7 @@ pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Opt
 
 /// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no
 /// name has.
-fn text(name: &Name) -> String {
+fn normalized(name: &Name) -> String {
     let label = |label| String::from_utf8_lossy(label).replace('.', "?").to_ascii_lowercase();
     name.iter().map(label).collect::<Vec<_>>().join(".")
 }

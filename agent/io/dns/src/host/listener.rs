@@ -13,7 +13,7 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use weave_os::task::TaskGroup;
 use weave_reporting::notes::Notes;
 
@@ -22,7 +22,7 @@ use crate::client::{HOST_ADDRESS, Transport, exchange, query, read_message, writ
 use crate::domain::Domain;
 use crate::forwarder::Forwarder;
 use crate::message::parse_query;
-use crate::server::Server;
+use crate::server::{Server, back_off};
 use crate::zone::{MAX_UDP_ANSWER, response};
 use crate::{PORT, RESOLV_CONF};
 
@@ -35,8 +35,6 @@ const MAX_STREAMS: usize = 16;
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server on this node may take.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after an error of a socket.
-const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// Passes each query to the agent's server or to the host's other servers.
 pub(super) struct Listener {
@@ -63,25 +61,32 @@ pub(super) async fn bind() -> Result<Sockets, HostDnsError> {
 
 /// Returns whether a resolver on this node finds the domain's DNS record of type SOA.
 pub(super) async fn knows_domain(resolver: IpAddr, domain: &Domain) -> bool {
-    ask_for_soa(resolver, domain).await.is_some_and(|answer| !answer.answers.is_empty())
+    match ask_for_soa(resolver, domain).await {
+        Ok(answer) => !answer.answers.is_empty(),
+        Err(error) => {
+            tracing::debug!(%resolver, %error, "cannot ask the local resolver for the domain");
+            false
+        }
+    }
 }
 
-async fn ask_for_soa(resolver: IpAddr, domain: &Domain) -> Option<Message> {
-    let name = Name::from_ascii(format!("{domain}.")).ok()?;
-    let request = query(name, RecordType::SOA).ok()?;
+async fn ask_for_soa(resolver: IpAddr, domain: &Domain) -> io::Result<Message> {
+    let name = Name::from_ascii(format!("{domain}.")).map_err(io::Error::other)?;
+    let request = query(name, RecordType::SOA)?;
     let answer = ask_local(resolver, &request, Transport::Udp).await?;
-    Message::from_vec(&answer).ok()
+    Message::from_vec(&answer).map_err(io::Error::other)
 }
 
-/// Returns `None` after an error or a timeout. DNS has only SERVFAIL for both.
-async fn ask_local(server: IpAddr, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    timeout(LOCAL_TIMEOUT, exchange((server, PORT).into(), request, transport)).await.ok()?.ok()
+async fn ask_local(server: IpAddr, request: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+    timeout(LOCAL_TIMEOUT, exchange((server, PORT).into(), request, transport)).await?
 }
 
 impl Listener {
     pub(super) fn new(server: Arc<Server>, domain: Domain) -> Arc<Self> {
+        // The forwarder always skips the listener's address, so it needs no other one to avoid.
+        let (_, no_address) = watch::channel(None);
         // A failure of the host's servers is no problem of the mesh, so it stays out of the status.
-        let forwarder = Forwarder::new(RESOLV_CONF.into(), watch::channel(None).1, Notes::default());
+        let forwarder = Forwarder::new(RESOLV_CONF.into(), no_address, Notes::default());
         Arc::new(Self { server, domain, forwarder, forwards: AtomicBool::new(false) })
     }
 
@@ -103,9 +108,12 @@ impl Listener {
                 Some(()) = waiting.next() => continue,
                 received = socket.recv_from(&mut buffer) => received,
             };
-            let Ok((length, client)) = received else {
-                sleep(ERROR_DELAY).await;
-                continue;
+            let (length, client) = match received {
+                Ok(received) => received,
+                Err(error) => {
+                    back_off(error).await;
+                    continue;
+                }
             };
             let bytes = buffer[..length].to_vec();
             // With the sysctl `route_localnet`, other hosts can send to the loopback device.
@@ -138,7 +146,7 @@ impl Listener {
                         streams.spawn(Arc::clone(self).serve_stream(stream));
                     }
                     Ok(_) => {}
-                    Err(_) => sleep(ERROR_DELAY).await,
+                    Err(error) => back_off(error).await,
                 },
             }
         }
@@ -146,7 +154,16 @@ impl Listener {
 
     /// Answers queries until the client closes the connection, stays silent or sends an invalid message.
     async fn serve_stream(self: Arc<Self>, mut stream: TcpStream) {
-        while let Ok(Ok(())) = timeout(STREAM_TIMEOUT, self.serve_message(&mut stream)).await {}
+        loop {
+            match timeout(STREAM_TIMEOUT, self.serve_message(&mut stream)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    tracing::trace!(%error, "DNS connection has ended");
+                    return;
+                }
+                Err(_elapsed) => return,
+            }
+        }
     }
 
     async fn serve_message(&self, stream: &mut TcpStream) -> io::Result<()> {
@@ -174,16 +191,27 @@ impl Listener {
 
     /// Asks the agent's server. `None` if it does not listen yet, or does not answer.
     async fn ask_agent(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        ask_local(self.server.address()?, request, transport).await
+        match ask_local(self.server.address()?, request, transport).await {
+            Ok(answer) => Some(answer),
+            Err(error) => {
+                tracing::trace!(%error, "the DNS server has not answered");
+                None
+            }
+        }
     }
 }
 
 async fn reply(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
     // An error has the effect of a lost datagram: the client repeats its query.
-    let _ = socket.send_to(answer, client).await;
+    if let Err(error) = socket.send_to(answer, client).await {
+        tracing::trace!(%client, %error, "cannot send a DNS answer");
+    }
 }
 
 /// Encodes a response with an error code. If that fails, the response is empty, and the client discards it.
 fn failure(request: &Message, code: ResponseCode) -> Vec<u8> {
-    response(request, code).to_vec().unwrap_or_default()
+    response(request, code).to_vec().unwrap_or_else(|error| {
+        tracing::trace!(%error, "cannot encode a DNS answer");
+        Vec::new()
+    })
 }

@@ -8,6 +8,8 @@
 //! The listener has an address of the loopback device. Without an agent, the kernel refuses a query at once,
 //! and the program asks its next server. A container that has a copy of the file does the same.
 //!
+//! The *routing domain* is the setting that makes systemd-resolved send the domain's queries to the agent.
+//!
 //! Entries in `/etc/hosts` would need no listener. But podman copies that file, so its containers would keep
 //! outdated addresses.
 
@@ -64,9 +66,11 @@ impl HostDns {
             _ = async { tokio::join!(self.maintain(), self.warn_of_forwarding_loop()) } => {}
             _ = shutdown.wait_for(|stops| *stops) => {}
         }
-        if self.is_enabled {
-            // This fails in the unit's sandbox, where `ExecStopPost` removes the entry.
-            let _ = set_resolv_conf_entry(EntryChange::Remove);
+        if self.is_enabled
+            && let Err(error) = set_resolv_conf_entry(EntryChange::Remove)
+        {
+            // That is normal in the systemd unit's sandbox, where `ExecStopPost` removes the entry.
+            tracing::debug!(%error, "cannot remove the entry from resolv.conf");
         }
     }
 
@@ -88,8 +92,11 @@ impl HostDns {
                 Ok(opened) => break opened,
                 Err(reason) => reason,
             };
-            // The warning names only the first cause, and the next round undoes the settings again.
-            let _ = undo_settings(&mut routing).await;
+            // Settings of an earlier start must not point to a listener that is missing. Each round tries
+            // again.
+            if let Err(error) = undo_settings(&mut routing).await {
+                tracing::debug!(%error, "cannot undo the settings of --host-dns");
+            }
             self.notes.set(ProblemKind::HostDns, Some(self.warning(&reason)));
             sleep(RETRY_INTERVAL).await;
         };
@@ -178,7 +185,7 @@ impl HostDns {
             if !resolved::is_running() {
                 return Err(HostDnsError::ResolvedNotRunning);
             }
-            if !routing.confirm(&self.domain).await {
+            if !routing.check_lookup(&self.domain).await {
                 return Err(HostDnsError::ResolvedGetsNoAnswer);
             }
         } else if !listener::knows_domain(local, &self.domain).await {

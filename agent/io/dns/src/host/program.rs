@@ -9,9 +9,11 @@ use super::error::ProgramError;
 /// How long a program may take. It waits for a service that may hang.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the program is checked for its end.
-const EXIT_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs a program. Returns the command and its message if it fails.
+/// Runs a program. If it fails, the error has the command and its standard error output.
+///
+/// That output is read after the exit, so it must fit into a pipe. Cancellation leaves the program running.
 pub(super) async fn run(program: &str, arguments: &[&str]) -> Result<(), ProgramError> {
     try_run(program, arguments)
         .await
@@ -33,12 +35,13 @@ async fn try_run(program: &str, arguments: &[&str]) -> io::Result<()> {
             process.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
         }
-        tokio::time::sleep(EXIT_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     let output = process.wait_with_output()?;
     if output.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ")))
+    let message = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
+    Err(io::Error::other(if message.is_empty() { output.status.to_string() } else { message }))
 }

@@ -81,7 +81,8 @@ pub(super) async fn set_entry(change: EntryChange) -> Result<(), HostDnsError> {
 /// Adds the agent's entry to `/etc/resolv.conf`, or removes it. Returns whether the file has changed.
 ///
 /// # Errors
-/// Returns an error if the file needs a change and cannot be written.
+/// Returns an error if the file needs a change and cannot be written. An unreadable file counts as one
+/// without the entry.
 pub fn set_resolv_conf_entry(change: EntryChange) -> io::Result<bool> {
     edit(Path::new(RESOLV_CONF), change)
 }
@@ -89,8 +90,16 @@ pub fn set_resolv_conf_entry(change: EntryChange) -> io::Result<bool> {
 /// Edits a file in place, because it may be a link or a mount point, and must keep its owner and its label
 /// for SELinux.
 fn edit(path: &Path, change: EntryChange) -> io::Result<bool> {
-    // An unreadable file has no entry to remove. If one must be added, opening the file reports the error.
-    let seen = fs::read(path).unwrap_or_default();
+    let seen = match (fs::read(path), change) {
+        (Ok(text), _) => text,
+        (Err(error), EntryChange::Add) => return Err(error),
+        // Each start without `--host-dns` removes the entry. That must not fail on a node without a usable
+        // file.
+        (Err(error), EntryChange::Remove) => {
+            tracing::debug!(%error, "cannot read resolv.conf; assuming that it has no entry");
+            return Ok(false);
+        }
+    };
     if edited(&seen, change) == seen {
         return Ok(false);
     }

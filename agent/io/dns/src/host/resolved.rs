@@ -6,11 +6,12 @@
 //! The server is the node's address on that device. systemd 248 to 251 would send queries for a loopback
 //! address out of the device.
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
+use rustix::io::Errno;
 use weave_kernel::names::VXLAN;
 use weave_kernel::sys::device_index;
 use weave_proto::ports::DNS_ADDRESS;
@@ -46,9 +47,10 @@ struct Applied {
 }
 
 impl Applied {
+    /// Returns `None` if the time of the change is unknown. The settings are then applied again.
     fn read(device_index: u32, server: IpAddr) -> Option<Self> {
         // Each change replaces a file in this directory, which only systemd-resolved may read.
-        let saved_at = fs::metadata(format!("{DIRECTORY}/netif")).ok()?.modified().ok()?;
+        let saved_at = inspect(&Path::new(DIRECTORY).join("netif"), |path| fs::metadata(path)?.modified())?;
         Some(Self { device_index, server, saved_at })
     }
 }
@@ -93,19 +95,25 @@ impl RoutingDomain {
 
     /// Returns whether systemd-resolved finds the domain. Asks only until it has done so with the present
     /// settings.
-    pub(super) async fn confirm(&mut self, domain: &Domain) -> bool {
-        self.is_confirmed = self.is_confirmed || listener::knows_domain(STUB_ADDRESS, domain).await;
+    pub(super) async fn check_lookup(&mut self, domain: &Domain) -> bool {
+        if !self.is_confirmed {
+            self.is_confirmed = listener::knows_domain(STUB_ADDRESS, domain).await;
+        }
         self.is_confirmed
     }
 
-    /// Removes the settings that an agent has made since the node's start.
+    /// Removes the settings that an agent has made since the node's start. Does nothing while
+    /// systemd-resolved is stopped.
     pub(super) async fn remove(&mut self) -> Result<(), HostDnsError> {
         self.applied = None;
         if !self.marker.exists() || !is_running() {
             return Ok(());
         }
-        if device_index(VXLAN).is_ok() {
-            program::run("resolvectl", &["revert", VXLAN]).await?;
+        match device_index(VXLAN) {
+            Ok(_) => program::run("resolvectl", &["revert", VXLAN]).await?,
+            // The settings have ended with the device.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {}
+            Err(error) => return Err(HostDnsError::NoDevice(error)),
         }
         fs::remove_file(&self.marker)
             .map_err(|error| HostDnsError::RemoveMarker { path: self.marker.clone(), error })
@@ -117,16 +125,17 @@ impl RoutingDomain {
 pub(super) fn is_running() -> bool {
     let socket = format!("{DIRECTORY}/io.systemd.Resolve");
     Path::new(&socket).exists()
-        && fs::read("/proc/net/unix").is_ok_and(|sockets| String::from_utf8_lossy(&sockets).contains(&socket))
+        && read_file(Path::new("/proc/net/unix"))
+            .is_some_and(|sockets| String::from_utf8_lossy(&sockets).contains(&socket))
 }
 
 /// Returns a warning if the agent forwards to systemd-resolved, and that service sends outside names to the
 /// agent.
 pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<String> {
     // This file has only the servers that get queries for all names.
-    let servers = resolv_conf::other_servers(&fs::read(format!("{DIRECTORY}/resolv.conf")).ok()?);
+    let servers = resolv_conf::other_servers(&read_file(&Path::new(DIRECTORY).join("resolv.conf"))?);
     let agent = servers.into_iter().find(|&server| server == own || server == DNS_ADDRESS)?;
-    let upstreams = resolv_conf::other_servers(&fs::read(server_resolv_conf).ok()?);
+    let upstreams = resolv_conf::other_servers(&read_file(server_resolv_conf)?);
     if !upstreams.contains(&STUB_ADDRESS) {
         return None;
     }
@@ -134,4 +143,20 @@ pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<Str
     Some(format!(
         "outside names are slow or fail, because systemd-resolved and the agent pass queries to each other in a loop; remove the server {agent} from systemd-resolved, for example with `resolvectl revert weave`, and set --host-dns {HOW_TO_SET}"
     ))
+}
+
+fn read_file(path: &Path) -> Option<Vec<u8>> {
+    inspect(path, |path| fs::read(path))
+}
+
+/// Reads a file that many nodes lack. Returns `None` if it is missing, and after logging any other error.
+fn inspect<T>(path: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
+    match read(path) {
+        Ok(value) => Some(value),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::debug!(path = %path.display(), %error, "cannot read a file");
+            None
+        }
+    }
 }

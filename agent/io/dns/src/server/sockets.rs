@@ -17,6 +17,7 @@ enum AddressUse {
     Reusable,
 }
 
+/// Opens a socket and binds it. The server listens only on IPv4, so an IPv6 address is an error.
 fn open(address: SocketAddr, kind: SocketType, address_use: AddressUse) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::INET, kind, flags, None)?;

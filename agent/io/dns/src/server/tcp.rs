@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use weave_os::task::TaskGroup;
 
-use super::{Decision, ERROR_DELAY, Server};
+use super::{Decision, Server, back_off};
 use crate::client::{Transport, read_message, write_message};
 use crate::message::{encode, parse_query};
 use crate::shares::Slot;
@@ -30,17 +30,25 @@ impl Server {
                             connections.spawn(Arc::clone(self).serve_connection(stream, client.ip(), slot));
                         }
                     }
+                    // Dropping the connection of another host closes it.
                     Ok(_) => {}
-                    Err(_) => sleep(ERROR_DELAY).await,
+                    Err(error) => back_off(error).await,
                 },
             }
         }
     }
 
     async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, client: IpAddr, slot: Slot) {
-        while let Ok(Ok(())) = timeout(TCP_TIMEOUT, self.serve_message(&mut stream, client)).await {
-            if !slot.is_within_quota() {
-                return;
+        loop {
+            match timeout(TCP_TIMEOUT, self.serve_message(&mut stream, client)).await {
+                Ok(Ok(())) if slot.is_within_quota() => {}
+                // The quota has shrunk, because other clients have connected.
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => {
+                    tracing::trace!(%error, "DNS connection has ended");
+                    return;
+                }
+                Err(_elapsed) => return,
             }
         }
     }
@@ -52,6 +60,7 @@ impl Server {
         let request = parse_query(&bytes).ok_or(io::ErrorKind::InvalidData)?;
         let answer = match self.answer_or_reserve(&request, client) {
             Decision::Answer(answer) => encode(&answer, &request, Transport::Tcp),
+            // The slot is held until the answer is ready.
             Decision::Later(_slot) => self.answer_later(&request, &bytes, client, Transport::Tcp).await,
         };
         write_message(stream, &answer).await

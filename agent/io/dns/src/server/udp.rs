@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use weave_os::task::TaskGroup;
 
 use super::sockets::bind_for_client;
-use super::{Decision, ERROR_DELAY, Server};
+use super::{Decision, Server, back_off};
 use crate::client::Transport;
 use crate::message::{encode, parse_query};
 use crate::shares::MAX_QUERIES;
@@ -51,11 +51,16 @@ impl Server {
             if count.is_multiple_of(BUSY_QUERIES)
                 && busy.len() < MAX_CLIENT_SOCKETS
                 && !busy.contains(&client.ip())
-                && let Ok(socket) = bind_for_client(&queue.socket, client.ip())
             {
-                busy.insert(client.ip());
-                tasks.spawn(Arc::clone(self).serve_busy_client(UdpQueue::new(socket), client.ip()));
+                match bind_for_client(&queue.socket, client.ip()) {
+                    Ok(socket) => {
+                        busy.insert(client.ip());
+                        tasks.spawn(Arc::clone(self).serve_busy_client(UdpQueue::new(socket), client.ip()));
+                    }
+                    Err(error) => tracing::debug!(%client, %error, "cannot open a socket for a busy client"),
+                }
             }
+            // Queries above the limit are dropped, because a pause on this socket would delay all clients.
             if count <= MAX_QUERIES {
                 self.serve_datagram(&mut queue, bytes, client).await;
             }
@@ -106,6 +111,7 @@ impl UdpQueue {
 
     /// Returns the next datagram and its sender. Cancellation loses none.
     async fn receive(&mut self) -> (Vec<u8>, SocketAddr) {
+        // The server announces this size by EDNS, so it also limits the queries.
         let mut buffer = [0; MAX_UDP_ANSWER as usize];
         loop {
             tokio::select! {
@@ -114,7 +120,7 @@ impl UdpQueue {
                     Ok((len, sender)) => return (buffer[..len].to_vec(), sender),
                     // The client has not waited for an earlier answer.
                     Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-                    Err(_) => sleep(ERROR_DELAY).await,
+                    Err(error) => back_off(error).await,
                 },
             }
         }
@@ -123,8 +129,13 @@ impl UdpQueue {
 
 /// Sends an answer. The client repeats a query whose answer is lost.
 async fn send(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
-    // A connected socket fails once after an ICMP error about an earlier answer.
-    if socket.send_to(answer, client).await.is_err() {
-        let _ = socket.send_to(answer, client).await;
+    let mut sent = socket.send_to(answer, client).await;
+    // A connected socket fails once after an ICMP error about an earlier answer. The error number depends on
+    // the ICMP code, so any error is retried.
+    if sent.is_err() {
+        sent = socket.send_to(answer, client).await;
+    }
+    if let Err(error) = sent {
+        tracing::trace!(%client, %error, "cannot send a DNS answer");
     }
 }
