@@ -99,10 +99,13 @@ impl Layout {
 
         let mut is_partial = false;
         if vnet.needs_csum {
-            // The receiver knows only where TCP and UDP have their checksums.
+            // The receiver knows only where TCP and UDP have their checksums. It drops a partial packet whose
+            // headers exceed `MAX_HEADERS_LEN`.
             let start = usize::from(vnet.csum_start);
             let offset = usize::from(vnet.csum_offset);
-            is_partial = start == inner.ip_len && inner.transport.checksum_offset() == Some(offset);
+            is_partial = start == inner.ip_len
+                && inner.transport.checksum_offset() == Some(offset)
+                && inner.header_len <= MAX_HEADERS_LEN;
             if !is_partial {
                 finish_checksum(bytes, start, offset)?;
             }

@@ -449,6 +449,18 @@ fn udp_packet_that_is_too_long_for_the_path_is_an_error() {
 }
 
 #[test]
+fn packet_with_long_headers_arrives_with_its_checksum() {
+    // With 112 bytes of options, the headers have exactly `MAX_HEADERS_LEN`.
+    for options_len in [112, 120, 800] {
+        let mut tunnel = Tunnel::new();
+        let packets = [reference::udp_packet_with_options(options_len)];
+        let records = tunnel.send(&packets);
+        tunnel.receive_all(&records);
+        assert_eq!(tunnel.received(), expected(&packets), "{options_len}");
+    }
+}
+
+#[test]
 fn device_without_udp_gso_gets_single_packets() {
     let mut tunnel = Tunnel::new();
     tunnel.decapsulator.set_coalescing(Coalescing { tcp: true, udp: false });

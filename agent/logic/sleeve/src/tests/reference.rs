@@ -153,6 +153,22 @@ pub(crate) fn tcp_ack(acknowledged: u32) -> Packet {
     offloaded(ipv4(acknowledged as u16, true), TransportHeader::Tcp(header), &[], None)
 }
 
+/// Returns a UDP packet with `len` bytes of IPv6 destination options. As from the kernel, its checksum field
+/// has the sum of the pseudo-header.
+pub(crate) fn udp_packet_with_options(len: usize) -> Packet {
+    const PAYLOAD_LEN: usize = 20;
+    // The addresses are zero, and add nothing to the sum.
+    let header = Ipv6Header { hop_limit: 64, ..Ipv6Header::default() };
+    let pseudo_header_sum = (UdpHeader::LEN + PAYLOAD_LEN) as u16 + u16::from(IpNumber::UDP.0);
+
+    let padding = Ipv6RawExtHeader::new_raw(IpNumber::UDP, &vec![0; len - 2]).unwrap();
+    let extensions = Ipv6Extensions { destination_options: Some(padding), ..Ipv6Extensions::default() };
+    let mut packet = offloaded(IpHeaders::Ipv6(header, extensions), udp(12_345), &payload(PAYLOAD_LEN), None);
+    let field = usize::from(packet.vnet.csum_start + packet.vnet.csum_offset);
+    packet.bytes[field..][..2].copy_from_slice(&pseudo_header_sum.to_be_bytes());
+    packet
+}
+
 /// Returns a UDP packet with `len` bytes of payload.
 pub(crate) fn udp_packet(len: usize, identification: u16) -> Packet {
     offloaded(ipv4(identification, false), udp(12_345), &payload(len), None)
