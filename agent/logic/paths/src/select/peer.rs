@@ -224,6 +224,7 @@ impl PeerState {
             || old.underlay != new.underlay
             || old.overlay != new.overlay
             || old.ranges != new.ranges
+            || old.is_sparse != new.is_sparse
     }
 
     /// Returns all conceivable paths, best first.

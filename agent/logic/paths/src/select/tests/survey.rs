@@ -22,6 +22,17 @@ fn probed(sim: &Simulation) -> BTreeSet<PeerName> {
 }
 
 #[test]
+fn table_changes_when_the_mesh_becomes_large_or_small() {
+    let mut sim = idle_node();
+    for is_sparse in [true, false] {
+        sim.overlay.take_changed();
+        sim.overlay.handle_peers([(PEER, PeerInfo { is_sparse, ..peer_info(PEER) })].into(), sim.now);
+        assert!(sim.overlay.take_changed());
+        assert_eq!(sim.table().is_large, is_sparse);
+    }
+}
+
+#[test]
 fn peers_are_probed_as_fast_as_they_reply() {
     for (delay, expected) in [(Duration::ZERO, 100), (secs(1), 10)] {
         let mut sim = idle_node();
