@@ -1,4 +1,7 @@
-//! Finds what a replay of the log cannot show, although the log has no gap. Each finding is one sentence.
+//! Finds what a [`replay()`] of the flow log cannot show, even if the log is complete.
+//!
+//! Each check returns a note for the operator, or `None` if it finds nothing. `manifests` are the objects
+//! that the operator wants to apply, and `after` is the cluster with them.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +54,7 @@ pub(crate) fn policies_without_pods(
 
     let mut unused = Vec::new();
     for policy in manifests.policies.values() {
-        // `silent_namespaces` reports the policies of other namespaces.
+        // `silent_namespaces` already reports the policies of namespaces without an allowed flow.
         let is_active = active.iter().any(|namespace| applies_in(policy, namespace));
         if is_active && !pods.iter().any(|pod| after.state.matches_labels(&policy.subject, pod)) {
             unused.push(policy);
@@ -90,7 +93,8 @@ pub(crate) fn replaced_policies(flows: &[Flow], after: &Cluster, manifests: &Clu
     }
     let namespaces: BTreeSet<&str> =
         manifests.policies.values().map(|policy| policy.namespace.as_str()).collect();
-    // The files of today's policies are not known. In the worst case, those that only isolate stay.
+    // It is not known which file has which present policy, so assume the worst. Policies with rules are
+    // overwritten, while those without rules stay and deny everything.
     let may_vanish = |policy: &Policy| {
         has_rules(policy)
             && namespaces.contains(policy.namespace.as_str())

@@ -29,8 +29,8 @@ pub(crate) use self::variants::{Variants, WorkloadName, group_variants};
 
 /// The label with the name of a namespace, which Kubernetes adds.
 pub(crate) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
-/// A public address that stands for many outside hosts. It lies in the retired range of 6to4 relays (RFC 7526), so
-/// no policy names it by chance.
+/// A public address that stands for many outside hosts. It lies in the retired range of 6to4 relays (RFC
+/// 7526), so no policy names it by chance.
 const PUBLIC_HOST: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 254);
 
 /// The TCP ports of each pod to which its kubelet connects, for probes and hooks.
@@ -45,6 +45,7 @@ pub struct Cluster {
     pub(crate) state: ClusterState,
     /// The ports of probes, for each workload whose probes are known.
     pub(crate) probes: BTreeMap<WorkloadName, ConnectionsPerHour>,
+    /// The variants of the workloads that have a pod now.
     pub(crate) running: Variants,
     pub(crate) has_multicast: bool,
     /// The ranges from which pods get addresses. `None` for a family that they lack.
@@ -87,6 +88,7 @@ impl Cluster {
     }
 
     pub(crate) const fn is_kubernetes(&self) -> bool {
+        // Only agents without Kubernetes report their containers to each other.
         self.state.container_ranges.is_none()
     }
 
@@ -95,8 +97,8 @@ impl Cluster {
         &self.state.resolvers
     }
 
-    /// Returns the pods' range of each family, IPv4 first. The log does not tell the families apart, so the
-    /// first one decides.
+    /// Returns the pods' range of each family, IPv4 first. The log does not tell the families apart, so flows
+    /// are evaluated in the first one.
     pub(crate) fn pod_ranges(&self) -> impl Iterator<Item = Cidr> {
         self.ipv4_range.into_iter().chain(self.ipv6_range.map(Ipv6Range::cidr))
     }
@@ -113,7 +115,7 @@ impl Cluster {
         changed
     }
 
-    /// Returns the policies of both kinds.
+    /// Returns all NetworkPolicies and ClusterNetworkPolicies.
     pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> {
         self.state.policies.values()
     }
@@ -197,6 +199,7 @@ impl Cluster {
     pub(crate) fn pod_of(&self, end: &End, address: Option<IpAddr>) -> Option<Pod> {
         let End::Workload(logged) = end else { return None };
         let mut pod = self.current_variant(logged).to_pod();
+        // A variant lacks the labels that name one replica, but policies can select by them.
         for (key, value) in logged.labels.iter().filter(|(key, _)| PER_POD_LABELS.contains(key)) {
             pod.labels.insert(key, value);
         }
@@ -204,7 +207,8 @@ impl Cluster {
         Some(pod)
     }
 
-    /// Returns the variant in the log, unless others have replaced it.
+    /// Returns the variant in the log. If only other variants of the workload run now, returns the first of
+    /// those.
     fn current_variant<'a>(&'a self, logged: &'a Workload) -> &'a Workload {
         match self.running.get(&logged.into()) {
             Some(running) if !running.contains(&variant_of(logged)) => running.first().unwrap_or(logged),

@@ -43,7 +43,7 @@ pub(crate) struct Lookups<'a> {
 /// The DNS servers for a workload that has asked none.
 pub(crate) struct PresumedServers {
     pub(crate) servers: Vec<End>,
-    /// Whether the log does not show which servers the pods of the namespace ask.
+    /// Whether these are only the servers of a typical Kubernetes cluster. This cluster may use others.
     pub(crate) is_guess: bool,
 }
 
@@ -54,9 +54,9 @@ impl<'a> Lookups<'a> {
             let Some(client) = flow.key.source.workload() else { continue };
             let server = &*flow.key.destination;
             lookups.clients.insert(client.into());
-            let is_trusted =
+            let is_resolver =
                 bare_address(server).is_some_and(|address| cluster.resolvers().contains(&address));
-            if is_trusted || server.namespace() == Some(DNS_NAMESPACE) || cluster.is_node(server) {
+            if is_resolver || server.namespace() == Some(DNS_NAMESPACE) || cluster.is_node(server) {
                 lookups.default_servers.insert((client.namespace.as_str(), server));
             }
         }
@@ -85,12 +85,14 @@ impl<'a> Lookups<'a> {
         PresumedServers { servers, is_guess: true }
     }
 
-    /// Returns whether the source of a flow will use the same destination address tomorrow, on whichever node
+    /// Returns whether the source of a flow probably keeps using this destination address, on whichever node
     /// it runs.
     pub(crate) fn is_fixed_destination(&self, flow: &Flow, address: IpAddr) -> bool {
+        // A link-local service, such as node-local DNS, has the same address on every node.
         if is_link_local(address) {
             return true;
         }
+        // A resolver is configured by its address. But a pod that asks its node asks another after a move.
         if is_lookup(flow) {
             return !self.cluster.belongs_to_one_node(address);
         }

@@ -1,5 +1,8 @@
 //! Tells the names and labels that describe an application from those that describe one release, run or
 //! replica of it.
+//!
+//! A *run* is one execution of a job or a pipeline. Its name and labels often have a generated part, so a
+//! selector with them would miss the next run. All checks here are heuristics.
 
 use weave_flow_log::{CONTAINER_NAME_LABEL, VARYING_VALUE, Workload, is_generated, may_be_random};
 use weave_proto::identity::{COMPOSE_SERVICE, NOMAD_GROUP, NOMAD_JOB};
@@ -64,7 +67,7 @@ impl WorkloadClass {
 
 /// Returns whether the key is known to change its value with a release or a run.
 pub(crate) fn is_volatile(key: &str) -> bool {
-    let name = key.rsplit('/').next().unwrap_or(key);
+    let name = key.rsplit_once('/').map_or(key, |(_prefix, name)| name);
     VOLATILE_WORDS.iter().any(|word| name.contains(word))
 }
 
@@ -132,7 +135,8 @@ fn repeats_name(workload: &Workload, key: &str, value: &str) -> bool {
     keeps_name && (value == name || is_in_name)
 }
 
-/// Returns whether `words` are whole parts of a hyphenated name, as `db` is in `shop-db-0` but not in `mongodb`.
+/// Returns whether `words` are whole parts of a hyphenated name, as `db` is in `shop-db-0` but not in
+/// `mongodb`.
 fn has_words(name: &str, words: &str) -> bool {
     format!("-{name}-").contains(&format!("-{words}-"))
 }
@@ -140,13 +144,20 @@ fn has_words(name: &str, words: &str) -> bool {
 /// Returns whether the next run or release probably has another value in this label.
 fn names_run(workload: &Workload, value: &str) -> bool {
     if is_lasting(workload) || WorkloadClass::of(workload) == WorkloadClass::NomadJob {
+        // The name of such a workload stays. So a part of it stays too, even if it looks generated.
         return value.split('-').any(|part| is_generated(part) && !workload.name.contains(part));
     }
+    if value == VARYING_VALUE || value.split('-').any(is_generated) {
+        return true;
+    }
+    value == workload.name && has_name_of_one_run(workload)
+}
+
+/// Returns whether a controller has a name such as `backup-17`, which its next run will not have.
+fn has_name_of_one_run(workload: &Workload) -> bool {
     // If a label varies, the log has already cut the suffix of the run from the workload's name.
-    let is_whole_name =
-        !is_single(workload) && workload.labels.iter().all(|(_, value)| value != VARYING_VALUE);
-    let is_numbered_run = is_whole_name && value == workload.name && is_numbered(value);
-    value == VARYING_VALUE || is_numbered_run || value.split('-').any(is_generated)
+    let is_suffix_cut = workload.labels.iter().any(|(_, value)| value == VARYING_VALUE);
+    !is_single(workload) && !is_suffix_cut && is_numbered(&workload.name)
 }
 
 /// Returns whether a container's name looks generated: an ID, or two words as in `eager_turing` from Docker
@@ -175,19 +186,19 @@ pub(crate) fn shared_name(workload: &Workload) -> &str {
         return name;
     }
 
-    for (index, _) in name.match_indices('-') {
-        let part = name[index + 1..].split('-').next().unwrap_or_default();
+    let hyphens = name.match_indices('-').map(|(index, _)| index);
+    for (hyphen, part) in hyphens.zip(name.split('-').skip(1)) {
         // Only Kubernetes generates suffixes without a digit.
         let is_word_of_container = workload.is_container() && part.chars().all(char::is_alphabetic);
         if is_run_suffix(part) && !is_word_of_container {
-            return &name[..index];
+            return &name[..hyphen];
         }
     }
     name
 }
 
 /// Returns a workload's name with `*` in the place of each generated part, so that its runs share a line of
-/// output.
+/// output. A lasting name stays as it is. So does a wholly generated one, of which only `*` would be left.
 pub(crate) fn name_of_runs(workload: &Workload) -> String {
     if is_lasting(workload) || is_generated(&workload.name) {
         return workload.name.clone();

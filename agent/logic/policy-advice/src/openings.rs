@@ -1,7 +1,7 @@
 //! Finds what new policies would allow that the present ones deny, whether the flow log has seen it or not.
 //!
-//! Such a difference is an *opening*. For each pod whose policies change, one example of each other end and of
-//! each range of ports is evaluated before and after the change.
+//! Such a difference is an *opening*. For each pod whose policies change, one example of each other end and
+//! of each range of ports is evaluated before and after the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -86,6 +86,7 @@ struct PodChange<'a> {
 impl PodChange<'_> {
     fn openings(&self) -> Vec<String> {
         let patterns = BTreeSet::from_iter(self.policies.iter().flat_map(|policy| policy.domains()));
+        // One example name per pattern. An `Endpoint` borrows its names as a slice.
         let domains = Vec::from_iter(patterns.iter().map(|pattern| [pattern.representative()]));
         let mut ends = self.ends_with_addresses();
         if self.direction == Direction::Egress {
@@ -149,12 +150,26 @@ impl PodChange<'_> {
         ends
     }
 
+    /// Returns the numbers for which a port of a rule may stand. Each pod can give a name to another number.
+    fn numbers_of(&self, port: &PortMatch) -> Vec<PortRange> {
+        match port {
+            &PortMatch::Numbers { protocol, first, last } => vec![PortRange { protocol, first, last }],
+            PortMatch::Name { name, .. } => {
+                let declared = self.after.pods.values().flat_map(|pod| pod.ports.iter());
+                declared
+                    .filter(|port| port.name == *name)
+                    .map(|port| PortRange { protocol: port.protocol, first: port.number, last: port.number })
+                    .collect()
+            }
+        }
+    }
+
     /// Divides all ports into ranges that each rule treats alike.
     fn port_spans(&self) -> Vec<PortRange> {
         let mut starts = BTreeSet::from([(Protocol::Tcp, 1), (Protocol::Udp, 1), (Protocol::Sctp, 1)]);
         let rules = self.policies.iter().flat_map(|policy| policy.rules(self.direction).unwrap_or_default());
         for port in rules.flat_map(|rule| rule.ports.iter().flatten()) {
-            if let PortMatch::Numbers { protocol, first, last } = *port {
+            for PortRange { protocol, first, last } in self.numbers_of(port) {
                 starts.insert((protocol, first));
                 if let Some(next) = last.checked_add(1) {
                     starts.insert((protocol, next));
@@ -167,6 +182,7 @@ impl PodChange<'_> {
             if let Some(previous) = spans.last_mut()
                 && previous.protocol == protocol
             {
+                // The starts are sorted and distinct, so `first` is above `previous.first`.
                 previous.last = first - 1;
             }
             spans.push(PortRange { protocol, first, last: u16::MAX });

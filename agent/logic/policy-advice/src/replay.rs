@@ -43,21 +43,21 @@ impl From<&Flow> for FlowName {
     }
 }
 
-/// The connections of a flow that would be denied.
+/// The connections of a flow that policies deny: after the change, or before it for [`Replay::opened`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Denial {
     /// How many the log has.
     pub connections: u64,
     /// When the flow was last seen, in seconds since 1970.
     pub last: u64,
-    /// The policies or rules that would deny them, such as `NetworkPolicy shop/db (ingress)`.
+    /// The policies or rules that deny them, such as `NetworkPolicy shop/db (ingress)`.
     pub denied_by: BTreeSet<String>,
 }
 
 /// What a change would do to the flows of the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replay {
-    /// The number of flows in the log that were allowed.
+    /// The number of flows in the log that were allowed. Those with the same [`FlowName`] count once.
     pub flows: usize,
     /// The flows that are allowed today, and would be denied.
     pub denied: BTreeMap<FlowName, Denial>,
@@ -112,7 +112,7 @@ impl Change<'_> {
         let old = self.before.decide(flow);
         let new = self.after.decide(flow);
         if new.is_allowed() || new == old {
-            // The verdicts lack the policies of an unknown end itself.
+            // An end with unknown labels matches no selector, so both verdicts ignore its own policies.
             let suspects = self.suspects(flow);
             return if suspects.is_empty() { Effect::Unaffected } else { Effect::Uncertain(suspects) };
         }
@@ -134,7 +134,8 @@ impl Change<'_> {
     fn suspects(&self, flow: &Flow) -> Vec<String> {
         let source = &*flow.key.source;
         let destination = &*flow.key.destination;
-        // The remainder of a destination has only connections from outside the overlay.
+        // `End::Many` sums up connections that did not fit into the log. If their destination is known, they
+        // all come from outside the overlay, where no egress policy applies.
         let is_from_outside = *source == End::Many && *destination != End::Many;
 
         let mut suspects = Vec::new();
@@ -172,7 +173,8 @@ fn has_many_hosts(flow: &Flow) -> bool {
     matches!(*flow.key.source, End::Hosts { .. }) || matches!(*flow.key.destination, End::Hosts { .. })
 }
 
-/// Returns whether a policy that denies the connection has a rule for addresses.
+/// Returns whether the connection is denied because no rule allows it, and an isolating policy has an
+/// `ipBlock`.
 fn has_blocks(verdict: &Verdict<'_>) -> bool {
     for decision in [&verdict.egress, &verdict.ingress] {
         if let Decision::Isolated(policies) = decision

@@ -1,7 +1,8 @@
 //! Finds where manifests allow the flows of the log, but would deny them after an everyday change.
 //!
 //! Each flow is tried again as it may look tomorrow: from a new node, to another address, or after a DNS
-//! lookup.
+//! lookup. Each finding is a *doubt*: a sentence that warns the operator. `before` and `after` are the
+//! cluster without and with the manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -112,6 +113,7 @@ pub(crate) fn doubt_about_late_replies(flows: &[Flow], before: &Cluster, after: 
 fn loses_reply(flow: &Flow, before: &Cluster, after: &Cluster) -> bool {
     let mut reply = flow.clone();
     std::mem::swap(&mut reply.key.source, &mut reply.key.destination);
+    // The log lacks the client's port, so one ephemeral port stands for all.
     reply.key.port = FIRST_EPHEMERAL_PORT;
     is_subject_to_policies(&reply) && before.decide(&reply).is_allowed() && !after.decide(&reply).is_allowed()
 }

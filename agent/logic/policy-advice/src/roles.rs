@@ -18,7 +18,7 @@ const SECONDS_PER_HOUR: u64 = 3600;
 /// Why a node connects to a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeRole {
-    /// It checks its own pod. That needs no rule, wherever the pod runs.
+    /// It connects to its own pod in a way that gets no rule, wherever the pod runs. Usually that is a probe.
     Prober,
     /// It has connected only to its own pods, whose probes are not known, or do not explain so many
     /// connections.
@@ -29,25 +29,42 @@ pub(crate) enum NodeRole {
 
 /// Returns the role of a flow's source. `None` unless that is a node.
 pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
-    if !is_from_own_node(flow) {
-        return if cluster.is_node(&flow.key.source) { Some(NodeRole::Client) } else { None };
+    if is_from_own_node(flow) {
+        Some(role_of_own_node(flow, cluster))
+    } else if cluster.is_node(&flow.key.source) {
+        Some(NodeRole::Client)
+    } else {
+        None
     }
-    // Containers declare no probes, and no scheduler separates them from the programs of their host.
-    // Nor can a rule allow a flow without ports.
-    if !cluster.is_kubernetes() || flow.key.port == 0 {
-        return Some(NodeRole::Prober);
+}
+
+/// Returns the role of a node that connects to one of its own pods.
+fn role_of_own_node(flow: &Flow, cluster: &Cluster) -> NodeRole {
+    // Policies always admit a pod's own node. Without Kubernetes, no scheduler moves the pod to another.
+    if !cluster.is_kubernetes() {
+        return NodeRole::Prober;
+    }
+    // The log has port 0 for a protocol such as ICMP, which no rule can name.
+    if flow.key.port == 0 {
+        return NodeRole::Prober;
     }
 
-    let Some(workload) = flow.key.destination.workload() else { return Some(NodeRole::PossibleProber) };
-    let Some(ports) = cluster.probes.get(&workload.into()) else { return Some(NodeRole::PossibleProber) };
+    let Some(workload) = flow.key.destination.workload() else { return NodeRole::PossibleProber };
+    let Some(probed_ports) = cluster.probes.get(&workload.into()) else { return NodeRole::PossibleProber };
+    // The kubelet probes only by TCP.
     if flow.key.protocol != Protocol::Tcp {
-        return Some(NodeRole::Client);
+        return NodeRole::Client;
     }
-    let Some(per_hour) = ports.get(&flow.key.port) else {
-        return Some(NodeRole::Client);
-    };
+    match probed_ports.get(&flow.key.port) {
+        Some(&per_hour) if flow.connections <= max_probes(flow, per_hour) => NodeRole::Prober,
+        Some(_) => NodeRole::PossibleProber,
+        None => NodeRole::Client,
+    }
+}
 
-    let expected = per_hour.saturating_mul(flow.last.saturating_sub(flow.first)) / SECONDS_PER_HOUR;
-    let is_explained = flow.connections <= expected * PROBE_TOLERANCE + MAX_EXTRA_PROBES;
-    Some(if is_explained { NodeRole::Prober } else { NodeRole::PossibleProber })
+/// Returns the most connections that probes at this rate explain in the period of the flow.
+const fn max_probes(flow: &Flow, per_hour: u64) -> u64 {
+    let seconds = flow.last.saturating_sub(flow.first);
+    let expected = per_hour.saturating_mul(seconds) / SECONDS_PER_HOUR;
+    expected.saturating_mul(PROBE_TOLERANCE).saturating_add(MAX_EXTRA_PROBES)
 }

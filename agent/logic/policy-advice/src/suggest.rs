@@ -1,7 +1,8 @@
 //! Suggests one NetworkPolicy for each application of a namespace, which allows its flows today and tomorrow.
 //!
-//! `applications` groups the workloads, `selectors` chooses the labels that select each group, `traffic` collects its peers and
-//! ports, and `yaml` writes the policies. A *peer* is the other end of a connection, as in a NetworkPolicy.
+//! `applications` groups the workloads, `selectors` chooses the labels that select each group, `traffic`
+//! collects its peers and ports, and `yaml` writes the policies. A *peer* is the other end of a connection,
+//! as in a NetworkPolicy.
 
 mod applications;
 mod selectors;
@@ -69,7 +70,8 @@ impl fmt::Display for Mark {
 
 /// Returns the policies for the workloads of a namespace: those that run, and those that the flows name.
 ///
-/// A NetworkPolicy cannot allow a flow without ports, or one with an unknown end. A [`crate::Trial`] finds those.
+/// A NetworkPolicy cannot allow a flow without ports, or one with an unknown end. A [`crate::Trial`] finds
+/// those.
 pub fn suggest(namespace: &str, flows: &[Flow], cluster: &Cluster) -> Suggestion {
     let variants = known_variants(flows, cluster);
     let allowed: Vec<_> = flows.iter().filter(|flow| flow.key.denied_by.is_none()).collect();

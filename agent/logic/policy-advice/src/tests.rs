@@ -9,7 +9,7 @@ mod two_days;
 use std::sync::Arc;
 
 use weave_flow_log::{End, Flow, FlowKey, Protocol, Workload};
-use weave_policy::{ClusterState, Pod, Policy};
+use weave_policy::{ClusterState, NamedPort, Pod, Policy};
 
 use crate::{Cluster, FlowName, Replay, Suggestion};
 
@@ -76,6 +76,17 @@ fn replay_suggestion(suggestion: &Suggestion, flows: &[Flow], cluster: &Cluster)
 /// Returns each flow as `SOURCE DESTINATION PORT`.
 fn lines<'a>(names: impl Iterator<Item = &'a FlowName>) -> Vec<String> {
     names.map(|name| format!("{} {} {}", name.source, name.destination, name.port)).collect()
+}
+
+#[test]
+fn rule_with_a_named_port_is_an_opening() {
+    let port = NamedPort { name: "sql".to_owned(), protocol: weave_policy::Protocol::Tcp, number: 5432 };
+    let db = Pod { ports: Arc::new(vec![port]), ..pod("shop/db", "app=db") };
+    let closed = "{metadata: {name: db, namespace: shop}, spec: {podSelector: {}}}";
+    let open =
+        "{metadata: {name: db, namespace: shop}, spec: {podSelector: {}, ingress: [{ports: [{port: sql}]}]}}";
+    let found = crate::openings(&state(&[&db], &[closed]), &state(&[&db], &[open]));
+    assert!(found.iter().any(|sentence| sentence.contains("TCP 5432 from any outside host")), "{found:?}");
 }
 
 #[test]

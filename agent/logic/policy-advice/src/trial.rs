@@ -1,4 +1,6 @@
 //! Sums up whether policies are safe to apply. The result becomes the exit status of the commands.
+//!
+//! A *note* only informs the operator. A *doubt* is a note that also rules out [`Outcome::Safe`].
 
 use weave_flow_log::{Flow, FlowReport};
 use weave_policy::{ClusterState, NodeNaming, Policy};
@@ -13,7 +15,8 @@ use crate::suggest::{Mark, Suggestion};
 /// What applying the policies would mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The application keeps working, also after a rollout, a new run, a moved pod or a new node.
+    /// The flows of the log stay allowed, and no check expects a rollout, a new run, a moved pod or a new
+    /// node to change that.
     Safe,
     /// A flow of the log would be denied.
     Denies,
@@ -49,6 +52,7 @@ impl Trial {
         let mut after = cluster.clone();
         after.state.policies.clone_from(&manifests.policies);
         after.state.namespaces.clone_from(&manifests.namespaces);
+        // One of the new namespaces binds host names to nodes, so the labels of nodes may change too.
         after.state.label_nodes(NodeNaming::Bound);
         Self::of_change(report, cluster, &after, manifests)
     }
@@ -76,7 +80,9 @@ impl Trial {
         parsed: &ClusterState,
     ) -> Self {
         let mut trial = Self::new(report, cluster, &cluster.with_manifests(parsed), parsed);
-        trial.doubt = suggestion.doubts.iter().map(|doubt| doubt.mark).max().max(trial.doubt);
+        for doubt in &suggestion.doubts {
+            trial.raise_doubt(doubt.mark);
+        }
 
         let remaining = cluster.policies().filter(|policy| {
             policy.namespace == suggestion.namespace && !parsed.policies.contains_key(&policy.object_name())
@@ -90,10 +96,11 @@ impl Trial {
     /// Notes a policy with rules that stays in force next to a suggestion.
     fn add_remaining_policy(&mut self, policy: &Policy) {
         self.notes.push(format!("{policy} stays in force, and may allow more"));
-        // The log has domain names only under such a policy, so every suggestion by name has one next to it.
+        // The log records domain names only while an FQDN policy is in force. Every suggestion with names
+        // thus has such a policy next to it. That one counts as widening only if it also has ingress rules.
         let collects_names = policy.domains().next().is_some() && policy.ingress.iter().all(Vec::is_empty);
         if !collects_names {
-            self.doubt = Some(Mark::Widened);
+            self.raise_doubt(Mark::Widened);
         }
     }
 
@@ -123,8 +130,13 @@ impl Trial {
     fn add_doubts(&mut self, doubts: impl IntoIterator<Item = String>) {
         for doubt in doubts {
             self.notes.push(doubt);
-            self.doubt = self.doubt.max(Some(Mark::Unsure));
+            self.raise_doubt(Mark::Unsure);
         }
+    }
+
+    /// Records a doubt, unless a more serious one is known.
+    fn raise_doubt(&mut self, mark: Mark) {
+        self.doubt = self.doubt.max(Some(mark));
     }
 
     /// Returns the most serious finding.

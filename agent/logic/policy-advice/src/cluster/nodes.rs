@@ -17,9 +17,8 @@ impl Cluster {
     /// Returns a node's address as policies see it. The log has a node's IPv4 address in the overlay. If pods
     /// have only IPv6, policies see the IPv6 address that follows from it.
     pub(super) fn node_address(&self, logged: IpAddr) -> IpAddr {
-        let twin = self.ipv6_range.and_then(|range| range.address(logged));
-        match twin {
-            Some(twin) if self.ipv4_range.is_none() => twin.into(),
+        match self.ipv6_range.and_then(|range| range.address(logged)) {
+            Some(ipv6) if self.ipv4_range.is_none() => ipv6.into(),
             Some(_) | None => logged,
         }
     }
@@ -42,26 +41,31 @@ impl Cluster {
         }
     }
 
-    /// Returns whether a DNS query to this address of a node reaches its agent. In Kubernetes, agents serve no DNS.
+    /// Returns whether a DNS query to this address of a node reaches its agent. In Kubernetes, agents serve
+    /// no DNS.
     pub(crate) fn is_agent_dns(&self, address: IpAddr) -> bool {
         !self.is_kubernetes() && self.belongs_to_one_node(address)
     }
 
-    /// Returns whether an address at which the log saw a node is that node's own: a Node lists it, or it is in the overlay.
-    /// Other addresses may be on all nodes, as that of node-local DNS is.
+    /// Returns whether an address at which the log saw a node is that node's own: a Node lists it, or it is
+    /// in the overlay. Other addresses may be on all nodes, as that of node-local DNS is.
     pub(crate) fn belongs_to_one_node(&self, address: IpAddr) -> bool {
         self.node_at(address).is_some() || self.is_in_pod_range(address)
     }
 
     /// Returns whether the end is a node, with or without an agent.
     pub(crate) fn is_node(&self, end: &End) -> bool {
+        if let End::Outside { address, .. } = end {
+            // The log has a Kubernetes Node without an agent as an outside host.
+            return self.node_at(*address).is_some();
+        }
         matches!(end, End::Node { .. })
-            || matches!(end, End::Outside { address, .. } if self.node_at(*address).is_some())
     }
 
     /// Returns the next address that no node has.
     pub(crate) fn unused_address_after(&self, mut address: IpAddr) -> IpAddr {
         let used: BTreeSet<_> = self.state.nodes.values().flat_map(|node| &node.addresses).collect();
+        // This ends after at most one step more than the nodes have addresses.
         loop {
             address = address_at(position(address).wrapping_add(1), address);
             if !used.contains(&address) {

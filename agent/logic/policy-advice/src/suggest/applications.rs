@@ -1,7 +1,7 @@
-//! Groups workloads into *applications*: the workloads of a namespace that have the same naming labels.
+//! Groups workloads into *applications*: the workloads of a namespace that have the same [`naming_labels`].
 //!
 //! No lasting selector tells these workloads apart, so they share one policy. Usually they are runs or
-//! replicas of one thing.
+//! replicas of one thing. A *variant* is one set of labels and named ports among the pods of a workload.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,8 @@ pub(super) fn known_variants(flows: &[Flow], cluster: &Cluster) -> Variants {
     let mut variants = group_variants(ends.filter_map(|end| end.workload().cloned()));
     for (name, running) in &cluster.running {
         let known = variants.entry(name.clone()).or_default();
-        // Today's labels replace those in the log. But the pods of a run can be steps, which never run
-        // together.
+        // The running variants replace the logged ones, except for workloads such as pipelines. Their pods
+        // run one after the other, so the running ones do not show all variants.
         known.retain(|logged| !is_lasting(logged) && !is_single(logged));
         known.extend(running.iter().cloned());
     }
@@ -167,14 +167,22 @@ fn peer_name(end: &End) -> String {
 impl Application<'_> {
     /// Returns a name that stays the same from run to run.
     pub(super) fn name(&self) -> &str {
+        // The last label, such as `component`, is usually more specific than the first, such as `app`.
         let label_value = self.labels.last().map(|&(_, value)| value);
-        let [only_name] = self.distinct_names()[..] else { return label_value.unwrap_or("unlabelled") };
-        match label_value {
-            Some(value) if has_random_name(self.workloads[0]) => value,
-            Some(_) | None => only_name,
+        match (self.distinct_names().as_slice(), label_value) {
+            ([_], Some(value)) if self.has_random_name() => value,
+            (&[only_name], _) => only_name,
+            (_, Some(value)) => value,
+            (_, None) => "unlabelled",
         }
     }
 
+    /// Returns whether its first workload is a container whose name looks generated.
+    pub(super) fn has_random_name(&self) -> bool {
+        self.workloads.first().is_some_and(|workload| has_random_name(workload))
+    }
+
+    /// Returns the kind of its first workload. [`Applications::new`] gives each application at least one.
     pub(super) fn kind(&self) -> &str {
         &self.workloads[0].kind
     }

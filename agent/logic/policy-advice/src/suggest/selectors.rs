@@ -1,16 +1,15 @@
-//! Chooses few labels that select all pods of an application, also tomorrow's, and no other pods of its
-//! namespace.
+//! Chooses a short selector for the present and future pods of an application.
 //!
-//! The selector starts with the label that best names the application. For each other application that it
-//! still selects, it gets one more condition. All conditions are about naming labels: any other label may
-//! differ only today.
+//! The selector starts with the label that best names the application. For each other application of the
+//! namespace that it still selects, it gets one more condition. If no condition separates the two, a
+//! [`SelectorDoubt`] warns the operator. All conditions are about
+//! [naming labels](crate::naming::naming_labels), because any other label may change with the next release.
 
 use weave_flow_log::{CONTAINER_NAME_LABEL, Workload};
 use weave_proto::text::abridged;
 
 use super::Mark;
 use super::applications::{Application, Applications};
-use crate::naming::has_random_name;
 
 /// The most workloads that a doubt names.
 const MAX_NAMED_WORKLOADS: usize = 4;
@@ -98,7 +97,7 @@ fn doubt(application: &Application<'_>, others: &[&str]) -> Option<SelectorDoubt
     }
 
     let has_only_container_name = matches!(application.labels[..], [(CONTAINER_NAME_LABEL, _)]);
-    if has_only_container_name && has_random_name(application.workloads[0]) {
+    if has_only_container_name && application.has_random_name() {
         let reason = "this name looks generated, so the next container may have another";
         return Some(SelectorDoubt::new(Mark::Unsure, reason));
     }

@@ -1,5 +1,7 @@
-//! Collects the peers and ports that each application of a namespace needs. These are the *subjects* of the
-//! policies.
+//! Collects the peers and ports that each application of a namespace needs.
+//!
+//! A *subject* is an application that gets a policy. A *doubt* is a comment in that policy: it marks a rule
+//! that allows more than the log has, or may not last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -93,8 +95,8 @@ pub(super) struct RulePeer {
 }
 
 impl RulePeer {
-    /// All clients. Nodes connect from addresses in the pods' range, so no block has all future nodes without
-    /// the pods.
+    /// All clients. This also stands for nodes: they connect from addresses in the pods' range, so an
+    /// `ipBlock` for all future nodes would admit all pods anyway.
     const ANY_CLIENT: Self = Self::doubtful(Peer::Anyone, Reason::ChangingClients);
 
     const fn certain(peer: Peer) -> Self {
@@ -334,6 +336,7 @@ impl Collector<'_> {
         } else if self.cluster.is_in_pod_range(address) {
             RulePeer::networks(self.cluster.pod_ranges(), Reason::NodesAsServers)
         } else {
+            // If nodes have public addresses, a new one may have any address.
             let network = private_network(address).or_else(|| Cidr::containing(address, 0));
             RulePeer::networks(network, Reason::NodesAsServers)
         }
@@ -346,18 +349,18 @@ fn needed_ports(flow: &Flow, port: Port) -> Vec<Port> {
 }
 
 impl Traffic {
-    /// Leaves only one doubt about a port that is open to all. Its rules for pods stay, for an operator who
-    /// narrows that one.
+    /// Removes the ports that are open to all clients from the possible probes and from the rules for private
+    /// addresses. The rules for pods keep them, in case the operator narrows the open rule.
     fn drop_doubts_about_open_ports(&mut self) {
         let Some(open) = self.ingress.get(&RulePeer::ANY_CLIENT).cloned() else {
             return;
         };
         self.possible_probes.retain(|port| !open.contains(port));
-        self.ingress.retain(|client, ports| {
+        for (client, ports) in &mut self.ingress {
             if client.doubt == Some(Reason::PrivateClients) {
                 ports.retain(|port| !open.contains(port));
             }
-            !ports.is_empty()
-        });
+        }
+        self.ingress.retain(|_, ports| !ports.is_empty());
     }
 }

@@ -1,8 +1,8 @@
 //! Writes an application's NetworkPolicy in YAML, short enough for a review: peers with the same ports share
 //! a rule.
 //!
-//! The text is written line by line, because a serialiser cannot write comments. A *doubt* is such a comment: it
-//! marks a rule that allows more than was seen, or may not last.
+//! The text is written line by line, because a serialiser cannot write comments. A *doubt* is such a comment:
+//! it marks a rule that allows more than was seen, or may not last.
 
 mod syntax;
 
@@ -236,6 +236,7 @@ impl Document<'_> {
 
     fn write_peer(&mut self, peer: Peer) {
         let item = match peer {
+            // An application of this namespace has its own policy, which explains its selector.
             Peer::Application(id) if self.applications.all[id].namespace == self.namespace => {
                 self.pod_selector(id)
             }
@@ -254,7 +255,7 @@ impl Document<'_> {
                 ip_block(Cidr::host(address), None) + &comment("DNS on every node")
             }
             Peer::Address(address) => ip_block(Cidr::host(address), None),
-            // An `ipBlock` also matches pods.
+            // An `ipBlock` also matches pods, so a block around their range gets it as an exception.
             Peer::Network(block) => {
                 let is_part = |range: &Cidr| block.contains(range.first()) && range.prefix() > block.prefix();
                 ip_block(block, self.cluster.pod_ranges().find(is_part))
@@ -271,9 +272,11 @@ fn fold_addresses(peers: &mut Vec<Peer>) -> usize {
     let mut folded = 0;
     for has_family in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
         let addresses: Vec<_> = peers.iter().filter_map(outside_address).filter(has_family).collect();
-        if addresses.len() > MAX_OUTSIDE_ADDRESSES {
+        if addresses.len() > MAX_OUTSIDE_ADDRESSES
+            && let Some(block) = block_around(&addresses)
+        {
             peers.retain(|peer| outside_address(peer).filter(has_family).is_none());
-            peers.push(Peer::Network(block_around(&addresses)));
+            peers.push(Peer::Network(block));
             folded += addresses.len();
         }
     }
@@ -286,10 +289,9 @@ fn outside_address(peer: &Peer) -> Option<IpAddr> {
     if address == DNS_ADDRESS { None } else { Some(address) }
 }
 
-/// Returns the smallest block that has all these addresses of one family. There must be at least one.
-fn block_around(addresses: &[IpAddr]) -> Cidr {
-    let first = addresses[0];
+/// Returns the smallest block that has all these addresses of one family. `None` if there are none.
+fn block_around(addresses: &[IpAddr]) -> Option<Cidr> {
+    let first = *addresses.first()?;
     let mut blocks = (0..=family_bits(first)).rev().filter_map(|prefix| Cidr::containing(first, prefix));
-    let smallest = blocks.find(|block| addresses.iter().all(|&address| block.contains(address)));
-    smallest.unwrap_or_else(|| Cidr::host(first))
+    blocks.find(|block| addresses.iter().all(|&address| block.contains(address)))
 }

@@ -29,16 +29,23 @@ pub(super) fn object_name(text: &str) -> String {
 
 /// Returns the items of a rule's list of ports. Consecutive ports share one.
 pub(super) fn port_items(ports: &BTreeSet<Port>) -> Vec<String> {
-    let sorted: Vec<_> = ports.iter().collect();
-    let runs = sorted.chunk_by(|one, next| one.protocol == next.protocol && one.number == next.number - 1);
-    let items = runs.map(|run| {
-        let Port { protocol, number } = run[0];
-        match run {
-            [_, .., last] => format!("{{protocol: {protocol}, port: {number}, endPort: {}}}", last.number),
-            _ => format!("{{protocol: {protocol}, port: {number}}}"),
+    let mut items = Vec::new();
+    let mut ports = ports.iter().peekable();
+    while let Some(&Port { protocol, number: first }) = ports.next() {
+        let mut last = first;
+        while let Some(next) =
+            ports.next_if(|next| next.protocol == protocol && last.checked_add(1) == Some(next.number))
+        {
+            last = next.number;
         }
-    });
-    items.collect()
+
+        if first == last {
+            items.push(format!("{{protocol: {protocol}, port: {first}}}"));
+        } else {
+            items.push(format!("{{protocol: {protocol}, port: {first}, endPort: {last}}}"));
+        }
+    }
+    items
 }
 
 pub(super) fn ip_block(block: Cidr, except: Option<Cidr>) -> String {
@@ -48,7 +55,8 @@ pub(super) fn ip_block(block: Cidr, except: Option<Cidr>) -> String {
     }
 }
 
-/// Returns the two lines of a peer in another namespace.
+/// Returns the two lines of a peer in another namespace. The second is indented for an item of `from` or
+/// `to`.
 pub(super) fn in_namespace(namespace: &str, pod_selector: &str) -> String {
     let name = Condition::Has { key: NAMESPACE_NAME_LABEL, value: namespace };
     format!("namespaceSelector: {}\n      {pod_selector}", selector(&[name]))
