@@ -77,7 +77,7 @@ impl Eq for Gap {}
 impl Manifests {
     /// Reads files, and all manifests below folders.
     pub fn read_objects(paths: &[PathBuf]) -> Self {
-        let mut reader = Reader::default();
+        let mut reader = Reader::for_new_manifests();
         let mut folders = BTreeSet::new();
         for path in paths {
             files::walk(path, &mut folders, &mut |file, found| reader.add_found(file, found));
@@ -110,7 +110,7 @@ impl Manifests {
 
     /// Reads the files in streams from `kubectl weave`.
     pub fn unpack(streams: &[PathBuf]) -> Self {
-        let mut reader = Reader::default();
+        let mut reader = Reader::for_new_manifests();
         for stream in streams {
             if let Err(error) = packed::unpack(stream, &mut |file, found| reader.add_found(file, found)) {
                 reader.add_found(stream, FoundFile::Unreadable(error));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::Value;
-use weave_policy::{ObjectName, WorkloadRef};
+use weave_policy::{ObjectName, Problem, WorkloadRef};
 
 use super::Manifests;
 use super::annotations::ignored_annotations;
@@ -50,9 +50,20 @@ struct StoredObject {
     file: PathBuf,
 }
 
+/// How to report a mistake that earlier releases have accepted.
+#[derive(Clone, Copy, Default)]
+enum Strictness {
+    /// As a note. The manifests may be in force already, and must stay so after an upgrade.
+    #[default]
+    Compatible,
+    /// As an error.
+    Strict,
+}
+
 /// The state while files are read.
 #[derive(Default)]
 pub(super) struct Reader {
+    strictness: Strictness,
     /// The errors and notes so far. [`Self::finish`] adds the objects.
     manifests: Manifests,
     /// The policies in backups and hidden files.
@@ -61,6 +72,11 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// Returns a reader for manifests that the operator checks or is about to apply.
+    pub(super) fn for_new_manifests() -> Self {
+        Self { strictness: Strictness::Strict, ..Self::default() }
+    }
+
     pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
         match found {
             FoundFile::Text { documents, mistake } => self.add_file(file, documents, mistake),
@@ -187,10 +203,14 @@ impl Reader {
     /// Stores a converted object. Returns an error if it contradicts an earlier one, because the order of the
     /// files would decide.
     fn store(&mut self, file: &Path, key: ObjectKey, object: Object) -> Result<(), ObjectError> {
-        if let Object::Policy(_, problems) = &object {
-            self.manifests
-                .errors
-                .extend(problems.iter().map(|problem| format!("{}: {problem}", file.display())));
+        if let Object::Policy(policy, problems) = &object {
+            let in_file = |problem: &Problem| format!("{}: {problem}", file.display());
+            self.manifests.errors.extend(problems.iter().map(in_file));
+            let messages = match self.strictness {
+                Strictness::Compatible => &mut self.manifests.notes,
+                Strictness::Strict => &mut self.manifests.errors,
+            };
+            messages.extend(policy.empty_protocol_lists().iter().map(in_file));
         }
         match self.objects.get(&key) {
             Some(earlier) if earlier.object != object => {
@@ -277,4 +297,38 @@ fn title(object: &Value, kind: &str) -> String {
         (_, None) => kind.to_owned(),
     };
     title.trim_start().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EMPTY_PROTOCOLS: &str = "
+apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: closed}
+spec:
+  tier: Admin
+  priority: 1
+  subject: {namespaces: {}}
+  ingress:
+  - {action: Deny, from: [{namespaces: {}}], protocols: []}
+";
+
+    #[test]
+    fn empty_protocols_are_refused_in_a_new_manifest() {
+        let mut reader = Reader::for_new_manifests();
+        reader.add_found(Path::new("closed.yaml"), files::from_text(Ok(EMPTY_PROTOCOLS.to_owned())));
+        let errors = reader.finish().errors;
+        assert!(errors.concat().contains("spec.ingress[0].protocols: is empty"), "{errors:?}");
+    }
+
+    #[test]
+    fn empty_protocols_keep_their_meaning_in_a_stored_manifest() {
+        let manifests = Manifests::parse("closed.yaml", EMPTY_PROTOCOLS.to_owned());
+        assert!(manifests.errors.is_empty(), "{:?}", manifests.errors);
+        assert!(manifests.notes.concat().contains("spec.ingress[0].protocols: is empty"));
+        let policy = manifests.cluster.policies.values().next().unwrap();
+        assert_eq!(policy.ingress.as_ref().unwrap()[0].ports, Some(Vec::new()));
+    }
 }

@@ -144,6 +144,28 @@ impl Policy {
         let problems = errors.into_iter().map(|error| error.into_problem(&policy)).collect();
         (policy, problems)
     }
+
+    /// Returns a problem for each rule with `protocols: []`. Such a rule matches nothing, and the API server
+    /// refuses it.
+    ///
+    /// [`Self::from_cluster_network_policy`] accepts it, because agents read stored manifests again at each
+    /// start. Those must mean the same in every release.
+    pub fn empty_protocol_lists(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (field, rules) in [("spec.ingress", &self.ingress), ("spec.egress", &self.egress)] {
+            for (index, rule) in rules.iter().flatten().enumerate() {
+                if rule.ports.as_ref().is_some_and(Vec::is_empty) {
+                    problems.push(Problem {
+                        object: self.to_string(),
+                        field: format!("{field}[{index}].protocols"),
+                        reason: "is empty, so the rule matches nothing: omit it to match all ports"
+                            .to_owned(),
+                    });
+                }
+            }
+        }
+        problems
+    }
 }
 
 fn deny_all() -> Rule {
