@@ -538,7 +538,7 @@ impl World {
 
     /// Replaces the targets of a running agent.
     pub fn connect_to(&mut self, at: NodeIndex, targets: Vec<Target>) {
-        self.drive(at, |router, now| router.connect(targets, true, now));
+        self.drive(at, |router, now| router.replace_targets(targets, now));
     }
 
     fn request(&mut self, at: NodeIndex, container: String, make: impl FnOnce(AttachmentKey) -> Request) {

@@ -220,10 +220,13 @@ impl EventLoop {
             }
             Input::Connect { targets, earlier, origin, done } => {
                 match origin {
-                    TargetOrigin::Operator => self.router.insist(&targets),
-                    TargetOrigin::Cluster => self.router.insist(&[]),
+                    TargetOrigin::Operator => self.router.exempt_from_sample(&targets),
+                    TargetOrigin::Cluster => self.router.exempt_from_sample(&[]),
                 }
-                self.router.connect(targets, earlier == EarlierTargets::Remove, now);
+                match earlier {
+                    EarlierTargets::Keep => self.router.add_targets(targets, now),
+                    EarlierTargets::Remove => self.router.replace_targets(targets, now),
+                }
                 changes.push(done);
             }
             Input::Forget { targets, done } => {

@@ -17,6 +17,7 @@ mod keys;
 mod labels;
 mod lockout;
 mod members;
+mod mesh_size;
 mod messages;
 mod outside;
 mod own_addresses;
@@ -54,6 +55,7 @@ use weave_topology::{DialId, LinkId, LinkUp, LookupError, PortState, Reason, Tar
 use self::directories::Directories;
 use self::directory::Mesh;
 use self::ipam_gossip::IpamGossip;
+use self::mesh_size::MeshSize;
 pub use self::outside::{Roster, RosterStep};
 use self::own_addresses::OwnAddresses;
 use self::publish::Published;
@@ -108,7 +110,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// Creates a router from its configuration and stored state.
+    /// Creates a router from its configuration and stored state. `seed` initializes its random numbers.
     ///
     /// # Errors
     /// Returns an error if the stored state contradicts the configuration.
@@ -187,9 +189,8 @@ impl Router {
         }
 
         let refusal = reason.refusal_code().map(|code| Refusal { code, text: reason.text.clone() });
-        self.gate.handle_closed(ConnectionId(link.0), refusal);
         self.topology.handle_link_down(link, reason, now);
-        self.forget_link(link, now);
+        self.forget_link(link, refusal, now);
         self.run_until_idle(now);
     }
 
@@ -252,19 +253,21 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Adds targets. With `replace`, removes all others.
-    pub fn connect(&mut self, targets: Vec<Target>, replace: bool, now: Instant) {
-        if replace {
-            self.topology.replace_targets(targets, now);
-        } else {
-            self.topology.add_targets(targets, now);
-        }
+    /// Adds targets to dial.
+    pub fn add_targets(&mut self, targets: Vec<Target>, now: Instant) {
+        self.topology.add_targets(targets, now);
         self.run_until_idle(now);
     }
 
-    /// Makes the next `connect` dial these targets even in a large mesh.
-    /// See [`Topology::exempt_from_sample`].
-    pub fn insist(&mut self, targets: &[Target]) {
+    /// Sets the targets to dial, and removes all others.
+    pub fn replace_targets(&mut self, targets: Vec<Target>, now: Instant) {
+        self.topology.replace_targets(targets, now);
+        self.run_until_idle(now);
+    }
+
+    /// Has these targets dialled even in a large mesh, where a peer dials only a sample. Call it before
+    /// adding them. See [`Topology::exempt_from_sample`].
+    pub fn exempt_from_sample(&mut self, targets: &[Target]) {
         self.topology.exempt_from_sample(targets);
     }
 
@@ -284,7 +287,9 @@ impl Router {
             // The queue is empty. If an event has happened, the next steps turn its changes into further
             // outputs.
             let Some(now) = self.unpublished.last_event() else {
-                return self.unstored.take_due(self.topology.is_large(), self.unpublished.last_publication());
+                return self
+                    .unstored
+                    .take_due(MeshSize::of(&self.topology), self.unpublished.last_publication());
             };
             if self.reachable.is_up_to_date() {
                 self.publish(now);
@@ -294,10 +299,11 @@ impl Router {
         }
     }
 
-    /// Forgets what was to be exchanged on a link that has ended.
-    fn forget_link(&mut self, link: LinkId, now: Instant) {
+    /// Forgets what was to be exchanged on a link that has ended. The gate may show the `refusal` in the
+    /// status.
+    fn forget_link(&mut self, link: LinkId, refusal: Option<Refusal>, now: Instant) {
         self.ipam_gossip.drop_link(link);
-        self.gate.handle_closed(ConnectionId(link.0), None);
+        self.gate.handle_closed(ConnectionId(link.0), refusal);
         self.directories.drop_link(link, now);
     }
 
@@ -311,7 +317,7 @@ impl Router {
     }
 
     /// Counts a message if the result says that it was rejected.
-    fn count_rejected<E: Display>(&mut self, from: PeerName, result: Result<(), E>) {
+    fn note_if_rejected<E: Display>(&mut self, from: PeerName, result: Result<(), E>) {
         if let Err(error) = result {
             self.note_rejected(from, &error);
         }
@@ -337,8 +343,12 @@ impl Router {
                 self.on_query(output, now);
             } else {
                 // The gate's outputs are handled before the modules learn of each other's changes.
-                let has_progressed = self.update_gate(now) || self.sync_modules(now);
-                if !has_progressed {
+                let had_gate_outputs = self.update_gate(now);
+                if had_gate_outputs {
+                    continue;
+                }
+                let has_changed = self.sync_modules(now);
+                if !has_changed {
                     break;
                 }
             }
@@ -356,7 +366,8 @@ impl Router {
         self.rejoin_if_removed();
     }
 
-    /// Informs the topology of changes in the allocator. Returns whether there were any.
+    /// Informs the topology and the allocator of each other's changes. Returns whether they may have new
+    /// outputs.
     fn sync_modules(&mut self, now: Instant) -> bool {
         self.topology.set_ipam_digest(self.ipam.digest());
         self.update_ring_keys();

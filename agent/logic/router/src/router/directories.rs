@@ -1,4 +1,5 @@
-//! Passes the events of the mesh to all three directories.
+//! Passes the events of the mesh to all three [directories](super::directory), each of which replicates one
+//! signed listing per peer.
 
 use std::sync::Arc;
 use std::time::Instant;

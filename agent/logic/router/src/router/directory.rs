@@ -48,6 +48,7 @@ impl<'a> Mesh<'a> {
         self.topology.links().map(|(_, link)| link).collect()
     }
 
+    /// Sends a message, unless the link has ended. Queued news and requests can outlast their link.
     fn send<C: Replicated>(&mut self, link: LinkId, message: DirectoryMessage<C>) {
         if self.topology.peer_of(link).is_some() {
             self.outputs.push_back(Output::Send { link, message: C::message(message) });
@@ -269,6 +270,8 @@ impl<C: Replicated> DirectoryState<C> {
         let mut requests = Vec::new();
         for &version in versions {
             if version.name == self.me {
+                // A neighbour has a listing of this peer. If this run has made none, `sign_listing` below
+                // replaces it.
                 self.has_earlier_listing = true;
                 continue;
             }
@@ -342,10 +345,19 @@ impl<C: Replicated> DirectoryState<C> {
     /// known.
     pub(super) fn restore(&mut self, mesh: &mut Mesh<'_>, listing: Listing<C>, now: Instant) {
         let owner = listing.owner;
-        if self.is_listable(mesh, owner) && listing.entries.is_valid() && self.check(mesh, &listing).is_ok() {
-            let unreachable_since = self.unreachable_since(mesh, owner, now);
-            self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
+        if !self.is_listable(mesh, owner) {
+            return;
         }
+        if !listing.entries.is_valid() {
+            tracing::debug!(%owner, "skipping a saved listing with invalid entries");
+            return;
+        }
+        if let Err(error) = self.check(mesh, &listing) {
+            tracing::debug!(%owner, %error, "skipping a saved listing");
+            return;
+        }
+        let unreachable_since = self.unreachable_since(mesh, owner, now);
+        self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
     }
 
     /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.

@@ -27,7 +27,8 @@ pub(super) fn advertised(config: &Config) -> Features {
     if config.encryption.required {
         features = features.with(Features::ENCRYPT);
     }
-    // A sparse peer has only a few links in a large mesh.
+    // A sparse peer has only a few links in a large mesh. So it must reach the others without a link, must be
+    // allowed to choose whom it dials, and must have a limit on its links.
     if works_without_link(config) && config.topology.discovery && config.topology.conn_limit.is_some() {
         features = features.with(Features::SPARSE);
     }

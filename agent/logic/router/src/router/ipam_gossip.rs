@@ -1,5 +1,8 @@
 //! Sends changes of the allocator's state to the neighbours.
 //!
+//! The state has the *ring*, which says who owns each range of addresses. A *donation* is a signed transfer
+//! of a range from its *giver* to another peer.
+//!
 //! If only donations are new, only these are sent. A receiver that cannot use them sends its state, and gets
 //! what it lacks. Any other change is sent as the whole state. That is cheap too, because the encoder of a
 //! link transmits only its difference from the last state on that link.
@@ -91,7 +94,7 @@ pub(crate) struct IpamGossip {
 }
 
 impl IpamGossip {
-    /// Notes a change that this peer made or learned from another.
+    /// Notes a change of the state. `learned_from` is `None` if this peer has made it.
     pub(crate) fn mark_changed(&mut self, learned_from: Option<PeerName>) {
         let source = &mut self.backlog.source;
         match (learned_from, &mut *source) {
@@ -132,7 +135,7 @@ impl Router {
         }
 
         let result = self.ipam.handle_gossip(from, state.clone(), now);
-        self.count_rejected(from, result);
+        self.note_if_rejected(from, result);
 
         self.ipam_gossip.being_merged = Some(ReceivedState { sender: from, state });
         self.run_until_idle(now);
@@ -146,11 +149,14 @@ impl Router {
         }
 
         match self.ipam.handle_donations(from, donations, now) {
+            // No round is pending, so there is no message from which to leave them out.
             Ok(Added::Known) if !self.ipam_gossip.has_changes() => {}
             // The next message leaves out what this neighbour has sent itself.
             Ok(Added::New | Added::Known) => {
                 let received = self.ipam_gossip.backlog.received_from.entry(from).or_default();
-                received.extend(donations.iter().take(MAX_DONATIONS - received.len()));
+                // The limit bounds memory. A donation beyond it is merely sent back.
+                let room = MAX_DONATIONS.saturating_sub(received.len());
+                received.extend(donations.iter().take(room));
             }
             Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
             Err(error) => self.note_rejected(from, &error),
@@ -167,7 +173,7 @@ impl Router {
         let last_round = self.ipam_gossip.last_round.as_ref()?;
 
         let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
-        let owners = u32::try_from(self.published.owners()).unwrap_or(u32::MAX);
+        let owners = u32::try_from(self.published.owner_count()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
         if last_round.had_only_donations && self.topology.is_large() {
             interval = interval.max(LARGE_DONATIONS_INTERVAL);

@@ -20,9 +20,11 @@ impl Router {
             Event::Gossip { received_from, .. } => self.ipam_gossip.mark_changed(received_from),
             Event::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer),
             Event::Directed { to, body } => {
-                // Without a route the message is lost, and the allocator asks another peer later.
                 let message = IpamUnicast { src: self.me, dst: to, hops_left: IpamUnicast::MAX_HOPS, body };
-                let _ = self.topology.send_unicast(message, Message::Directed);
+                if let Err(error) = self.topology.send_unicast(message, Message::Directed) {
+                    // The allocator asks another peer later.
+                    tracing::debug!(%error, "cannot send a message of the allocator");
+                }
             }
             Event::Reply { request: EXPOSE_REQUEST, result } => {
                 self.on_own_address_reply(result, now);
@@ -54,10 +56,16 @@ impl Router {
     /// Handles the reply to the router's own request for the node's address. No caller waits for an error, so
     /// the request is repeated later, whatever has prevented it.
     fn on_own_address_reply(&mut self, result: Result<Answer, RequestError>, now: Instant) {
-        if let Ok(Answer::Allocated { allocation, .. }) = result {
-            self.own_addresses.on_assigned(allocation.address);
-        } else {
-            self.own_addresses.on_refused(now);
+        match result {
+            Ok(Answer::Allocated { allocation, .. }) => self.own_addresses.on_assigned(allocation.address),
+            Ok(answer) => {
+                tracing::debug!(?answer, "unexpected reply to the request for the node's address");
+                self.own_addresses.on_refused(now);
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot allocate the node's address");
+                self.own_addresses.on_refused(now);
+            }
         }
         self.unpublished.note_other();
     }

@@ -38,12 +38,14 @@ impl Router {
 
     pub(super) fn on_ipv6_range(&mut self, from: PeerName, range: Ipv6Range) {
         self.ipv6.last_received.insert(from, range);
+        // Only a different range concerns the kernel: see `other_ipv6_ranges`.
         if Some(range) != self.ipv6_range() {
             self.unpublished.note_other();
         }
     }
 
-    /// Lists the range once it is known. With [`Ipv6Prefix::Auto`], that is after the first split.
+    /// Writes the range to the directory of settings if it has changed. With [`Ipv6Prefix::Auto`], it is
+    /// known only after the mesh's initial allocation.
     pub(super) fn list_ipv6_range(&mut self) {
         let ipv6_range = self.ipv6_range();
         let dns_domain = match self.directories.settings.own() {
@@ -94,6 +96,7 @@ impl Router {
         }
         match self.listed_settings(peer).and_then(|listed| listed.ipv6_range) {
             Some(range) => Some(SettingValue::Ipv6Range(range)),
+            // The peer has some prefix and this one has none, so they differ whatever its range is.
             None if self.ipv6.prefix.is_none() => Some(SettingValue::UnknownIpv6Prefix),
             None => None,
         }

@@ -1,5 +1,8 @@
 //! Makes the allocator and the topology agree on the key of each peer.
 //!
+//! A peer's name is derived from its key, but is shorter, so two keys can have one name. The *ring* is the
+//! allocator's signed record of who owns each range of addresses.
+//!
 //! The allocator accepts a signature of any key that gives the signer's name. The topology binds each name to
 //! one whole key, and calls every other key with that name a *rival*. So the router keeps signatures of
 //! rivals from the allocator, and passes the keys in the ring to the topology.
@@ -39,14 +42,14 @@ impl RingRivals {
         self.ignored.remove(&neighbour);
     }
 
-    /// Notes the hash of this peer's ring. Returns whether it has changed.
-    fn note_digest(&mut self, digest: u64) -> bool {
-        self.searched_digest.replace(digest) != Some(digest)
-    }
-
+    /// Adds names to [`Self::accepted`], until it has [`MAX_NAMED`].
     fn note_accepted(&mut self, names: impl Iterator<Item = PeerName>) {
-        let room = MAX_NAMED.saturating_sub(self.accepted.len());
-        self.accepted.extend(names.take(room));
+        for name in names {
+            if self.accepted.len() >= MAX_NAMED {
+                break;
+            }
+            self.accepted.insert(name);
+        }
     }
 }
 
@@ -72,7 +75,9 @@ impl Router {
 
     /// Passes the keys in the ring to the topology, if the ring has changed.
     pub(super) fn update_ring_keys(&mut self) {
-        if self.ring_rivals.note_digest(self.ipam.digest()) {
+        let digest = self.ipam.digest();
+        if self.ring_rivals.searched_digest != Some(digest) {
+            self.ring_rivals.searched_digest = Some(digest);
             let keys = signers(&self.ipam.state()).into_iter().map(|(_, key)| key).collect();
             self.topology.set_ring_keys(&keys);
             self.ring_rivals.note_accepted(self.topology.rivals_in_ring());

@@ -1,5 +1,7 @@
 //! Shares the labels of containers, by which network policies select them without Kubernetes, and the peers'
 //! TCP ports.
+//!
+//! Both are in one signed *listing* per peer, which a [directory](super::directory) replicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -46,8 +48,8 @@ impl Router {
         table
     }
 
-    /// Returns the other peers that have a directory of policies, each with those of its extra addresses that
-    /// it owns.
+    /// Returns the other peers that enforce policies, and therefore list the labels of their containers.
+    /// Each comes with the extra addresses of its node, except those outside its own ranges.
     pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {
         let mut peers = BTreeMap::new();
         for listing in self.label_listings() {

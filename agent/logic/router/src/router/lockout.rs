@@ -84,7 +84,7 @@ impl Lockout {
         Self { saved, checks: BTreeMap::new(), last_check: now }
     }
 
-    pub(super) fn contains(&self, peer: PeerName) -> bool {
+    pub(super) fn is_locked_out(&self, peer: PeerName) -> bool {
         self.saved.locked_out.contains(&peer)
     }
 
@@ -98,7 +98,7 @@ impl Lockout {
     fn set_secrets(&mut self, secrets: BTreeSet<u64>, peers: impl Iterator<Item = PeerName>, now: Instant) {
         let is_any_withdrawn = !self.saved.secrets.is_subset(&secrets);
         if is_any_withdrawn {
-            self.saved.unconfirmed = peers.filter(|&peer| !self.contains(peer)).collect();
+            self.saved.unconfirmed = peers.filter(|&peer| !self.is_locked_out(peer)).collect();
             self.checks.clear();
             self.last_check = now;
         }
@@ -149,7 +149,7 @@ impl Router {
         for peer in self.lockout.take_due(now) {
             let standing = self.lockout.check(peer, self.contact(peer));
             has_changed |= standing != Standing::Unconfirmed;
-            if self.lockout.contains(peer) {
+            if standing == Standing::LockedOut {
                 self.unpublished.note_peer(peer);
                 self.outputs.push_back(Output::CloseSessions(peer));
             }
@@ -161,7 +161,7 @@ impl Router {
 
     /// Ends the lockout of a peer that has returned or was removed.
     pub(super) fn review_lockout(&mut self, peer: PeerName) {
-        if self.lockout.contains(peer) && self.contact(peer) != Contact::Unreachable {
+        if self.lockout.is_locked_out(peer) && self.contact(peer) != Contact::Unreachable {
             self.lockout.release(peer);
             self.save_trust();
         }
@@ -213,7 +213,7 @@ mod tests {
                 }
             }
         }
-        lockout.contains(peer)
+        lockout.is_locked_out(peer)
     }
 
     #[test]

@@ -14,29 +14,26 @@ impl Router {
     /// Handles a message that has arrived on a link.
     pub fn handle_message(&mut self, link: LinkId, message: Message, now: Instant) {
         match (message, self.topology.peer_of(link)) {
+            // A node applies for membership before its connection is accepted as a link.
             (Message::Members(message), _) => self.gate.handle_message(ConnectionId(link.0), message, now),
             (Message::Ipam(state), Some(from)) => self.on_ipam_state(from, *state, now),
             (Message::Donations(donations), Some(from)) => self.on_donations(from, &donations, now),
             (Message::Directory(message), Some(from)) => {
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
                 let result = self.directories.names.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
+                self.note_if_rejected(from, result);
             }
             (Message::Labels(message), Some(from)) => {
+                self.note_if_listing(&message);
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                if matches!(message, DirectoryMessage::Listing(_)) {
-                    self.unpublished.note_listings();
-                }
                 let result = self.directories.labels.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
+                self.note_if_rejected(from, result);
             }
             (Message::Settings(message), Some(from)) => {
+                self.note_if_listing(&message);
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
-                if matches!(message, DirectoryMessage::Listing(_)) {
-                    self.unpublished.note_listings();
-                }
                 let result = self.directories.settings.handle_message(mesh, link, message, now);
-                self.count_rejected(from, result);
+                self.note_if_rejected(from, result);
             }
             // The link has ended, or is not accepted yet.
             (
@@ -52,6 +49,14 @@ impl Router {
         self.run_until_idle(now);
     }
 
+    /// Schedules a publication for a listing of labels or settings. These have a peer's TCP port and IPv6
+    /// range, on which the kernel's rules depend.
+    const fn note_if_listing<C>(&mut self, message: &DirectoryMessage<C>) {
+        if matches!(message, DirectoryMessage::Listing(_)) {
+            self.unpublished.note_listings();
+        }
+    }
+
     /// Passes a message to the topology. `from` is `None` unless the connection is a link.
     fn on_topology_message(&mut self, link: LinkId, from: Option<PeerName>, message: Message, now: Instant) {
         // Digests and summaries also have the hash of the allocator's state.
@@ -65,6 +70,7 @@ impl Router {
         }
 
         let result = self.topology.handle_message(link, message, now);
-        self.count_rejected(from.unwrap_or(self.me), result);
+        // The counters limit the reasons per sender. Connections without a peer share this peer's quota.
+        self.note_if_rejected(from.unwrap_or(self.me), result);
     }
 }

@@ -5,6 +5,9 @@
 //! machines, and a copy of the ring. Each agent of the cluster merges the roster before it removes a peer,
 //! and writes it if it knows more. `roster_checks.rs` confirms to a machine that the roster has its
 //! addresses.
+//!
+//! The *ring* records who owns each range of addresses. It starts from the initial allocation, the *first
+//! split*, or from a *checkpoint* that sums up its history. A *Node* is a machine of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -31,6 +34,7 @@ pub struct Roster {
 }
 
 impl Roster {
+    /// Returns the number of the ring's last checkpoint, or 0 before the first one.
     fn checkpoint_number(&self) -> u64 {
         let IpamPhase::Checkpointed(state) = &self.ring.phase else { return 0 };
         match &state.base {
@@ -101,6 +105,7 @@ impl Router {
         of_nodes: BTreeSet<PeerName>,
         now: Instant,
     ) -> RosterStep {
+        // The roster of another mesh counts as absent.
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
         self.outside.read_roster(stored, of_nodes);
         self.roster_checks.set_saved(stored.map(|roster| roster.addresses.clone()).unwrap_or_default());
@@ -110,16 +115,24 @@ impl Router {
             None => true,
         };
         self.run_until_idle(now);
-        if is_merged { self.compare_with_roster(stored) } else { RosterStep::Behind }
-    }
+        if !is_merged {
+            return RosterStep::Behind;
+        }
 
-    /// Stores the outside machines that own addresses. Returns whether the merged roster must be written.
-    fn compare_with_roster(&mut self, stored: Option<&Roster>) -> RosterStep {
         let outside = self.outside.all();
         let mut addresses = self.ipam.ranges();
         addresses.retain(|peer, _| outside.contains(peer));
         self.save_outside_owners(&addresses);
+        self.compare_with_roster(stored, addresses)
+    }
 
+    /// Decides whether to write the roster. `addresses` are those of the outside machines in this peer's
+    /// ring.
+    fn compare_with_roster(
+        &self,
+        stored: Option<&Roster>,
+        addresses: BTreeMap<PeerName, Vec<AddressRange>>,
+    ) -> RosterStep {
         // Update the roster at each checkpoint, even without machines. A removed machine's ring is then never
         // newer than the roster's.
         let is_current = match stored {
@@ -149,14 +162,15 @@ impl Router {
         Roster { addresses, nicknames, ring }
     }
 
-    /// Merges the roster's ring, unless a rival has signed it. Returns true if this peer's ring contains it.
+    /// Merges the roster's ring, unless a [rival key](super::keys) has signed it. Returns true if this peer's
+    /// ring contains it.
     fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
         let digest = weave_ipam::digest(ring);
         if self.outside.merged == Some(digest) {
             return true;
         }
-        // The caller only needs to know that it is behind, whichever rival has signed.
-        if self.check_signers(&signers(ring), now).is_err() {
+        if let Err(error) = self.check_signers(&signers(ring), now) {
+            tracing::debug!(%error, "ignoring the roster's ring");
             return false;
         }
 

@@ -15,7 +15,7 @@ enum ExposeState {
     /// The allocator has not answered yet.
     #[default]
     Requested,
-    /// The allocator refused. The node requests again at this time.
+    /// The request was refused, or the address was lost. The node requests again at this time.
     RetryAt(Instant),
     /// The node has this address.
     Assigned(IpAddr),

@@ -16,6 +16,7 @@ use weave_proto::{AddressRange, Cidr, PeerName};
 use weave_topology::{LinkId, Watch};
 
 use super::Router;
+use super::mesh_size::MeshSize;
 use super::unpublished::Changes;
 use crate::node::NodeSnapshot;
 use crate::{Notice, Output, StoreOp};
@@ -32,7 +33,7 @@ pub(super) struct Published {
 
 impl Published {
     /// Returns the number of peers that own addresses.
-    pub(super) fn owners(&self) -> usize {
+    pub(super) fn owner_count(&self) -> usize {
         self.ranges.len()
     }
 }
@@ -41,7 +42,7 @@ impl Router {
     /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never
     /// wait.
     pub(super) fn publish(&mut self, now: Instant) {
-        let changes = self.unpublished.take_due(self.topology.is_large(), now);
+        let changes = self.unpublished.take_due(MeshSize::of(&self.topology), now);
         self.publish_changes(changes, now);
         self.pass_needed_links(now);
     }
@@ -67,9 +68,9 @@ impl Router {
 
         let has_table_changed = self.overlay.take_changed();
         if has_table_changed {
-            self.publish_snapshot(Some(self.overlay.table()));
+            self.publish_table();
         } else if concerns_overlay || changes.listings {
-            self.publish_snapshot(None);
+            self.publish_addresses();
         }
 
         // Only the snapshots that other peers cause count against the limit of a large mesh.
@@ -99,7 +100,8 @@ impl Router {
         }
     }
 
-    /// Reads the ranges of all owners, and returns the peers that this concerns.
+    /// Reads the ranges of all owners, and returns the peers whose ranges have changed. If no ranges were
+    /// published before, as at the start, also returns all known peers.
     fn update_ranges(&mut self) -> BTreeSet<PeerName> {
         let old = std::mem::replace(&mut self.published.ranges, self.ipam.ranges());
         let mut peers = BTreeSet::new();
@@ -118,7 +120,7 @@ impl Router {
 
     /// Returns what is known about another peer. `None` if it must have no path.
     pub(super) fn peer_info(&self, name: PeerName) -> Option<PeerInfo> {
-        if name == self.me || self.lockout.contains(name) {
+        if name == self.me || self.lockout.is_locked_out(name) {
             return None;
         }
         let peer = self.topology.known_peer(name)?;
@@ -146,6 +148,7 @@ impl Router {
         while let Some(output) = self.overlay.poll_output() {
             match output {
                 weave_paths::Output::Probe(probe) => {
+                    // An urgent probe means that packets to the peer may be lost. Links may have failed, too.
                     if probe.urgent {
                         for link in self.topology.suspect_links(probe.peer) {
                             self.outputs.push_back(Output::Watch(link, Watch::ProbeNow));

@@ -181,6 +181,7 @@ impl Router {
     }
 }
 
+/// Converts a length or position from a message. One that does not fit saturates, and so exceeds every limit.
 fn to_len(number: u32) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

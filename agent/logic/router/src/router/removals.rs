@@ -28,12 +28,13 @@ impl Removals {
         self.digest = None;
     }
 
-    /// Returns the `removed` peers that are not forgotten yet. Lists them only if the allocator's `digest` or
-    /// peers have changed.
+    /// Records the `removed` peers as the forgotten ones, and returns those that are new among them. Does
+    /// nothing unless the allocator's `digest` has changed or [`Self::invalidate`] was called.
     fn take_new(&mut self, digest: u64, removed: impl FnOnce() -> BTreeSet<PeerName>) -> Vec<PeerName> {
-        if self.digest.replace(digest) == Some(digest) {
+        if self.digest == Some(digest) {
             return Vec::new();
         }
+        self.digest = Some(digest);
         let before = std::mem::replace(&mut self.forgotten, removed());
         self.forgotten.difference(&before).copied().collect()
     }

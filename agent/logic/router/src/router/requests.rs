@@ -16,7 +16,10 @@ pub(super) const EXPOSE_REQUEST: RequestId = RequestId(0);
 
 impl Router {
     /// Handles a request to the allocator. [`Output::Reply`] has the result.
+    ///
+    /// `id` must not be 0, which the router uses for a request of its own.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
+        // `Leave` gives this peer's ranges to another peer.
         let gives_addresses =
             matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave);
         if gives_addresses {
@@ -25,6 +28,7 @@ impl Router {
 
         let has_clone = self.topology.duplicate_identity(now).is_some();
         if gives_addresses && has_clone {
+            // This includes the request that was just added.
             self.refuse_address_requests(now);
         } else {
             self.ipam.handle_request(id, request, now);

@@ -1,6 +1,8 @@
 //! Confirms to a machine outside a Kubernetes cluster that the cluster's roster has its new addresses.
 //!
-//! The machine uses new addresses only after a Node has confirmed them. `outside.rs` describes the roster.
+//! The [roster](super::outside) is the cluster's stored list of such machines and their addresses. A *Node*
+//! is a peer inside the cluster. New addresses are *unsaved*, and stay unused, until a Node has confirmed
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -59,7 +61,7 @@ impl Router {
         let outside = self.outside.all();
         let mut nodes = self.reachable.all().keys().copied().filter(|peer| !outside.contains(peer));
         let first = nodes.clone().next();
-        nodes.find(|&node| Some(node) > self.roster_checks.last_asked).or(first)
+        nodes.find(|&node| self.roster_checks.last_asked.is_none_or(|last| node > last)).or(first)
     }
 
     /// Answers a machine's request, or accepts a Node's confirmation. If either is lost, the machine asks

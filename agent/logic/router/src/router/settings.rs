@@ -29,6 +29,7 @@ pub(super) enum SettingValue<'a> {
 impl fmt::Display for SettingValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // The warning has already named the setting, to which "it" refers.
             Self::MulticastOn => f.write_str("it on"),
             Self::MulticastOff => f.write_str("it off"),
             Self::DnsDomain(domain) => f.write_str(domain),
@@ -50,8 +51,8 @@ impl Router {
         self
     }
 
-    /// Returns the reachable peers that allow unencrypted packets. `None` unless other peers require
-    /// encryption.
+    /// Returns the reachable peers that allow unencrypted packets. `None` if there are none, or if no
+    /// reachable peer requires encryption. This peer counts as reachable.
     pub fn plaintext_peers(&self) -> Option<PlaintextPeers> {
         if !self.reachable_peers().any(|peer| peer.features.has(Features::ENCRYPT)) {
             return None;

@@ -1,5 +1,7 @@
 //! Builds the [`NodeSnapshot`], the state that the kernel must be configured for, and outputs it when it has
 //! changed.
+//!
+//! A change of the pods alone causes no snapshot, because CNI's ADD and DEL configure the kernel themselves.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -45,18 +47,27 @@ impl Router {
         }
     }
 
-    /// Outputs a snapshot, unless it equals the last one. `table` is the forwarding table if it may have
-    /// changed.
-    pub(super) fn publish_snapshot(&mut self, table: Option<ForwardingTable>) {
+    /// Outputs a snapshot if the forwarding table or the node's addresses differ from the last one.
+    pub(super) fn publish_table(&mut self) {
         let addresses = self.node_addresses();
-        // Ignore changes of the pods: ADD and DEL configure the kernel themselves.
-        if let Some(old) = &self.published.snapshot
-            && addresses.are_those_of(old)
-            && table.as_ref().is_none_or(|table| *table == *old.table)
-        {
-            return;
+        let table = self.overlay.table();
+        let last = self.published.snapshot.as_ref();
+        let is_published = last.is_some_and(|last| addresses.are_those_of(last) && table == *last.table);
+        if !is_published {
+            self.output_snapshot(addresses, table);
         }
+    }
 
+    /// Outputs a snapshot if the node's addresses differ from the last one. Builds the table only then.
+    pub(super) fn publish_addresses(&mut self) {
+        let addresses = self.node_addresses();
+        let is_published = self.published.snapshot.as_ref().is_some_and(|last| addresses.are_those_of(last));
+        if !is_published {
+            self.output_snapshot(addresses, self.overlay.table());
+        }
+    }
+
+    fn output_snapshot(&mut self, addresses: NodeAddresses, table: ForwardingTable) {
         let NodeAddresses { address, extra_addresses, own_ranges, ipv6, other_ipv6, tcp_listeners } =
             addresses;
         let new = NodeSnapshot {
@@ -67,7 +78,7 @@ impl Router {
             extra_addresses,
             own_ranges,
             tcp_listeners,
-            table: table.unwrap_or_else(|| self.overlay.table()).into(),
+            table: table.into(),
             pods: self.ipam.allocations().filter_map(|allocation| allocation.port.clone()).collect(),
         };
         self.outputs.push_back(Output::Publish(Box::new(new.clone())));

@@ -1,4 +1,6 @@
 //! The parts of the status document that the router knows.
+//!
+//! A *method* is the transport of the pods' packets to a peer. The fastest is `fastdp`, the kernel's VXLAN.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +22,6 @@ use super::Router;
 const UNANSWERED_BUT_REACHABLE: &str =
     "no answer at this address, but the peer is reachable: a NAT or a firewall is in between";
 
-#[expect(missing_docs, reason = "the names explain the other methods")]
 impl Router {
     /// Returns the nicknames of all nodes by their own addresses. An unreachable peer is left out if a
     /// reachable one has its address or its nickname, because that is usually its successor.
@@ -49,7 +50,8 @@ impl Router {
         self.topology.peers().map(|peer| (peer.advertisement.name, &peer.advertisement.nickname))
     }
 
-    /// Sets the port numbers that appear in the status's advice. Without this call, they are the usual ones.
+    /// Sets the [`Names`] of this installation. They include its port numbers, which the status quotes in its
+    /// advice. Without this call, it quotes the default ports.
     #[must_use]
     pub const fn with_names(mut self, names: &'static Names) -> Self {
         self.overlay.set_names(names);
@@ -136,10 +138,12 @@ impl Router {
         statuses
     }
 
+    /// Returns the address allocator.
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
+    /// Returns this peer's view of the peers and their links.
     pub const fn topology(&self) -> &Topology {
         &self.topology
     }
@@ -169,6 +173,8 @@ impl Router {
         list.revoked.iter().find(|revoked| revoked.name == peer)?.nickname.clone()
     }
 
+    /// Returns the allocator's status, with what the topology knows of each owner. It is not ready while
+    /// another agent has this peer's identity.
     pub fn ipam_status(&self, now: Instant) -> IpamStatus {
         let mut status = self.ipam.status(now);
         for share in &mut status.shares {

@@ -3,13 +3,14 @@
 use std::time::Instant;
 
 use super::Router;
+use super::mesh_size::MeshSize;
 
 impl Router {
-    /// Handles all timers that have expired.
+    /// Handles the timers that have expired. The next [`Self::poll_output`] publishes and stores what is due.
     pub fn handle_timeout(&mut self, now: Instant) {
         // Probes are sent many times per second, and do not concern the other modules.
         self.overlay_for_event(now).handle_timeout(now);
-        let is_other_timer_due = self.next_timeout_besides_probes().is_some_and(|(at, _)| at <= now);
+        let is_other_timer_due = self.next_control_timeout().is_some_and(|(at, _)| at <= now);
         if !is_other_timer_due {
             return;
         }
@@ -22,21 +23,24 @@ impl Router {
         self.ipam.handle_timeout(now);
         self.queries.handle_timeout(now);
         self.check_unconfirmed_peers(now);
+        // This also serves the timers of the gossip, the directories, the roster checks and the gate.
         self.run_until_idle(now);
     }
 
     /// Returns the time of the next [`Self::handle_timeout`], and its purpose.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let probes = self.overlay.poll_timeout().map(|at| (at, "probe the paths to a peer"));
-        let peers =
-            self.unpublished.due(self.topology.is_large()).map(|at| (at, "publish changes of other peers"));
+        let peers = self
+            .unpublished
+            .due(MeshSize::of(&self.topology))
+            .map(|at| (at, "publish changes of other peers"));
         let store = self.unstored.deadline().map(|at| (at, "store changes of other peers"));
-        let timers = [probes, peers, store, self.next_timeout_besides_probes()];
+        let timers = [probes, peers, store, self.next_control_timeout()];
         timers.into_iter().flatten().min_by_key(|&(at, _)| at)
     }
 
-    /// Returns the next timer of all modules except the overlay.
-    fn next_timeout_besides_probes(&self) -> Option<(Instant, &'static str)> {
+    /// Returns the next timer of the control plane: all except those for probing, publishing and storing.
+    fn next_control_timeout(&self) -> Option<(Instant, &'static str)> {
         let expose = self.own_addresses.next_request().map(|at| (at, "request the node's own address"));
         let gossip = self.next_ipam_send().map(|at| (at, "send the allocator's state"));
         let queries = self.queries.poll_timeout().map(|at| (at, "repeat or expire a query"));

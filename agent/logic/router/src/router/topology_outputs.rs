@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use weave_members::ConnectionId;
 use weave_proto::PeerName;
-use weave_proto::peer::{IpamUnicast, Message, PodAddress, SpaceMessage};
+use weave_proto::peer::{Message, PodAddress, SpaceMessage};
 use weave_topology::LinkId;
 
 use super::{Router, keys};
@@ -22,7 +22,8 @@ impl Router {
             Event::Watch(link, watch) => self.outputs.push_back(Output::Watch(link, watch)),
             Event::Resolve(target) => self.outputs.push_back(Output::Resolve(target)),
             Event::Close { link, refusal } => {
-                self.forget_link(link, now);
+                // The gate needs only the refusals that this peer receives.
+                self.forget_link(link, None, now);
                 self.outputs.push_back(Output::Close { link, refusal });
             }
             Event::PersistTargets(targets) => {
@@ -43,10 +44,6 @@ impl Router {
             Event::KeyForgotten(peer) => self.on_key_forgotten(peer),
             Event::LinksChanged => self.unpublished.note_other(),
             Event::IpamDiffers { link } => self.on_ipam_differs(link, now),
-            // Another agent with this identity may give away the same addresses. The sender asks another
-            // peer.
-            Event::Space(IpamUnicast { body: SpaceMessage::Request { .. }, .. })
-                if self.topology.duplicate_identity(now).is_some() => {}
             Event::Space(message) => self.on_space_message(message.src, message.body, now),
             Event::Handshake { from, message } => self.on_handshake(from, message, now),
             Event::RosterCheck { from, check } => self.on_roster_check(from, check, now),
@@ -90,7 +87,14 @@ impl Router {
         }
     }
 
+    /// Passes another peer's request for addresses, or its reply to one, to the allocator.
     fn on_space_message(&mut self, from: PeerName, message: SpaceMessage, now: Instant) {
+        // Another agent with this identity may give away the same addresses. Without a reply, the sender asks
+        // another peer.
+        if matches!(message, SpaceMessage::Request { .. }) && self.topology.duplicate_identity(now).is_some()
+        {
+            return;
+        }
         if let SpaceMessage::Granted { state, .. } = &message
             && let Err(rival) = self.check_signers(&keys::signers(state), now)
         {
@@ -98,7 +102,7 @@ impl Router {
             return;
         }
         let result = self.ipam.handle_directed(from, message, now);
-        self.count_rejected(from, result);
+        self.note_if_rejected(from, result);
     }
 
     /// Forgets peers that have been unreachable for so long that the topology no longer dials them.

@@ -18,6 +18,7 @@ impl Router {
         // In a large mesh, a peer without a link asks for keys if it has encrypted traffic, or if VXLAN
         // fails. This node must probe, too.
         if self.topology.known_peer(from).is_some_and(|peer| self.topology.is_distant(peer)) {
+            // A large mesh publishes changes of peers with a delay, but the overlay must know this one now.
             if self.unpublished.has_peer(from) {
                 self.overlay.handle_changed_peers([(from, self.peer_info(from))].into(), now);
             }
@@ -34,7 +35,8 @@ impl Router {
         let mut has_changed = false;
         for &name in changed {
             let unlinked = self.unlinked_peer(name);
-            has_changed |= self.unlinked.remove(&name) != unlinked;
+            let previous = self.unlinked.remove(&name);
+            has_changed |= previous != unlinked;
             if let Some(peer) = unlinked {
                 self.unlinked.insert(name, peer);
             }

@@ -1,10 +1,15 @@
 //! Collects what has changed since the last publication, and decides which changes must wait.
+//!
+//! A [publication](super::publish) passes changes to the path selection. It may output a *snapshot*: the
+//! state that the kernel must have.
 
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
+
+use super::mesh_size::MeshSize;
 
 /// In a large mesh, changes of other peers make one snapshot per interval, after a burst of
 /// [`SNAPSHOT_BURST`]. A snapshot costs a write to the disk, and time for each peer. Without a limit, each
@@ -83,19 +88,20 @@ impl Unpublished {
     }
 
     /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
-    pub(super) fn due(&self, is_large: bool) -> Option<Instant> {
+    pub(super) fn due(&self, size: MeshSize) -> Option<Instant> {
         let has_changes = self.changes.ranges || self.changes.listings || !self.changes.peers.is_empty();
-        if !has_changes || !is_large {
+        if !has_changes || size == MeshSize::Small {
             return None;
         }
         self.burst_until?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
     }
 
     /// Begins a publication. Returns the changes that need not wait.
-    pub(super) fn take_due(&mut self, is_large: bool, now: Instant) -> Changes {
+    pub(super) fn take_due(&mut self, size: MeshSize, now: Instant) -> Changes {
         self.last_event = None;
         self.last_publication = now;
-        if take(&mut self.is_urgent) || self.due(is_large).is_none_or(|at| at <= now) {
+        let is_urgent = take(&mut self.is_urgent);
+        if is_urgent || self.due(size).is_none_or(|at| at <= now) {
             take(&mut self.changes)
         } else {
             Changes { other: take(&mut self.changes.other), ..Changes::default() }
@@ -105,6 +111,7 @@ impl Unpublished {
     /// Counts a snapshot for other peers against the burst.
     pub(super) fn count_snapshot(&mut self, now: Instant) {
         let until = self.burst_until.map_or(now, |until| until.max(now)) + SNAPSHOT_INTERVAL;
+        // Urgent snapshots can exceed the burst. With this cap, the next one waits for at most one interval.
         self.burst_until = Some(until.min(now + SNAPSHOT_INTERVAL * (SNAPSHOT_BURST + 1)));
     }
 }
@@ -124,18 +131,18 @@ mod tests {
     #[test]
     fn ranges_of_others_wait_one_interval_after_a_burst() {
         let (mut unpublished, now) = after_burst();
-        assert_eq!(unpublished.take_due(true, now), Changes { other: true, ..Changes::default() });
-        assert_eq!(unpublished.due(true), Some(now + SNAPSHOT_INTERVAL));
-        assert!(unpublished.take_due(true, now + SNAPSHOT_INTERVAL).ranges);
-        assert_eq!(unpublished.due(true), None);
+        assert_eq!(unpublished.take_due(MeshSize::Large, now), Changes { other: true, ..Changes::default() });
+        assert_eq!(unpublished.due(MeshSize::Large), Some(now + SNAPSHOT_INTERVAL));
+        assert!(unpublished.take_due(MeshSize::Large, now + SNAPSHOT_INTERVAL).ranges);
+        assert_eq!(unpublished.due(MeshSize::Large), None);
     }
 
     #[test]
     fn own_ranges_and_small_meshes_never_wait() {
         let (mut unpublished, now) = after_burst();
-        assert!(unpublished.take_due(false, now).ranges);
+        assert!(unpublished.take_due(MeshSize::Small, now).ranges);
         unpublished.note_ranges();
         unpublished.note_urgent();
-        assert!(unpublished.take_due(true, now).ranges);
+        assert!(unpublished.take_due(MeshSize::Large, now).ranges);
     }
 }

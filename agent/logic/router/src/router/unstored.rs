@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 use weave_proto::peer::Message;
 
+use super::mesh_size::MeshSize;
 use crate::{Output, StoreOp};
 
 /// How long a change waits in a large mesh if no output depends on it.
@@ -47,8 +48,10 @@ impl Unstored {
     }
 
     /// Returns the changes if they have waited long enough. Call this when no output is left.
-    pub(super) fn take_due(&mut self, is_large: bool, now: Instant) -> Option<Output> {
-        if !is_large || self.ops.is_empty() {
+    ///
+    /// In a large mesh, the first call that finds changes starts their delay. A small mesh has none.
+    pub(super) fn take_due(&mut self, size: MeshSize, now: Instant) -> Option<Output> {
+        if size == MeshSize::Small || self.ops.is_empty() {
             return self.take_all();
         }
         let deadline = *self.deadline.get_or_insert(now + MAX_DELAY);
@@ -60,7 +63,8 @@ impl Unstored {
     }
 
     fn take_all(&mut self) -> Option<Output> {
-        let Self { ops, .. } = std::mem::take(self);
+        self.deadline = None;
+        let ops = std::mem::take(&mut self.ops);
         if ops.is_empty() {
             return None;
         }
@@ -72,6 +76,7 @@ impl Unstored {
 /// peer to something that no other peer could tell it again after a crash.
 fn depends_on_store(output: &Output, me: PeerName) -> bool {
     match output {
+        // Peers and paths are learned again. The allocator's state can wait until an output below reveals it.
         Output::Persist(ops) => {
             !ops.iter().all(|op| op.is_ipam_state() || matches!(op, StoreOp::Peers(_) | StoreOp::Path(_)))
         }

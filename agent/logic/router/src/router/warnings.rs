@@ -10,7 +10,8 @@ use super::Router;
 use super::keys::MAX_NAMED;
 
 impl Router {
-    /// Returns what is wrong with the list of founders, with the ring, and with the keys of other agents.
+    /// Returns the warnings about other agents' keys, releases and secrets, about the owners of addresses,
+    /// and about the list of founders.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.rival_warnings();
         warnings.extend(self.release_warning());
@@ -85,7 +86,9 @@ impl Router {
 
         let ranges = self.ipam.ranges();
         for peer in &self.seeds {
-            if !ranges.contains_key(peer) || self.nickname(*peer).is_some() {
+            // A nickname is known only for a peer that has appeared in the mesh.
+            let has_appeared = self.nickname(*peer).is_some();
+            if has_appeared || !ranges.contains_key(peer) {
                 continue;
             }
             warnings.push(format!(
@@ -123,7 +126,7 @@ impl Router {
         ))
     }
 
-    /// Returns the first names with their host names. `None` if there are no names.
+    /// Lists up to [`MAX_NAMED`] peers with their nicknames. `None` if `names` is empty.
     pub(super) fn describe_peers(&self, names: &BTreeSet<PeerName>) -> Option<String> {
         if names.is_empty() {
             return None;

@@ -1,4 +1,7 @@
 //! Decides when a directory sends its own listing, its news and its summaries.
+//!
+//! A *listing* has the entries of one peer. *News* announce the versions of received listings. A *summary* is
+//! a hash of all versions. The [parent module](super) describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -129,7 +132,7 @@ impl Comparisons {
     pub(super) fn begin(&mut self, summary: u64, topology: &Topology) -> Option<Comparison> {
         let compared = self.pace.start_round(summary);
         let links = BTreeSet::from_iter(topology.links_to_compare(compared));
-        let later = links.iter().find(|&&link| Some(link) > self.last_link);
+        let later = links.iter().find(|&&link| self.last_link.is_none_or(|last| link > last));
         let link = *later.or_else(|| links.first())?;
 
         self.last_link = Some(link);

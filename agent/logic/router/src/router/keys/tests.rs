@@ -261,3 +261,11 @@ fn rival_without_an_advertisement_inherits_no_packets() {
     assert!(closes_sessions(&outputs(&mut router)));
     assert_eq!(advertise(&mut router, MEMBER_LINK, GENUINE), Some(GENUINE));
 }
+
+#[test]
+fn known_rivals_leave_room_for_new_ones() {
+    let mut rivals = RingRivals::default();
+    rivals.note_accepted((1..=10).map(name));
+    rivals.note_accepted((1..=30).map(name));
+    assert_eq!(rivals.accepted.len(), MAX_NAMED);
+}

@@ -97,7 +97,7 @@ struct OutgoingAnswer {
 impl OutgoingAnswer {
     /// Returns the part at byte `at`, and counts it as sent. `None` if it was sent too often, or is neither
     /// the part that was requested last nor the one after that.
-    fn send_part(&mut self, at: usize) -> Option<Vec<u8>> {
+    fn take_part(&mut self, at: usize) -> Option<Vec<u8>> {
         if at == self.position + MAX_PART && at < self.answer.len() {
             self.position = at;
             self.sends = 0;
@@ -152,8 +152,10 @@ impl ReceivedQueries {
         let step = match &mut query.state {
             QueryState::Working => QueryStep::Accepted,
             QueryState::Answered(outgoing) => {
-                let Some(bytes) = outgoing.send_part(to_len(at)) else { return };
+                // A late or excessive request gets no reply, and does not keep the query alive.
+                let Some(bytes) = outgoing.take_part(to_len(at)) else { return };
                 query.slot_until += SLOT_TIME_PER_PART;
+                // An answer has at most `MAX_ANSWER` bytes, so its length fits.
                 let total = u32::try_from(outgoing.answer.len()).unwrap_or(u32::MAX);
                 QueryStep::Part { from: at, total, bytes }
             }

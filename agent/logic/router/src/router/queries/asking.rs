@@ -13,7 +13,7 @@ use weave_proto::peer::QueryStep;
 use super::{Outbox, QueryKey, QueryOutput, Question};
 use crate::api::{QueryId, QueryResult};
 
-/// Delay before the asking agent repeats a message. It is longer than any round trip.
+/// Delay before the asking agent repeats a message. It is longer than a usual round trip.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A part of an answer.
@@ -41,7 +41,8 @@ struct AskedQuery {
 }
 
 impl AskedQuery {
-    /// Appends the next part to the answer. Returns an error if the part is empty or exceeds a length.
+    /// Appends the next part to the answer. Returns an error if the answer would exceed its announced length
+    /// or `max_answer`, or if the part is empty although the answer is not.
     fn append(&mut self, part: &Part) -> Result<(), Failure> {
         let is_too_long = part.total > self.max_answer || self.answer.len() + part.bytes.len() > part.total;
         let makes_no_progress = part.bytes.is_empty() && part.total > 0;
@@ -139,6 +140,7 @@ impl AskedQueries {
         if let Err(failure) = query.append(part) {
             self.finish(key.id, Err(failure), outbox);
         } else if query.answer.len() < part.total {
+            // The length fits: it is below `total`, which has arrived as a `u32`.
             query.last_step = QueryStep::Fetch(u32::try_from(query.answer.len()).unwrap_or(u32::MAX));
             query.repeat_at = now + REPEAT_INTERVAL;
             outbox.send(key, query.last_step.clone());
@@ -164,6 +166,8 @@ impl AskedQueries {
         self.0.get_mut(&key.id).filter(|query| query.peer == key.peer)
     }
 
+    /// Outputs the result. The other agent gets the same `End` as for a cancelled query, and drops its
+    /// answer.
     fn finish(&mut self, id: QueryId, result: QueryResult, outbox: &mut Outbox) {
         self.cancel(id, outbox);
         outbox.push(QueryOutput::Answered { id, result });

@@ -7,11 +7,11 @@ fn later_changes_do_not_extend_the_wait_of_the_first() {
     let (mut unstored, start) = (Unstored::default(), Instant::now());
     for seconds in 0..3 {
         add_change(&mut unstored);
-        assert!(unstored.take_due(true, start + Duration::from_secs(seconds)).is_none());
+        assert!(unstored.take_due(MeshSize::Large, start + Duration::from_secs(seconds)).is_none());
     }
     let due = start + Duration::from_secs(3);
     assert_eq!(unstored.deadline(), Some(due));
-    assert!(matches!(unstored.take_due(true, due), Some(Output::Persist(ops)) if ops.len() == 3));
+    assert!(matches!(unstored.take_due(MeshSize::Large, due), Some(Output::Persist(ops)) if ops.len() == 3));
     assert_eq!(unstored.deadline(), None);
 }
 
@@ -19,7 +19,7 @@ fn later_changes_do_not_extend_the_wait_of_the_first() {
 fn small_mesh_stores_changes_at_once() {
     let mut unstored = Unstored::default();
     add_change(&mut unstored);
-    assert!(matches!(unstored.take_due(false, Instant::now()), Some(Output::Persist(_))));
+    assert!(matches!(unstored.take_due(MeshSize::Small, Instant::now()), Some(Output::Persist(_))));
 }
 
 fn add_change(unstored: &mut Unstored) {
