@@ -86,8 +86,13 @@ fn remove_stores(dir: &Path) -> Vec<ResetItem> {
 
 /// Removes the agent's other entries of the data directory. Files of other programs stay.
 fn remove_state_files(dir: &Path) -> Vec<ResetItem> {
+    let entries = match data_dir::own_entries(dir) {
+        Ok(entries) => entries,
+        Err(error) => return vec![ResetItem::of_file(format!("files in {}", dir.display()), Err(error))],
+    };
+
     let mut items = Vec::new();
-    for path in data_dir::own_entries(dir) {
+    for path in entries {
         let (what, removed) = if path.is_dir() {
             ("directory", fs::remove_dir_all(&path))
         } else {

@@ -8,7 +8,9 @@ mod blocked;
 
 use std::sync::Arc;
 
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinError;
 use weave_dataplane::driver::DriverCommand;
 use weave_members::MembersView;
 use weave_os::task::TaskGroup;
@@ -60,8 +62,8 @@ pub async fn run_executor(
     let mut tasks = TaskGroup::new("resolve");
     let mut received = Vec::new();
     let mut blocked: Option<Blocked> = None;
-    // The write at the agent's start may have failed. The first commit repeats it, and so reports that before
-    // a pod arrives.
+    // The store keeps the changes of a failed commit, and the next commit includes them. The write at the
+    // agent's start may have failed, so the first batch is committed even if it changes nothing.
     let mut is_first = true;
     loop {
         tokio::select! {
@@ -110,7 +112,12 @@ pub async fn run_executor(
 
 async fn commit(store: Arc<Store>, ops: Vec<StoreOp>) -> Result<(), StoreError> {
     let committed = tokio::task::spawn_blocking(move || store.commit(ops)).await;
-    committed.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    match committed.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // Only the shutdown of the runtime cancels the blocking task. It then drops this task, too.
+        Err(Err(_cancelled)) => std::future::pending().await,
+    }
 }
 
 impl Executor {
@@ -143,8 +150,12 @@ impl Executor {
     }
 
     fn request_rejoin(&self) {
-        // If the queue is full, a restart is already requested.
-        let _ = self.rejoin.try_send(());
+        match self.rejoin.try_send(()) {
+            // If the queue is full, a restart is already requested.
+            Ok(()) | Err(TrySendError::Full(())) => {}
+            // The agent is stopping, or runs in Kubernetes. There the client of the API server restarts it.
+            Err(TrySendError::Closed(())) => {}
+        }
     }
 }
 

@@ -5,8 +5,7 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_router::Notice;
 use weave_topology::Notice as TopologyNotice;
 
-/// Logs a notice under the name of its module, so that `grep ipalloc` finds the allocator's lines, as in
-/// Weave Net.
+/// Logs a notice with the target of the crate that has raised it, so that the operator can filter by it.
 pub(super) fn notice(notice: &Notice) {
     match notice {
         Notice::Ipam(notice) => tracing::info!(target: "weave_ipam", "{notice}"),
@@ -32,7 +31,7 @@ pub(super) fn notice(notice: &Notice) {
     }
 }
 
-/// Logs the pods whose addresses now belong to another node.
+/// Logs the addresses that now belong to another node: this node's extra addresses, and those of its pods.
 pub(super) fn lost(allocations: &[weave_ipam::Allocation]) {
     for extra in allocations.iter().filter(|lost| lost.key == AttachmentKey::extra(lost.address)) {
         tracing::error!(
@@ -42,7 +41,7 @@ pub(super) fn lost(allocations: &[weave_ipam::Allocation]) {
         );
     }
 
-    // `weave status` shows the node's own address.
+    // Reserved keys belong to the node itself. Its main address is not logged: `weave status` shows it.
     for allocation in allocations.iter().filter(|allocation| !allocation.key.is_reserved()) {
         let pod = allocation.port.as_ref().and_then(|port| port.pod.as_deref()).unwrap_or("no pod known");
         tracing::error!(

@@ -26,6 +26,7 @@ impl EventLoop {
         }
         batch.effects.extend(changes.into_iter().map(Effect::Ack));
 
+        // Allocations are stored, so they can only have changed if the store changes.
         if !batch.store_ops.is_empty() {
             self.publish_allocations();
         }
@@ -132,7 +133,8 @@ impl EventLoop {
     /// Publishes the status if that is due, or if the batch confirms a change: a caller that then reads the
     /// status must see it.
     fn update_status(&mut self, batch: &Batch) {
-        // A brief status need not show the change, because callers then request the complete one.
+        // A large mesh publishes only a brief status. It need not show the change at once, because readers
+        // there request a complete status, which is computed on demand.
         let confirmed = if self.status.is_brief() { None } else { Confirmed::by(batch) };
         match confirmed {
             Some(Confirmed::Mesh) => self.status.publish(&self.router, Instant::now()),

@@ -151,8 +151,8 @@ impl StatusPublisher {
         if self.callers.is_empty() { None } else { self.schedule.answer_due() }
     }
 
-    /// Publishes the status if an update is due, and answers the callers if that is due. Returns whether it
-    /// has published.
+    /// Publishes the status if an update or an answer is due, and then answers the callers if that is due.
+    /// Returns whether it has published.
     pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
         let is_due = !self.schedule.has_updated() || self.due().is_some_and(|at| at <= now);
         if is_due {
@@ -171,6 +171,7 @@ impl StatusPublisher {
         }
 
         let begun = Instant::now();
+        // The topology always includes this peer.
         let other_peers = router.topology().peers().count() - 1;
         self.is_brief = is_large_mesh(other_peers);
         let mut status = self.collector.collect_brief(router, now);

@@ -13,7 +13,7 @@ use weave_settings::PathSettings;
 use crate::exit::Exit;
 use crate::handover;
 
-/// Time limit for closing the links. A single link gives up after a second.
+/// Time limit for the cleanup of all tasks. Closing a link takes up to a second.
 pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for ending the flow cache. systemd and the kubelet allow 10 s for the whole stop.
@@ -49,7 +49,7 @@ pub(super) struct Agent {
     pub(super) flow_cache: Option<CacheThread>,
     stop: mpsc::Receiver<()>,
     /// Receives the request to restart as a new peer, after the mesh has removed this one.
-    pub(super) rejoin: mpsc::Receiver<()>,
+    rejoin: mpsc::Receiver<()>,
     /// Becomes true when the agent ends.
     pub(super) shutdown: watch::Sender<bool>,
 }
@@ -75,6 +75,13 @@ impl Agent {
     pub(super) fn new(stop: mpsc::Receiver<()>, rejoin: mpsc::Receiver<()>) -> Self {
         let shutdown = watch::Sender::new(false);
         Self { tasks: TaskGroup::new("agent"), awaited_tasks: 0, flow_cache: None, stop, rejoin, shutdown }
+    }
+
+    /// Stops reacting to the event loop's requests for a restart as a new peer.
+    pub(super) fn ignore_rejoin_requests(&mut self) {
+        // Closing the old receiver would leave a queued request in it.
+        let (_, closed) = mpsc::channel(1);
+        self.rejoin = closed;
     }
 
     /// Starts a task. `name` appears in its error.
@@ -109,34 +116,44 @@ impl Agent {
             Some(()) = self.rejoin.recv() => Ok(Exit::NewIdentity),
             ended = next_exit(&mut self.tasks, &mut self.awaited_tasks) => match ended {
                 Some(ended) => ended.result,
+                // The group logs and skips tasks that have panicked.
                 None => bail!("a task failed: see the log above"),
             },
         }
     }
 
-    /// Closes the links, so that the peers need not wait for a timeout, and leaves the pods' packets to the kernel.
+    /// Signals the shutdown to all tasks, and waits a limited time for their cleanup. They close the links,
+    /// and leave the pods' packets to the kernel.
     ///
-    /// Returns an error if the store has failed. That error is the cause, even if `run` has seen another task end first.
+    /// Returns the error of a task with [`AtShutdown::WaitAndCheck`], such as the store's. That error is the
+    /// cause, even if `run` has seen another task end first.
     pub(super) async fn end(mut self) -> Result<()> {
-        // The kernel needs about 20 ms to detach the programs of each busy pod. The tunnels must still carry packets meanwhile.
+        // The flow cache stops first. The kernel needs about 20 ms to detach the eBPF programs of each busy
+        // pod, and the tunnels must still carry packets meanwhile.
         if let Some(thread) = self.flow_cache.take() {
-            let _ = tokio::time::timeout(DETACH_TIMEOUT, thread.stop()).await;
+            let stopped = tokio::time::timeout(DETACH_TIMEOUT, thread.stop()).await;
+            if stopped.is_err() {
+                tracing::info!(limit = ?DETACH_TIMEOUT, "flow cache has not stopped in time");
+            }
         }
 
         self.shutdown.send_replace(true);
-        let mut stored = Ok(());
-        let end = async {
-            while self.awaited_tasks > 0
-                && let Some(ended) = next_exit(&mut self.tasks, &mut self.awaited_tasks).await
-            {
-                if ended.at_shutdown == AtShutdown::WaitAndCheck {
-                    stored = ended.result.map(drop);
+        let mut result = Ok(());
+        let cleanup = async {
+            while self.awaited_tasks > 0 {
+                let Some(ended) = next_exit(&mut self.tasks, &mut self.awaited_tasks).await else { break };
+                if ended.at_shutdown == AtShutdown::WaitAndCheck
+                    && let Err(error) = ended.result
+                {
+                    result = Err(error);
                 }
             }
         };
-        // Peers that do not respond in time notice by their own timeout.
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, end).await;
-        stored
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, cleanup).await.is_err() {
+            // Peers whose links are still open notice the end by their own timeout.
+            tracing::debug!(tasks = self.awaited_tasks, "tasks have not finished their cleanup in time");
+        }
+        result
     }
 }
 

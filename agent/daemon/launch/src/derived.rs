@@ -36,8 +36,8 @@ pub(super) fn carries_packets(settings: &Settings) -> bool {
     settings.network.encrypt || !settings.tunnels.allows(Method::FastDp)
 }
 
-/// Creates the router from the stored state. `founding` is the first split of a Kubernetes cluster. `has_tun`
-/// is true if the node has the TUN device that encrypted tunnels need.
+/// Creates the router from the stored state. `founding` is the initial division of the pod CIDR, if a
+/// Kubernetes cluster has decided it. `has_tun` is true if the node has the TUN device for encrypted tunnels.
 pub(super) fn router(
     settings: &Settings,
     trust: &TrustPlan,
@@ -99,6 +99,7 @@ pub(super) fn router(
         .with_names(settings.names))
 }
 
+/// Returns how the peers agree on the initial division of the pod CIDR.
 fn first_split_mode(trust: &TrustPlan) -> Mode {
     match &trust.init {
         IpallocInit::Consensus(founders) => Mode::Consensus { founders: *founders },
@@ -156,6 +157,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         is_gateway: !settings.network.no_gateway,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
+        // `None` leaves out the rules for address translation, which Kubernetes does not need.
         translations: if settings.kubernetes.kubernetes { None } else { Some(BTreeMap::new()) },
         control_port: settings.mesh.port.get(),
         tcp_port,
@@ -178,8 +180,8 @@ pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     }
 }
 
-/// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in user
-/// space.
+/// Returns the part of the status that never changes. Logs the warning of `trust`, and `tcp_error`.
+/// `tunnel_error` says why the node has no tunnels in user space. It was logged when they failed to open.
 pub(super) fn static_status(
     settings: &Settings,
     secrets: &Secrets,

@@ -120,7 +120,8 @@ pub(crate) async fn take_over(own: &Invocation) -> Result<Turn> {
     Ok(turn)
 }
 
-/// Waits until no agent has the store or the claim. It keeps the claim only then, so a successor can take it.
+/// Waits until no agent has the store or the claim. While the store is in use, the claim is released after
+/// each check, so that a successor can take it.
 async fn wait_for_free_store(paths: &PathSettings) -> Result<Turn> {
     loop {
         if let Some(claim) = Claim::take(&paths.run_dir)?
@@ -141,9 +142,13 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
     while weave_store::is_in_use(&paths.data_dir) {
         check_stop_deadline(deadline)?;
         match predecessor {
-            // An agent does not answer while it starts or ends, so an error leads to a retry.
-            None => predecessor = request_stop(&paths.run_dir).await.ok(),
-            // Requests of runtimes wait while this mark exists. An agent of 0.3.0 removes it when it stops.
+            None => match request_stop(&paths.run_dir).await {
+                Ok(fitness) => predecessor = Some(fitness),
+                // An agent does not answer while it starts or ends.
+                Err(error) => tracing::debug!(%error, "running agent has sent no status; retrying"),
+            },
+            // A marker file makes container runtimes wait for the next agent. It is written repeatedly,
+            // because an agent of version 0.3.0 removes it when it stops.
             Some(_) => restart::hold_clients(&paths.run_dir),
         }
         sleep(STOP_INTERVAL).await;
@@ -157,11 +162,10 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
 async fn wait_for_claim(run_dir: &Path, deadline: Instant) -> Result<Claim> {
     loop {
         check_stop_deadline(deadline)?;
-        let claim = Claim::take(run_dir)?;
-        sleep(STOP_INTERVAL).await;
-        if let Some(claim) = claim {
+        if let Some(claim) = Claim::take(run_dir)? {
             return Ok(claim);
         }
+        sleep(STOP_INTERVAL).await;
     }
 }
 
@@ -174,7 +178,9 @@ fn check_stop_deadline(deadline: Instant) -> Result<()> {
 async fn request_stop(run_dir: &Path) -> Result<Fitness> {
     let status = ask_status(run_dir).await?;
     // An agent may end before it has answered this request. The caller sees at the store whether it stops.
-    let _ = ask(run_dir, &Request::Shutdown {}).await;
+    if let Err(error) = ask(run_dir, &Request::Shutdown {}).await {
+        tracing::debug!(%error, "running agent has not confirmed the request to stop");
+    }
     Ok(Fitness::from_status(&status))
 }
 
@@ -214,13 +220,24 @@ pub(crate) async fn pass_trial(run_dir: &Path, predecessor: Fitness) -> Result<(
             );
         }
         sleep(TRIAL_INTERVAL).await;
-        // An agent does not respond while it starts.
-        status = ask_status(run_dir).await.unwrap_or_default();
+        status = ask_status(run_dir).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "agent on trial has sent no status, and counts as not ready");
+            Status::default()
+        });
     }
     run_dir::mark_serving(run_dir).with_context(|| format!("cannot write to {}", run_dir.display()))
 }
 
 /// Returns whether a successor waits for the store. If the claim cannot be locked at all, none has it.
 pub(crate) fn has_successor(paths: &PathSettings) -> bool {
-    paths.handover && matches!(Claim::take(&paths.run_dir), Ok(None))
+    if !paths.handover {
+        return false;
+    }
+    match Claim::take(&paths.run_dir) {
+        Ok(claim) => claim.is_none(),
+        Err(error) => {
+            tracing::warn!(error = format!("{error:#}"), "cannot check for a successor");
+            false
+        }
+    }
 }

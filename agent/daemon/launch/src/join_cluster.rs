@@ -29,13 +29,14 @@ use super::plan::StartPlan;
 /// The cluster that the agent has joined.
 pub(super) struct ClusterMembership {
     pub(super) cluster: Cluster,
-    /// The first split, from the store or the API server.
+    /// The initial division of the pod CIDR among the peers (the *first split*), from
+    /// the store or the API server.
     pub(super) founding: Option<Founding>,
     /// The own Node lacks the annotations that show this peer as a member. So the others may have removed the
     /// peer.
     pub(super) is_unregistered: bool,
     /// The peers that the operator named.
-    pub(super) given: Vec<Target>,
+    pub(super) configured_peers: Vec<Target>,
     /// The status that the servers show.
     pub(super) served_status: watch::Sender<StatusSnapshot>,
     /// The servers for status and metrics.
@@ -43,6 +44,8 @@ pub(super) struct ClusterMembership {
 }
 
 /// Joins the cluster, and adds its pod CIDR, peers and secret to the plan.
+///
+/// Returns `Break` if the store is from a former cluster, so that the agent must restart as a new peer.
 pub(super) async fn join(
     mut cluster: Cluster,
     loaded: &Loaded,
@@ -50,6 +53,7 @@ pub(super) async fn join(
     control: &ControlSocket,
     map_source: &MapSource,
 ) -> Result<ControlFlow<Exit, ClusterMembership>> {
+    // This is a copy, because the plan may be replaced below.
     let settings = &plan.start.resolved.settings.clone();
     let choice = pod_cidr_choice(&plan.start.sources.own, loaded);
     let (served_status, status) =
@@ -72,6 +76,7 @@ pub(super) async fn join(
     if has_other_range && is_unregistered && can_become_new_peer(has_pods())? {
         return Ok(ControlFlow::Break(Exit::NewIdentity));
     }
+    // A new peer has made its plan before it knew the cluster's pod CIDR.
     if loaded.ipam.state.is_none() && range != settings.network.range {
         let mut own = plan.start.sources.own.clone();
         own.use_cluster_range(range);
@@ -79,7 +84,7 @@ pub(super) async fn join(
     }
 
     let kube_peers = &settings.kubernetes.kube_peers.0;
-    let given = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
+    let configured_peers = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
     plan.trust.targets =
         trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
     plan.trust.secret_file = secret_file.or_else(|| plan.trust.secret_file.take());
@@ -89,7 +94,7 @@ pub(super) async fn join(
         cluster,
         founding,
         is_unregistered,
-        given,
+        configured_peers,
         served_status,
         servers,
     }))
@@ -108,6 +113,7 @@ fn publish_waiting(served_status: &watch::Sender<StatusSnapshot>, reason: String
     });
 }
 
+/// Returns from where the agent may take its pod CIDR.
 fn pod_cidr_choice(own: &Invocation, loaded: &Loaded) -> PodCidrChoice {
     // A store that was written before the first split has a pod CIDR, too.
     let has_unused_range = loaded.ipam.state.is_some() && loaded.founding().is_none();

@@ -31,8 +31,9 @@ use crate::handover::{self, Fitness, STANDBY_VARIABLE};
 use crate::start::start;
 use crate::systemd;
 
-/// For how long after a start the shared settings count as the cause of a failure.
-const TRIAL_PERIOD: Duration = Duration::from_secs(30);
+/// If the agent fails this soon after its start, new settings of the mesh count as the cause. It then
+/// restarts with the last good ones.
+const FALLBACK_PERIOD: Duration = Duration::from_secs(30);
 
 /// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits
 /// for them.
@@ -143,8 +144,10 @@ async fn run(own: Invocation) -> Result<Exit> {
 
     let mut running = None;
     let mut ended = match started {
-        Ok(ControlFlow::Continue(agent)) => {
-            serve(running.insert(agent), &mut signals, &paths, predecessor).await
+        Ok(ControlFlow::Continue(mut agent)) => {
+            let ended = serve(&mut agent, &mut signals, &paths, predecessor).await;
+            running = Some(agent);
+            ended
         }
         Ok(ControlFlow::Break(exit)) => Ok(exit),
         Err(error) => Err(error),
@@ -152,7 +155,7 @@ async fn run(own: Invocation) -> Result<Exit> {
 
     if let Err(error) = &ended
         && let Some(fallback) = fallback
-        && began.elapsed() < TRIAL_PERIOD
+        && began.elapsed() < FALLBACK_PERIOD
     {
         tracing::error!("{error:#}; trying again with the last good settings of the mesh");
         ended = Ok(Exit::Restart(fallback.into_restart(error)));
@@ -176,10 +179,13 @@ async fn finish(
         restart::release_clients(&paths.run_dir);
     }
     if let Some(agent) = running {
-        let stored = agent.end().await;
-        // If a replaced agent exited, the kubelet would start it again, and it would replace its successor.
-        if !matches!(ended, Ok(Exit::StandBy)) {
-            stored?;
+        match agent.end().await {
+            Ok(()) => {}
+            // If a replaced agent exited, the kubelet would restart it, and it would replace its successor.
+            Err(error) if matches!(ended, Ok(Exit::StandBy)) => {
+                tracing::warn!(error = format!("{error:#}"), "standing by after a failed shutdown");
+            }
+            Err(error) => return Err(error),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Decides how an agent starts, from its command line, its store and its node. Nothing here changes any of
-//! them.
+//! Decides how an agent starts, from its command line, its store and its node. Making a plan changes none
+//! of them.
 //!
 //! A start and a [`check`] make the same [`StartPlan`], so a check finds the reasons for which a start is
 //! refused.
@@ -8,6 +8,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use rustix::io::Errno;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::membership::locked::{self, MembershipPlan};
 use weave_controllers::membership::trust::{self, TrustPlan};
@@ -63,7 +64,8 @@ impl StartPlan {
             check_overlaps(settings)?;
         }
 
-        let trust = trust::plan(settings, loaded, lost_pods::other_peer(loaded)?.is_some())?;
+        let has_pods_of_other_peer = lost_pods::other_peer(loaded)?.is_some();
+        let trust = trust::plan(settings, loaded, has_pods_of_other_peer)?;
         let published = PublishedSettings::open(&start.resolved, loaded);
         Ok(Self { start, published, membership, trust, folder })
     }
@@ -76,7 +78,9 @@ impl StartPlan {
         let settings = &plan.start.resolved.settings;
         plan.trust.check_secrets(settings)?;
         check_addresses(settings)?;
-        derived::router(settings, &plan.trust, loaded, None, true)?;
+        // Building the router checks the stored state. The TUN device only affects its features.
+        let has_tun = true;
+        derived::router(settings, &plan.trust, loaded, None, has_tun)?;
         Ok(plan)
     }
 }
@@ -92,20 +96,30 @@ fn check_overlaps(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Refuses `--second-names` while pods use the usual bridge. They would lose their network.
+/// Refuses `--second-names`, which gives the agent's devices other names, while pods use the usual bridge.
+/// They would lose their network.
 fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
-    let mut ports = loaded.ipam.allocations.iter().filter_map(|allocation| allocation.port.as_ref());
-    if settings.names.are_second() && ports.any(|port| is_port_of_usual_bridge(&port.host_interface)) {
-        bail!(
-            "the pods of this node are on the bridge {}: remove --second-names (or WEAVE_SECOND_NAMES)",
-            USUAL.bridge
-        );
+    if !settings.names.are_second() {
+        return Ok(());
+    }
+    for port in loaded.ipam.allocations.iter().filter_map(|allocation| allocation.port.as_ref()) {
+        if port.host_interface.starts_with(USUAL.port_prefix) && device_exists(&port.host_interface)? {
+            bail!(
+                "the pods of this node are on the bridge {}: remove --second-names (or WEAVE_SECOND_NAMES)",
+                USUAL.bridge
+            );
+        }
     }
     Ok(())
 }
 
-fn is_port_of_usual_bridge(device: &str) -> bool {
-    device.starts_with(USUAL.port_prefix) && weave_kernel::sys::device_index(device).is_ok()
+/// Returns whether the node has a network interface with this name.
+pub(crate) fn device_exists(name: &str) -> Result<bool> {
+    match weave_kernel::sys::device_index(name) {
+        Ok(_) => Ok(true),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => Ok(false),
+        Err(error) => Err(error).with_context(|| format!("cannot look up the device {name}")),
+    }
 }
 
 /// Fails unless the node has the addresses on which the agent must listen.
@@ -125,18 +139,27 @@ fn check_addresses(settings: &Settings) -> Result<()> {
 
 /// Returns a warning if an option gives another secret than the one that the node has saved.
 fn other_secret_warning(settings: &Settings, trust: &TrustPlan) -> Option<String> {
-    if settings.kubernetes.kubernetes {
+    let file = SECRET.at(&settings.paths.data_dir);
+    if settings.kubernetes.kubernetes || !file.exists() {
         return None;
     }
 
-    let file = SECRET.at(&settings.paths.data_dir);
-    // Without a saved secret, nothing can differ. `check_secrets` has reported an unusable given one.
-    let saved = Secrets::from_file(file.path()).ok()?;
-    let given = trust.secrets(settings).ok()?;
-    if given.overlaps(&saved) {
-        return None;
+    match matches_saved_secret(settings, trust, file.path()) {
+        Ok(true) => None,
+        Ok(false) => {
+            Some(format!("peers with the secret in {} will refuse this node", file.path().display()))
+        }
+        // `check_secrets` has accepted the secret that the agent would use, so the start is not affected.
+        Err(error) => {
+            tracing::debug!(%error, "cannot compare the given secret with the saved one");
+            None
+        }
     }
-    Some(format!("peers with the secret in {} will refuse this node", file.path().display()))
+}
+
+fn matches_saved_secret(settings: &Settings, trust: &TrustPlan, file: &Path) -> Result<bool> {
+    let saved = Secrets::from_file(file)?;
+    Ok(trust.secrets(settings)?.overlaps(&saved))
 }
 
 /// Returns the machine of `--machine-id`, or else this one.
@@ -164,8 +187,8 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// Like [`check`], for an agent that is about to replace a running one. It also derives its keys, while no
-/// packet waits for that.
+/// Like [`check`], for an agent that is about to replace a running one. It also derives and caches its keys,
+/// so that this slow step is done while the running agent still carries the packets.
 pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     let StartPlan { start, mut trust, .. } = StartPlan::rehearse(own)?;
     let settings = &start.resolved.settings;
@@ -180,9 +203,13 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
         trust.secret_file.get_or_insert_with(|| SECRET.at(&settings.paths.data_dir).path().to_owned());
     }
 
-    // The start may still have to save the secret. It then derives the keys itself.
-    if let Ok(secrets) = trust.secrets(settings) {
-        weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
+    match trust.secrets(settings) {
+        Ok(secrets) => {
+            // Computing the fingerprint derives the keys, and leaves them in the cache.
+            weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
+        }
+        // The start may still have to save the secret. It then derives the keys, or reports the error.
+        Err(error) => tracing::debug!(%error, "cannot derive the keys before the start"),
     }
     Ok(())
 }

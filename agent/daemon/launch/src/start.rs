@@ -1,6 +1,7 @@
 //! Opens the store and the sockets, decides the settings, and starts the agent's tasks.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use anyhow::Result;
 use weave_api::control::ControlSocket;
@@ -21,10 +22,10 @@ use crate::plan::{self, StartPlan};
 use crate::wiring::{self, Prepared, RuleSources};
 use crate::{join_cluster, tcp_port};
 
-/// Returns the running agent, or the reason to end before any task runs. If the start fails, the kernel's
-/// state is unchanged.
+/// Returns the running agent, or the reason to end before any task runs.
 ///
-/// Sets `fallback` before the first step that shared settings can make fail.
+/// `fallback` gets the last good settings of the mesh before the first step that new ones can make fail. The
+/// caller needs them also after an error, to restart with them.
 pub(crate) async fn start(
     own: Invocation,
     turn: Turn,
@@ -34,18 +35,21 @@ pub(crate) async fn start(
     let machine = plan::machine(&own.settings);
     locked::finish_restore(data_dir, &machine)?;
 
-    // A refused first start creates no store, for example in the directory of a running Weave Net.
-    if weave_store::files(data_dir).is_ok_and(|files| files.is_empty())
-        && let Ok(empty) = Store::preview(data_dir, &machine)
-    {
+    // Try the plan before the store is created. A refused first start must leave no store behind, for example
+    // in the directory of a running Weave Net.
+    if is_first_start(data_dir) {
+        let empty = Store::preview(data_dir, &machine)?;
         StartPlan::new(own.clone(), &empty, None)?;
     }
     let (store, mut loaded) = Store::open(data_dir, &machine)?;
+    // From here on, the store's own lock keeps other agents out.
     drop(turn.claim);
 
     let mut plan = StartPlan::new(own, &loaded, Restart::of_this_run())?;
     let settings = &plan.start.resolved.settings;
-    weave_state_files::data_dir::remove_temporary_files(&settings.paths.data_dir);
+    if let Err(error) = weave_state_files::data_dir::remove_temporary_files(&settings.paths.data_dir) {
+        tracing::warn!(%error, "cannot remove temporary files from the data directory");
+    }
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
     let map_source = MapSource::new(&settings.paths.run_dir);
 
@@ -93,4 +97,16 @@ pub(crate) async fn start(
     };
     let agent = wiring::start(settings, prepared, map_source).await?;
     Ok(ControlFlow::Continue(agent))
+}
+
+/// Returns true if the directory is known to have no store.
+fn is_first_start(data_dir: &Path) -> bool {
+    match weave_store::files(data_dir) {
+        Ok(files) => files.is_empty(),
+        // `Store::open` follows, and reports an unusable directory to the operator.
+        Err(error) => {
+            tracing::debug!(%error, "cannot list the data directory");
+            false
+        }
+    }
 }

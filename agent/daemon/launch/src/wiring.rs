@@ -84,7 +84,7 @@ pub(super) struct Prepared {
     pub(super) control: ControlSocket,
     /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
     pub(super) http_servers: Vec<HttpServer>,
-    /// `None` without `--tcp-port`. The error is a warning.
+    /// `None` without `--tcp-port`. After an error, the agent warns and runs without the port.
     pub(super) tcp_listener: Result<Option<tokio::net::TcpListener>, TcpPortError>,
     pub(super) trust: TrustPlan,
     pub(super) node: NodeNetwork,
@@ -92,6 +92,7 @@ pub(super) struct Prepared {
     pub(super) cluster: Option<ClusterMembership>,
     /// The peer that this node was before it lost its state, if pods still have addresses of that peer.
     pub(super) former_peer: Option<PeerName>,
+    /// Whether this start creates a new mesh.
     pub(super) founds_mesh: bool,
     /// Whether the agent ends if a locked mesh refuses it.
     pub(super) must_join: bool,
@@ -136,6 +137,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
 
     remove_weave_net_bridge(settings)?;
+    // These two set `wiring.policies` and `wiring.flow_log`, which the later tasks clone.
     wiring.spawn_policy_engine(settings, channels.pods)?;
     wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations());
     let node_parts =
@@ -160,13 +162,15 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.watch_old_network(settings);
     wiring.watch_tcp_port(settings);
+
     // Both servers can report that the node is ready, so they start when the sockets for runtimes exist.
+    // In Kubernetes, the HTTP servers run already. They report "not ready" until `spawn_cluster` below.
     wiring.spawn_http(prepared.http_servers, &map_source);
     wiring.spawn_control_socket(settings, prepared.control, members, directory);
 
     if let Some(cluster) = cluster {
-        // In Kubernetes, a new peer starts with the first split as its ring, which may be outdated. So the
-        // cluster's tasks decide when the former peer can be removed.
+        // In Kubernetes, a new peer knows only the initial allocation of addresses, which may be outdated. So
+        // the cluster's tasks decide when the former peer can be removed.
         wiring.spawn_cluster(settings, cluster, former_peer);
         wiring.watch_kube_proxy(settings.network.range);
     } else if let Some(former_peer) = former_peer {

@@ -1,4 +1,4 @@
-//! Opens sockets that listen at one address, or at every address of this machine.
+//! Binds the sockets of servers to one address, or to every address of this machine.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -6,8 +6,10 @@ use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
-/// Opens a socket of this type and binds it. `[::]` means every address of either family, also if the system's
-/// `bindv6only` is set. If the kernel has no IPv6, it means every IPv4 address.
+/// Opens a non-blocking socket of this type and binds it. A stream socket still needs listen(2).
+///
+/// `[::]` means every address of either family, also if the system's `bindv6only` is set. If the kernel has
+/// no IPv6, it means every IPv4 address.
 ///
 /// # Errors
 /// Returns an error if the address is taken, belongs to another machine or is not permitted.

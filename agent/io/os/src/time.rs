@@ -1,23 +1,26 @@
 //! Reads and shows the time of day.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 
-/// Returns the seconds since 1970.
+/// Returns the seconds since 1970, or 0 if the clock is set to an earlier time.
 pub fn unix_time() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    since_epoch().as_secs()
 }
 
-/// Returns the milliseconds since 1970.
+/// Like [`unix_time`], in milliseconds.
 pub fn unix_time_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))
+    since_epoch().as_millis().try_into().unwrap_or(u64::MAX)
 }
 
-/// Returns seconds since 1970 as date and time in UTC, as in Weave Net's log: `2026/11/21 08:32:28`. Later times than the
-/// year 9999, which another peer can report, are shown as its end.
+fn since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO)
+}
+
+/// Formats seconds since 1970 as date and time in UTC, as in Weave Net's log: `2026/11/21 08:32:28`.
+///
+/// Another peer can report any number. Times after [`Timestamp::MAX`], in the year 9999, are shown as that.
 pub fn timestamp(unix_time: u64) -> String {
     let time = i64::try_from(unix_time).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y/%m/%d %H:%M:%S").to_string()

@@ -8,7 +8,8 @@ mod kinds;
 
 pub use kinds::ProblemKind;
 
-/// Follows advice to change a setting, where the text's module cannot know the steps for this node.
+/// A suffix for notes that advise changing a setting. The steps depend on how the node was installed, which
+/// most modules do not know.
 pub const HOW_TO_SET: &str = "(`weave settings --all` shows how)";
 
 /// The current notes by kind. Cheap to clone.
@@ -30,12 +31,13 @@ impl Notes {
 
     /// Sets the note of a kind, or removes it with `None`. Logs a change.
     pub fn set(&self, kind: ProblemKind, note: Option<String>) {
-        if self.show(kind, note.clone()) {
-            if let Some(note) = note {
-                tracing::warn!("{note}");
-            } else {
-                tracing::info!(topic = ?kind, "a warning is resolved");
-            }
+        let has_changed = self.show(kind, note.clone());
+        if !has_changed {
+            return;
+        }
+        match note {
+            Some(note) => tracing::warn!("{note}"),
+            None => tracing::info!(topic = ?kind, "a warning is resolved"),
         }
     }
 
@@ -49,9 +51,15 @@ impl Notes {
 
     /// Like [`Self::set`], but logs nothing. Returns true if the note has changed.
     pub fn show(&self, kind: ProblemKind, note: Option<String>) -> bool {
-        self.notes.send_if_modified(|notes| match note {
-            Some(note) => notes.insert(kind, note.clone()) != Some(note),
-            None => notes.remove(&kind).is_some(),
+        self.notes.send_if_modified(|notes| {
+            if notes.get(&kind) == note.as_ref() {
+                return false;
+            }
+            match note {
+                Some(note) => notes.insert(kind, note),
+                None => notes.remove(&kind),
+            };
+            true
         })
     }
 }

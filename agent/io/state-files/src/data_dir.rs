@@ -28,7 +28,8 @@ const FOLDER_MODE: u32 = 0o700;
 const DAMAGE_WARNING_LIFETIME: Duration = Duration::from_secs(3600);
 
 impl FileKind {
-    /// Returns this file in a data directory.
+    /// Returns this file in a data directory. Its warnings are only logged, unless the caller adds
+    /// [`DataFile::reporting_to`].
     pub fn at(&'static self, data_dir: &Path) -> DataFile {
         DataFile { kind: self, path: data_dir.join(self.name), notes: Notes::default() }
     }
@@ -66,7 +67,7 @@ impl DataFile {
     pub fn read<T>(&self, parse: impl FnOnce(BufReader<File>) -> io::Result<T>) -> io::Result<Option<T>> {
         match self.open().and_then(parse) {
             Ok(content) => Ok(Some(content)),
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+            Err(error) if is_missing(&error) => Ok(None),
             Err(error) => Err(self.describe("read", &error)),
         }
     }
@@ -96,12 +97,12 @@ impl DataFile {
 
     /// Shows an error of [`Self::read`] in the status. Renames the file if its content has no other source.
     pub fn handle_damage(&self, error: &io::Error) {
-        // If the rename fails, the warning does not promise a copy.
         let kept = match self.damaged_path() {
-            Some(new) if weave_files::rename(&self.path, &new).is_ok() => {
-                format!(" (the file is kept as {})", new.display())
-            }
-            Some(_) | None => String::new(),
+            Some(new) => match weave_files::rename(&self.path, &new) {
+                Ok(()) => format!(" (the file is kept as {})", new.display()),
+                Err(error) => format!(" (renaming the file failed: {error})"),
+            },
+            None => String::new(),
         };
         self.notes.append(self.kind.unread, format!("{error}{kept}; {}", self.kind.loss));
     }
@@ -141,6 +142,7 @@ impl DataFile {
     /// Like [`Self::write_json`], but another thread waits for the disk.
     pub async fn write_json_async(&self, content: &(impl Serialize + Sync)) -> io::Result<u64> {
         let file = self.clone();
+        // An error of encoding is raised inside `write_with`, which reports it like any failed write.
         let text = serde_json::to_vec(content);
         tokio::task::spawn_blocking(move || file.write_with(|writer| writer.write_all(&text?))).await?
     }
@@ -163,6 +165,7 @@ impl DataFile {
         removed.map_err(|error| self.describe("remove", &error))
     }
 
+    /// Returns the file's subdirectory of the data directory, if it has one. No other file uses it.
     fn own_folder(&self) -> Option<&Path> {
         if self.kind.name.contains('/') { self.path.parent() } else { None }
     }
@@ -211,8 +214,11 @@ pub async fn expire_damage_warnings(notes: Notes) {
 }
 
 /// Returns the files and folders that weave may have created in a data directory, except those of the store.
-pub fn own_entries(data_dir: &Path) -> BTreeSet<PathBuf> {
-    let mut entries = BTreeSet::from_iter(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX));
+///
+/// # Errors
+/// Returns an error if the directory exists and cannot be listed.
+pub fn own_entries(data_dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut entries = BTreeSet::from_iter(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)?);
     // The attachments of pods are in the same folder as the pending DELs.
     entries.insert(data_dir.join(first_component(PENDING_DELS)));
     for kind in ALL {
@@ -223,7 +229,7 @@ pub fn own_entries(data_dir: &Path) -> BTreeSet<PathBuf> {
             entries.insert(damaged);
         }
     }
-    entries
+    Ok(entries)
 }
 
 fn first_component(path: &str) -> &str {
@@ -232,33 +238,44 @@ fn first_component(path: &str) -> &str {
 
 /// Removes the temporary files of writes that a crash has interrupted. The caller must have locked the data
 /// directory.
-pub fn remove_temporary_files(data_dir: &Path) {
-    let mut temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
+///
+/// # Errors
+/// Returns the first error of listing a folder or removing a file.
+pub fn remove_temporary_files(data_dir: &Path) -> io::Result<()> {
+    let mut temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)?;
     for kind in ALL {
         // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's
         // own folders.
         if let Some(folder) = kind.at(data_dir).own_folder() {
-            temporary.extend(files_with_prefix(folder, "."));
+            temporary.extend(files_with_prefix(folder, ".")?);
         }
     }
 
     for path in temporary {
-        // If the disk cannot be written, the next write reports that.
-        let _ = fs::remove_file(path);
+        fs::remove_file(path)?;
     }
+    Ok(())
 }
 
-/// Returns the matching files that can be listed. The folder may not exist yet, and leftovers that stay do no
-/// harm, so errors are ignored.
-fn files_with_prefix(folder: &Path, prefix: &str) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+/// Returns the files whose names begin with `prefix`. A missing folder has none.
+fn files_with_prefix(folder: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(folder) {
+        Ok(entries) => entries,
+        Err(error) if is_missing(&error) => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
     let mut files = Vec::new();
-    for entry in entries.flatten() {
+    for entry in entries {
+        let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(prefix) {
             files.push(entry.path());
         }
     }
-    files
+    Ok(files)
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 #[cfg(test)]

@@ -103,6 +103,7 @@ impl Identity {
         &self.seed
     }
 
+    /// Rebuilds the key pair. Only the seed is kept, because a pair cannot be cloned.
     fn pair(&self) -> Ed25519KeyPair {
         Ed25519KeyPair::from_seed_unchecked(&self.seed)
             .unwrap_or_else(|_| unreachable!("the constructor has checked the seed"))
@@ -118,6 +119,7 @@ impl Identity {
 impl weave_proto::peer::Signer for Identity {
     fn sign(&self, text: &[u8]) -> Signature {
         let signature = self.pair().sign(text);
+        // An Ed25519 signature is R and S, of 32 bytes each (RFC 8032, section 5.1.6).
         let mut r = [0; 32];
         let mut s = [0; 32];
         r.copy_from_slice(&signature.as_ref()[..32]);

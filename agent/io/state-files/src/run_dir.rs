@@ -30,6 +30,8 @@ pub fn mark_serving(run_dir: &Path) -> io::Result<()> {
 }
 
 /// Returns whether the agent in this process' container serves the node.
+///
+/// This is a readiness check, so it returns false unless it can read the mark of [`mark_serving`].
 pub fn is_serving(run_dir: &Path) -> bool {
     let Ok(serving) = fs::read(run_dir.join(HANDOVER)) else { return false };
     own_container().is_ok_and(|own| own == serving)

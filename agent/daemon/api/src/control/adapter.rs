@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::time::error::Elapsed;
 use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, unexpected};
 use weave_controllers::directory::DirectoryAdapter;
@@ -31,7 +32,7 @@ use weave_status::answers::policies::Resolved;
 use weave_status::peers::{admin_name, locked_membership};
 use weave_topology::Target;
 
-use super::backend::Control;
+use super::backend::{AddressChange, Control, Exposure, Removal};
 
 /// The [`Control`] of an agent whose event loop runs.
 #[derive(Debug, Clone)]
@@ -40,8 +41,11 @@ pub struct ControlAdapter {
     pub policies: PolicyHandle,
     pub addresses: AllocatorAdapter,
     pub directory: DirectoryAdapter,
+    /// The network from which the cluster migrates.
     pub old_network: Option<OldNetwork>,
+    /// The pod CIDR.
     pub range: Cidr,
+    /// Sends queries to peers, and signs those that need it.
     pub access: LogAccess,
     pub notes: Notes,
     pub inviter: Inviter,
@@ -52,20 +56,18 @@ pub struct ControlAdapter {
 }
 
 impl ControlAdapter {
-    /// Requests the removal of a peer, possibly this one. Returns the peer that takes over its addresses, and
-    /// their number.
-    async fn remove(&self, request: Request) -> Result<(PeerName, u64), Failure> {
+    /// Requests the removal of a peer, possibly this one.
+    async fn remove(&self, request: Request) -> Result<Removal, Failure> {
         let answer = self.event_loop.request(request).await?;
         let Answer::Removed { heir, addresses } = answer else {
             return Err(internal(unexpected(&answer)));
         };
-        Ok((heir, addresses))
+        Ok(Removal { heir, addresses })
     }
 }
 
 impl Control for ControlAdapter {
-    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
-        let earlier = if replace { EarlierTargets::Remove } else { EarlierTargets::Keep };
+    async fn connect(&self, targets: Vec<Target>, earlier: EarlierTargets) -> Result<(), Failure> {
         Ok(self.event_loop.connect(targets, earlier).await?)
     }
 
@@ -82,19 +84,18 @@ impl Control for ControlAdapter {
             return Err(Failure::new(FailureCode::Refused, message));
         }
 
-        let (_heir, addresses) = self.remove(Request::RemovePeer { peer }).await?;
-        Ok(addresses)
+        Ok(self.remove(Request::RemovePeer { peer }).await?.addresses)
     }
 
-    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
-        let (heir, addresses) = self.remove(Request::Leave).await?;
-        if let Err(_timed_out) = self.members.leave().await {
+    async fn leave(&self) -> Result<Removal, Failure> {
+        let Removal { heir, addresses } = self.remove(Request::Leave).await?;
+        if let Err(Elapsed { .. }) = self.members.leave().await {
             let message = format!(
                 "{addresses} IPs handed over to {heir}, but the admin node has not confirmed that this node has left"
             );
             return Err(Failure::new(FailureCode::NotReady, message));
         }
-        Ok((heir, addresses))
+        Ok(Removal { heir, addresses })
     }
 
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {
@@ -115,19 +116,23 @@ impl Control for ControlAdapter {
             .map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
     }
 
-    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
+    async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure> {
+        let is_hidden = exposure == Exposure::Hidden;
         self.hidden.set(is_hidden).map_err(|error| internal(format!("{error:#}")))?;
 
         let mut status = self.status.clone();
         let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
         let status = reported.map_err(|_| EventLoopError::Stopping)?;
+        // The node's problems are kernel objects that could not be configured. The rules that hide the node
+        // may be among them.
         if is_hidden && let Some(problem) = status.node.problems.first() {
             return Err(internal(format!("the setting is saved, but may have no effect yet: {problem}")));
         }
         Ok(())
     }
 
-    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+    async fn change_extra_address(&self, address: IpAddr, change: AddressChange) -> Result<(), Failure> {
+        let is_wanted = change == AddressChange::Add;
         if is_wanted && self.kubernetes.kubernetes {
             let message = format!(
                 "cannot add {address} to a Node of Kubernetes: network policies for nodes would not apply to it. Use a Service"

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_event_loop::EarlierTargets;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
@@ -14,11 +15,35 @@ use weave_proto::peer::Query;
 use weave_settings::Target;
 use weave_status::answers::policies::Resolved;
 
-/// Carries out the operator's requests. Each method returns when the change is applied and saved.
+/// The result of removing a peer from the mesh.
+#[derive(Debug, Clone, Copy)]
+pub struct Removal {
+    /// The peer that has taken over the addresses.
+    pub heir: PeerName,
+    /// How many addresses it has taken over.
+    pub addresses: u64,
+}
+
+/// Whether containers can reach the node at its own address in the overlay network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exposure {
+    Exposed,
+    Hidden,
+}
+
+/// What to do with an extra address of the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressChange {
+    Add,
+    Remove,
+}
+
+/// Carries out the operator's requests. A method that changes the agent's state succeeds when the change is
+/// applied and saved. The message of a [`Failure`] is shown to the operator.
 #[expect(async_fn_in_trait, reason = "the caller of `serve` knows the type, and that its futures are `Send`")]
 pub trait Control {
-    /// Adds targets. If `replace` is true, removes all others.
-    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure>;
+    /// Adds targets: addresses of peers that the agent connects to.
+    async fn connect(&self, targets: Vec<Target>, earlier: EarlierTargets) -> Result<(), Failure>;
 
     /// Removes targets.
     async fn forget(&self, targets: Vec<Target>) -> Result<(), Failure>;
@@ -26,27 +51,27 @@ pub trait Control {
     /// Removes a peer that will never return. Returns the number of addresses taken over from it.
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure>;
 
-    /// Gives all addresses of this peer to another one. Returns that peer and the number of addresses.
-    async fn leave(&self) -> Result<(PeerName, u64), Failure>;
+    /// Gives all addresses of this peer to another one.
+    async fn leave(&self) -> Result<Removal, Failure>;
 
     /// Returns the command that adds a node to the mesh. It contains the cluster secret. `addresses` are
     /// those of this node. If there are none, the agent finds them.
     async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure>;
 
-    /// Changes the member list of a locked mesh, or its admin key.
+    /// Reads or changes the member list of a locked mesh, or its admin key.
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure>;
 
     /// Closes the node's own address to containers, or opens it.
-    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure>;
+    async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure>;
 
     /// Adds an extra address to the node, or removes it.
-    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure>;
+    async fn change_extra_address(&self, address: IpAddr, change: AddressChange) -> Result<(), Failure>;
 
     /// Returns the objects on which network policies depend.
     async fn policies(&self) -> Result<ClusterState, Failure>;
 
     /// Asks the API server of Kubernetes for all namespaces and nodes, and for the workloads of these
-    /// namespaces.
+    /// namespaces. Outside Kubernetes, returns all objects that the policy engine knows.
     async fn workloads(&self, namespaces: &[String]) -> Result<(ClusterState, ProbePorts), Failure>;
 
     /// Returns the addresses that this node's pods have got for domain names.

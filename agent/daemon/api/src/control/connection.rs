@@ -25,7 +25,8 @@ const ENCODING_FAILURE: &[u8] =
 pub(super) struct Timeouts {
     /// For the client's request. The command line sends it at once.
     pub(super) request: Duration,
-    /// For the event loop. Only the removal of a peer takes long, because other peers must agree.
+    /// For carrying out the request. The removal of a peer takes longest, because other peers must agree.
+    /// A query to other peers has its own limit instead.
     pub(super) work: Duration,
     /// For the client to read the answer.
     pub(super) answer: Duration,
@@ -68,11 +69,9 @@ pub(super) async fn serve_connection<C: Control>(
     }
 }
 
-/// Reads the client's request. Returns `None` if the client closed the connection without one.
+/// Reads the request of an authorized client. Returns `None` if the client sends nothing, or an empty line.
 async fn read_request(stream: &mut UnixStream, limit: Duration) -> Result<Option<Request>, Failure> {
-    if !is_trusted(stream) {
-        return Err(Failure::new(FailureCode::Denied, "only root may send requests to the agent"));
-    }
+    authorize(stream)?;
 
     let mut line = Vec::new();
     let mut reader = BufReader::new(stream.take(MAX_REQUEST as u64));
@@ -121,12 +120,19 @@ async fn write_and_close(stream: &mut UnixStream, line: &[u8]) -> io::Result<()>
     Ok(())
 }
 
-/// Returns whether the client runs as root or as the agent's own user.
-fn is_trusted(stream: &UnixStream) -> bool {
-    let own = rustix::process::geteuid().as_raw();
-    stream.peer_cred().is_ok_and(|client| client.uid() == 0 || client.uid() == own)
+/// Refuses a client unless it runs as root or as the agent's own user.
+fn authorize(stream: &UnixStream) -> Result<(), Failure> {
+    let client = stream
+        .peer_cred()
+        .map_err(|error| Failure::new(FailureCode::Denied, format!("cannot identify the client: {error}")))?;
+    if client.uid() != 0 && client.uid() != rustix::process::geteuid().as_raw() {
+        return Err(Failure::new(FailureCode::Denied, "only root may send requests to the agent"));
+    }
+    Ok(())
 }
 
+/// Returns the answer to a request that took too long. Only the wait ends: the event loop still carries out
+/// the changes that it has accepted.
 fn timed_out(limit: Duration) -> Answer {
     let message = format!("the agent did not finish within {limit:?}, but continues: see `weave status`");
     Answer::Failed(Failure::new(FailureCode::TimedOut, message))

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
+use weave_event_loop::EarlierTargets;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
@@ -22,12 +23,12 @@ use weave_status::answers::policies::Resolved;
 use weave_status::applied::Applied;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
-use super::Control;
+use super::{AddressChange, Control, Exposure, Removal};
 
 /// The content of a backup.
 pub const ADMIN_KEY: &str = "first line\nsecond line\n";
 
-/// Applies requests to its status document, and records them.
+/// Answers with fixed data. Records the requests that tests check, and applies some to its status document.
 #[derive(Debug, Clone)]
 pub struct FakeAgent {
     status: Arc<watch::Sender<StatusSnapshot>>,
@@ -38,6 +39,7 @@ pub struct FakeAgent {
     policies: Option<ClusterState>,
     /// What each reachable peer answers to a query for flows.
     flows: Option<serde_json::Value>,
+    has_multicast: bool,
     preview: LockPreview,
     end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
@@ -52,12 +54,13 @@ impl FakeAgent {
             silent_peer: Arc::default(),
             policies: None,
             flows: None,
+            has_multicast: true,
             preview: LockPreview { kubernetes: false, gateway: false, peers: Vec::new() },
             end: Arc::default(),
         }
     }
 
-    /// Creates an agent that never answers requests.
+    /// Creates an agent that never answers the requests that it records.
     pub fn hanging(status: Status) -> Self {
         Self { hangs: true, ..Self::new(status) }
     }
@@ -69,7 +72,7 @@ impl FakeAgent {
 
     /// Returns the same agent in a mesh whose nodes all have this flow log, and no multicast.
     pub fn with_flows(self, flows: serde_json::Value) -> Self {
-        Self { flows: Some(flows), ..self }
+        Self { flows: Some(flows), has_multicast: false, ..self }
     }
 
     pub fn with_preview(self, preview: LockPreview) -> Self {
@@ -98,7 +101,7 @@ impl FakeAgent {
         *self.end.lock().unwrap() = Some(end);
     }
 
-    /// Returns all requests, one per line.
+    /// Returns the recorded requests, oldest first.
     pub fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
     }
@@ -111,6 +114,7 @@ impl FakeAgent {
     fn answer(&self, peer: PeerName, query: &Query) -> serde_json::Value {
         match (query, &self.flows) {
             (Query::Check { peers, only }, _) => {
+                // `peers` includes the answering peer, which does not test itself.
                 let tests_all_others = only.is_empty() || only.contains(&peer);
                 let tested = if tests_all_others { peers.len() - 1 } else { only.len() };
                 let firewall = Some(FirewallCheck::default());
@@ -140,7 +144,8 @@ impl FakeAgent {
 }
 
 impl Control for FakeAgent {
-    async fn connect(&self, targets: Vec<Target>, replace: bool) -> Result<(), Failure> {
+    async fn connect(&self, targets: Vec<Target>, earlier: EarlierTargets) -> Result<(), Failure> {
+        let replace = earlier == EarlierTargets::Remove;
         self.record(format!("connect {targets:?} {replace}")).await;
         self.change(|status| {
             if replace {
@@ -170,7 +175,7 @@ impl Control for FakeAgent {
         Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
     }
 
-    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+    async fn leave(&self) -> Result<Removal, Failure> {
         self.record("leave".to_owned()).await;
         Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))
     }
@@ -193,12 +198,13 @@ impl Control for FakeAgent {
         Ok(MembersAnswer::Changed(Box::new(list)))
     }
 
-    async fn set_hidden(&self, is_hidden: bool) -> Result<(), Failure> {
-        self.change(|status| status.node.hidden = is_hidden);
+    async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure> {
+        self.change(|status| status.node.hidden = exposure == Exposure::Hidden);
         Ok(())
     }
 
-    async fn set_extra_address(&self, address: IpAddr, is_wanted: bool) -> Result<(), Failure> {
+    async fn change_extra_address(&self, address: IpAddr, change: AddressChange) -> Result<(), Failure> {
+        let is_wanted = change == AddressChange::Add;
         self.record(format!("extra address {address} {is_wanted}")).await;
         Ok(())
     }
@@ -239,7 +245,7 @@ impl Control for FakeAgent {
     }
 
     async fn groups(&self) -> Result<Vec<GroupStatus>, Failure> {
-        if self.flows.is_some() {
+        if !self.has_multicast {
             return Err(Failure::new(FailureCode::Refused, "multicast is off".to_owned()));
         }
         let status = self.status.borrow();

@@ -22,5 +22,5 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use backend::Control;
+pub use backend::{AddressChange, Control, Exposure, Removal};
 pub use server::ControlSocket;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
-use weave_event_loop::internal;
+use weave_event_loop::{EarlierTargets, internal};
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
@@ -21,7 +21,7 @@ use weave_status::answers::policies::PolicyObjects;
 use weave_status::peers::resolve_peer;
 use weave_status::{StatusReceiver, complete_status};
 
-use super::backend::Control;
+use super::backend::{AddressChange, Control, Exposure, Removal};
 
 /// Carries out a request, and returns its answer. A query also writes each peer's answer to `stream`.
 pub(super) async fn handle_request<C: Control>(
@@ -41,7 +41,10 @@ pub(super) async fn handle_request<C: Control>(
         Request::Members { request } => control.members(request).await.map(Answer::Members),
         Request::Migration {} => control.migration().await.map(Answer::Migration),
         Request::Groups {} => control.groups().await.map(Answer::Groups),
-        Request::Connect { peers, replace } => connect(control, &peers, replace).await.map(done),
+        Request::Connect { peers, replace } => {
+            let earlier = if replace { EarlierTargets::Remove } else { EarlierTargets::Keep };
+            connect(control, &peers, earlier).await.map(done)
+        }
         Request::Forget { peers } => {
             let status = complete_status(status).await;
             forget(control, &peers, &status).await.map(done)
@@ -51,24 +54,24 @@ pub(super) async fn handle_request<C: Control>(
             remove_peer(control, &peer, &status).await.map(done)
         }
         Request::Leave {} => {
-            let (heir, addresses) = control.leave().await?;
+            let Removal { heir, addresses } = control.leave().await?;
             Ok(done(format!("{addresses} IPs handed over to {heir}")))
         }
         Request::Token { addresses } => control.token(parse_targets(&addresses)?).await.map(done),
         Request::Hide {} => {
-            control.set_hidden(true).await?;
+            control.set_exposure(Exposure::Hidden).await?;
             Ok(done("the node is hidden"))
         }
         Request::Expose {} => {
-            control.set_hidden(false).await?;
+            control.set_exposure(Exposure::Exposed).await?;
             Ok(done("the node is exposed"))
         }
         Request::AddAddress { address } => {
-            control.set_extra_address(address, true).await?;
+            control.change_extra_address(address, AddressChange::Add).await?;
             Ok(done(format!("added {address}")))
         }
         Request::RemoveAddress { address } => {
-            control.set_extra_address(address, false).await?;
+            control.change_extra_address(address, AddressChange::Remove).await?;
             Ok(done(format!("removed {address}")))
         }
         Request::Query(query) => ask_peers(control, query, stream).await.map(done),
@@ -91,7 +94,8 @@ async fn policies<C: Control>(
 ) -> Result<Answer, Failure> {
     let mut cluster = control.policies().await?;
     let mut probes = ProbePorts::new();
-    // The agent keeps no probes, and without policies it watches no objects at all.
+    // Workloads are listed on demand. The policy engine does not keep the ports of their health probes, and
+    // it watches no pods while the cluster has no policies.
     if let Some(PodSelection::Workloads(namespaces)) = &pods {
         let (listed, listed_probes) = control.workloads(namespaces).await?;
         cluster = ClusterState { policies: cluster.policies, ..listed };
@@ -138,20 +142,23 @@ async fn ask_peers<C: Control>(
     }
 }
 
-async fn connect<C: Control>(control: &C, peers: &[String], replace: bool) -> Result<String, Failure> {
+async fn connect<C: Control>(
+    control: &C,
+    peers: &[String],
+    earlier: EarlierTargets,
+) -> Result<String, Failure> {
     let targets = parse_targets(peers)?;
-    if targets.is_empty() && !replace {
-        return Err(Failure::new(FailureCode::Invalid, "no peer was given: add an address, host[:port]"));
-    }
-
-    let message = if !replace {
-        format!("looking for {}", join(&targets))
-    } else if targets.is_empty() {
-        "looking for no peer any more; connections that exist stay".to_owned()
-    } else {
-        format!("looking for {} only", join(&targets))
+    let message = match (earlier, targets.as_slice()) {
+        (EarlierTargets::Keep, []) => {
+            return Err(Failure::new(FailureCode::Invalid, "no peer was given: add an address, host[:port]"));
+        }
+        (EarlierTargets::Keep, new) => format!("looking for {}", comma_separated(new)),
+        (EarlierTargets::Remove, []) => {
+            "looking for no peer any more; connections that exist stay".to_owned()
+        }
+        (EarlierTargets::Remove, new) => format!("looking for {} only", comma_separated(new)),
     };
-    control.connect(targets, replace).await?;
+    control.connect(targets, earlier).await?;
     Ok(message)
 }
 
@@ -165,10 +172,16 @@ async fn forget<C: Control>(control: &C, peers: &[String], status: &Status) -> R
         targets.iter().cloned().partition(|target| has_target(status, target));
     control.forget(targets).await?;
     Ok(match (known.as_slice(), unknown.as_slice()) {
-        (known, []) => format!("looking for {} no longer", join(known)),
-        ([], unknown) => format!("{}: no such target; `weave status targets` lists them", join(unknown)),
+        (known, []) => format!("looking for {} no longer", comma_separated(known)),
+        ([], unknown) => {
+            format!("{}: no such target; `weave status targets` lists them", comma_separated(unknown))
+        }
         (known, unknown) => {
-            format!("looking for {} no longer ({}: no such target)", join(known), join(unknown))
+            format!(
+                "looking for {} no longer ({}: no such target)",
+                comma_separated(known),
+                comma_separated(unknown)
+            )
         }
     })
 }
@@ -192,6 +205,6 @@ async fn remove_peer<C: Control>(control: &C, peer: &str, status: &Status) -> Re
     Ok(format!("{addresses} IPs taken over from {peer}"))
 }
 
-fn join(targets: &[Target]) -> String {
+fn comma_separated(targets: &[Target]) -> String {
     targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

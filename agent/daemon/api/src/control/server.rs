@@ -25,6 +25,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
+    /// Distinguishes this socket's file from that of a later agent at the same path.
     inode: u64,
     pub(super) timeouts: Timeouts,
 }
@@ -61,6 +62,14 @@ impl ControlSocket {
         }
     }
 
+    /// Removes the socket's file, unless another agent has replaced it.
+    fn remove_file(&self) -> io::Result<()> {
+        if fs::metadata(&self.path)?.ino() == self.inode {
+            fs::remove_file(&self.path)?;
+        }
+        Ok(())
+    }
+
     #[cfg(any(test, feature = "testing"))]
     pub fn path(&self) -> &Path {
         &self.path
@@ -86,9 +95,10 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        // Keep the file if another agent has replaced it.
-        if fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
-            let _ = fs::remove_file(&self.path);
+        match self.remove_file() {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, "cannot remove the control socket"),
         }
     }
 }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
+use axum::response::IntoResponse as _;
 use http::{StatusCode, Uri, header};
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
@@ -32,7 +33,6 @@ use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_controllers::identity::docker::describe_leaving;
 use weave_proto::Cidr;
-use weave_proto::local::cni::CniError;
 use weave_settings::DOCKER_SOCKET;
 
 use self::call::{Call, IpamCall, NetworkCall};
@@ -44,12 +44,12 @@ use self::response::{EndpointInfo, InterfaceName, Joined, Response};
 pub struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     /// Notified when a container has joined, so that its names are looked up.
-    joined: Arc<Notify>,
+    join_events: Arc<Notify>,
     /// The socket of Docker's API. `None` if the agent must not ask it.
-    engine: Option<PathBuf>,
+    docker_api: Option<PathBuf>,
     requester: requester::RequesterSearch,
     /// The endpoints that have joined since the agent started.
-    endpoints: Mutex<BTreeSet<String>>,
+    joined_endpoints: Mutex<BTreeSet<String>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
@@ -57,8 +57,8 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     pub fn bind(
         cni: Arc<Cni<A, P>>,
         run_dir: &Path,
-        joined: Arc<Notify>,
-        engine: Option<PathBuf>,
+        join_events: Arc<Notify>,
+        docker_api: Option<PathBuf>,
     ) -> io::Result<impl Future<Output = ()> + use<A, P>> {
         let listener = weave_files::listen(&run_dir.join(DOCKER_SOCKET))?;
         listener.set_nonblocking(true)?;
@@ -66,21 +66,20 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
 
         let plugin = Arc::new(Self {
             cni,
-            joined,
-            engine,
+            join_events,
+            docker_api,
             requester: Default::default(),
-            endpoints: Mutex::default(),
+            joined_endpoints: Mutex::default(),
         });
-        let routes = axum::Router::new().fallback(Self::respond).with_state(plugin);
-        // axum retries a failed accept, so the server never returns an error.
-        Ok(async move { drop(axum::serve(listener, routes).await) })
+        let router = axum::Router::new().fallback(Self::respond).with_state(plugin);
+        Ok(async move {
+            if let Err(error) = axum::serve(listener, router).await {
+                tracing::error!(%error, "server of the drivers for Docker failed");
+            }
+        })
     }
 
-    async fn respond(
-        State(plugin): State<Arc<Self>>,
-        uri: Uri,
-        body: Bytes,
-    ) -> impl axum::response::IntoResponse {
+    async fn respond(State(plugin): State<Arc<Self>>, uri: Uri, body: Bytes) -> axum::response::Response {
         let call = uri.path().trim_start_matches('/');
         let (status, answer) = match Call::parse(call) {
             None => (StatusCode::NOT_FOUND, Response::Error { err: format!("weave has no call {call}") }),
@@ -92,9 +91,14 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 }
             },
         };
-        // A response has only strings as keys, so encoding cannot fail.
-        let body = serde_json::to_string(&answer).unwrap_or_default();
-        (status, [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")], body)
+        let headers = [(header::CONTENT_TYPE, "application/vnd.docker.plugins.v1+json")];
+        match serde_json::to_string(&answer) {
+            Ok(body) => (status, headers, body).into_response(),
+            Err(error) => {
+                tracing::error!(call, %error, "cannot encode a response to Docker");
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+        }
     }
 
     async fn perform(&self, call: Call, body: &[u8]) -> Result<Response> {
@@ -116,14 +120,14 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 local_default_address_space: NAME,
             }),
             IpamCall::RequestPool => {
-                let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+                let (bridge, gateway) = self.cni.ready_bridge().await?;
                 pool(request, &bridge, gateway)
             }
             IpamCall::RequestAddress => {
                 Ok(Response::Address { address: self.request_address(request).await?.to_string() })
             }
             IpamCall::ReleaseAddress => {
-                self.cni.release_address(request.address()?).await.map_err(refusal)?;
+                self.cni.release_address(request.address()?).await?;
                 Ok(Response::Empty {})
             }
             IpamCall::ReleasePool => Ok(Response::Empty {}),
@@ -132,20 +136,25 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
 
     /// Answers `RequestAddress`. Docker calls it once per family.
     async fn request_address(&self, request: &Request) -> Result<Cidr> {
+        // Only the request for a container has a MAC address. The others reserve an address for the network.
         let mac = request.requester_mac();
         let mac = mac.context(
             "weave does not support --gateway and --aux-address: the gateway is the node's own address",
         )?;
         let wanted = request.wanted_address()?;
-        let (bridge, _) = self.cni.ready_bridge().await.map_err(refusal)?;
+        let (bridge, _) = self.cni.ready_bridge().await?;
 
         if request.pool_id() != Some(IPV6_POOL) {
-            let name = self.requester.name(request, self.engine.as_deref(), &self.cni.former_holders()).await;
-            let address = self.cni.request_address(mac, wanted, name.as_deref()).await.map_err(refusal)?;
+            let name = self
+                .requester
+                .find_name(request, self.docker_api.as_deref(), &self.cni.former_holders())
+                .await;
+            let address = self.cni.request_address(mac, wanted, name.as_deref()).await?;
             return Ok(Cidr::host(address));
         }
 
-        let ipv4 = self.cni.request_ipv6(mac).await.map_err(refusal)?;
+        // An IPv6 address is not allocated. It is derived from the container's IPv4 address.
+        let ipv4 = self.cni.request_ipv6(mac).await?;
         let assigned = ipv6_twin(&bridge, ipv4)?;
         ensure!(
             wanted.is_none_or(|wanted| wanted == assigned),
@@ -157,13 +166,13 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     /// Answers `Join` with the interface that Docker moves into the container, and with the container's
     /// routes.
     async fn join(&self, request: &Request) -> Result<Response> {
-        let (bridge, gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+        let (bridge, gateway) = self.cni.ready_bridge().await?;
         let id = request.endpoint_id()?;
-        let sandbox = request.sandbox_key().filter(|path| !path.is_empty());
-        let interface = self.cni.join_endpoint(id, sandbox).await.map_err(refusal)?;
-        self.endpoints.lock().await.insert(id.to_owned());
-        self.joined.notify_one();
+        let interface = self.cni.join_endpoint(id, request.sandbox_key()).await?;
+        self.joined_endpoints.lock().await.insert(id.to_owned());
+        self.join_events.notify_one();
         let Some(EndpointInterface { name: interface, has_ipv6 }) = interface else {
+            // The container has an interface of weave already, which this endpoint shares.
             return Ok(Response::Empty {});
         };
 
@@ -186,12 +195,12 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
 
     /// Handles `Leave`. It is the last chance to get the labels of a short job.
     async fn leave(&self, id: &str) {
-        let has_joined = self.endpoints.lock().await.remove(id);
-        let Some(engine) = &self.engine else { return };
+        let has_joined = self.joined_endpoints.lock().await.remove(id);
+        let Some(docker_api) = &self.docker_api else { return };
         if !has_joined {
             return;
         }
-        if let Err(error) = describe_leaving(&self.cni, engine, id).await {
+        if let Err(error) = describe_leaving(&self.cni, docker_api, id).await {
             // If the container has flows, the flow log reports that they lack labels.
             tracing::debug!(id, %error, "cannot describe a container that leaves");
         }
@@ -205,15 +214,13 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             NetworkCall::EndpointOperInfo => Ok(Response::EndpointInfo { value: EndpointInfo {} }),
             NetworkCall::Join => self.join(request).await,
             NetworkCall::CreateNetwork => {
-                let (bridge, _gateway) = self.cni.ready_bridge().await.map_err(refusal)?;
+                let (bridge, _gateway) = self.cni.ready_bridge().await?;
                 check_network(request, &bridge)?;
                 Ok(Response::Empty {})
             }
             NetworkCall::CreateEndpoint => {
                 let mac = request.interface_mac().context("the request has no MacAddress")?;
-                let created =
-                    self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await;
-                created.map_err(refusal)?;
+                self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await?;
                 Ok(Response::Empty {})
             }
             NetworkCall::Leave => {
@@ -222,16 +229,11 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             }
             NetworkCall::DeleteEndpoint => {
                 let id = request.endpoint_id()?;
-                self.endpoints.lock().await.remove(id);
-                self.cni.delete_endpoint(id).await.map_err(refusal)?;
+                self.joined_endpoints.lock().await.remove(id);
+                self.cni.delete_endpoint(id).await?;
                 Ok(Response::Empty {})
             }
             NetworkCall::Notification => Ok(Response::Empty {}),
         }
     }
-}
-
-/// Wraps an error of the CNI server. Docker shows only its text.
-fn refusal(error: CniError) -> anyhow::Error {
-    anyhow::Error::msg(error)
 }

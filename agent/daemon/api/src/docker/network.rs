@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use weave_cni_server::{BridgeInfo, IPV4_GROUPS};
 use weave_proto::Cidr;
 use weave_proto::ports::DNS_ADDRESS;
-use weave_settings::table::{IPV6_PREFIX, MULTICAST};
+use weave_settings::table::{IPV6_PREFIX, MULTICAST, Setting};
 
 use super::request::Request;
 use super::response::{PoolData, Response, StaticRoute};
@@ -19,7 +19,7 @@ pub(super) const IPV6_POOL: &str = "weave-ipv6";
 /// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
 const MULTICAST_OPTION: &str = "works.weave.multicast";
 
-/// Answers `RequestPool`.
+/// Answers `RequestPool`. All networks get the same pool, so a requested subnet must be the mesh's range.
 pub(super) fn pool(request: &Request, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Response> {
     ensure!(
         !request.has_ip_range(),
@@ -53,12 +53,10 @@ pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()
     ensure!(!request.is_internal(), "weave does not support --internal: all its containers reach each other");
 
     let Some(options) = request.driver_options() else { return Ok(()) };
-    ensure!(
-        bridge.has_multicast || options.get(MULTICAST_OPTION).is_none_or(|value| value == "false"),
-        "containers of this node have no multicast: {}; in a locked mesh, {}",
-        MULTICAST.advice_for_all("true", false),
-        MULTICAST.advice_for_locked_mesh("true")
-    );
+    let wants_multicast = options.get(MULTICAST_OPTION).is_some_and(|value| value != "false");
+    if wants_multicast && !bridge.has_multicast {
+        bail!("containers of this node have no multicast: {}", how_to_set(&MULTICAST, "true"));
+    }
     for name in options.keys() {
         ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
     }
@@ -89,13 +87,19 @@ pub(super) fn routes(bridge: &BridgeInfo, gateway: IpAddr, ipv6_gateway: Option<
 
 /// Returns the IPv6 address that belongs to an IPv4 address of the range.
 pub(super) fn ipv6_twin(bridge: &BridgeInfo, address: IpAddr) -> Result<IpAddr> {
-    Ok(bridge.ipv6.and_then(|range| range.address(address)).with_context(no_ipv6)?.into())
+    let range = bridge.ipv6.with_context(no_ipv6)?;
+    let twin = range.address(address).with_context(|| format!("{address} has no IPv6 address"))?;
+    Ok(twin.into())
 }
 
 fn no_ipv6() -> String {
-    format!(
-        "containers of this node have no IPv6: {}; in a locked mesh, {}",
-        IPV6_PREFIX.advice_for_all("auto", false),
-        IPV6_PREFIX.advice_for_locked_mesh("auto")
-    )
+    format!("containers of this node have no IPv6: {}", how_to_set(&IPV6_PREFIX, "auto"))
+}
+
+/// Returns the steps that change a setting on all nodes. They differ in a locked mesh, whose admin node
+/// distributes the settings. The driver does not know the kind of mesh, so the text covers both.
+fn how_to_set(setting: &Setting, value: &str) -> String {
+    let is_locked = false;
+    let usual_steps = setting.advice_for_all(value, is_locked);
+    format!("{usual_steps}; in a locked mesh, {}", setting.advice_for_locked_mesh(value))
 }

@@ -59,6 +59,7 @@ impl Request {
         non_empty(self.pool.as_deref())
     }
 
+    /// Returns whether the network is created with `--ip-range`, which Docker sends as `SubPool`.
     pub(super) fn has_ip_range(&self) -> bool {
         non_empty(self.sub_pool.as_deref()).is_some()
     }
@@ -121,7 +122,7 @@ impl Request {
 
     /// Returns the path of the container's network namespace.
     pub(super) fn sandbox_key(&self) -> Option<&str> {
-        self.sandbox_key.as_deref()
+        non_empty(self.sandbox_key.as_deref())
     }
 
     pub(super) fn publishes_ports(&self) -> bool {

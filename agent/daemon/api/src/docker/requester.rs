@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
@@ -36,9 +37,11 @@ pub(super) struct RequesterSearch {
 }
 
 impl RequesterSearch {
-    /// Returns the name of the container behind a `RequestAddress`. The search ends early if it is none of
-    /// `candidates`.
-    pub(super) async fn name(
+    /// Returns the name of the container behind a `RequestAddress`. `candidates` are the containers that have
+    /// a former address, and `engine` is the socket of Docker's API.
+    ///
+    /// Returns `None` if the container stays unknown. It then gets a new address, and still starts.
+    pub(super) async fn find_name(
         &self,
         request: &Request,
         engine: Option<&Path>,
@@ -54,47 +57,53 @@ impl RequesterSearch {
         let engine = engine?;
         let is_short = lock(&self.short_searches_until).is_some_and(|end| Instant::now() < end);
         let limit = if is_short { SHORT_SEARCH_TIMEOUT } else { SEARCH_TIMEOUT };
-        let Ok(found) = timeout(limit, only_locked_container(engine, candidates)).await else {
-            *lock(&self.short_searches_until) = Some(Instant::now() + SHORT_SEARCH_PERIOD);
-            return None;
-        };
-        found
+        match timeout(limit, only_locked_container(engine, candidates)).await {
+            Ok(Ok(name)) => name,
+            Ok(Err(error)) => {
+                tracing::debug!(error = format!("{error:#}"), "cannot find the requester of an address");
+                None
+            }
+            Err(_elapsed) => {
+                *lock(&self.short_searches_until) = Some(Instant::now() + SHORT_SEARCH_PERIOD);
+                None
+            }
+        }
     }
 }
 
 /// Returns the name of the one container that Docker does not describe, if it is one of `candidates`.
-///
-/// Any error of Docker ends the search without a result. The container then gets a new address, and still
-/// starts.
-async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Option<String> {
-    let list = get_json(engine, "/containers/json?all=1").await.ok()?;
-    let list: Vec<ListedContainer> = serde_json::from_value(list).ok()?;
-    // These are the names of the containers that Docker has not described yet, by ID.
+async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Result<Option<String>> {
+    let list = get_json(engine, "/containers/json?all=1").await.context("cannot list the containers")?;
+    let list: Vec<ListedContainer> = serde_json::from_value(list).context("the list is invalid")?;
+    // The containers that Docker has not described yet, by ID. Only candidates have a name here.
     let mut undescribed = BTreeMap::new();
     for listed in &list {
-        undescribed.insert(listed.id.as_deref()?, listed.own_names().next().unwrap_or_default());
+        let id = listed.id.as_deref().context("a listed container has no ID")?;
+        undescribed.insert(id, listed.own_names().next().filter(|name| candidates.contains(*name)));
     }
 
     // The candidates sort last, and so are asked first. Once all of them are described, the search can end.
     let mut unasked: Vec<_> = undescribed.keys().copied().collect();
-    unasked.sort_by_key(|id| candidates.contains(undescribed[id]));
+    unasked.sort_by_key(|id| undescribed[id].is_some());
     let mut requests = FuturesUnordered::new();
-    while undescribed.values().any(|name| candidates.contains(*name)) {
+    while let Some(candidate) = undescribed.values().find_map(|name| *name) {
         if undescribed.len() == 1 {
-            return undescribed.into_values().next().map(str::to_owned);
+            return Ok(Some(candidate.to_owned()));
         }
         while requests.len() < MAX_REQUESTS
             && let Some(id) = unasked.pop()
         {
             requests.push(wait_for_description(engine, id));
         }
-        let described = requests.next().await.flatten()?;
-        undescribed.remove(described);
+        let Some(described) = requests.next().await else { break };
+        undescribed.remove(described?);
     }
-    None
+    Ok(None)
 }
 
-/// Returns the ID when Docker has answered. `None` after an error.
-async fn wait_for_description<'a>(engine: &Path, id: &'a str) -> Option<&'a str> {
-    get_json(engine, &format!("/containers/{id}/json")).await.ok().map(|_| id)
+/// Waits until Docker has described a container, and returns its ID.
+async fn wait_for_description<'a>(engine: &Path, id: &'a str) -> Result<&'a str> {
+    let path = format!("/containers/{id}/json");
+    get_json(engine, &path).await.with_context(|| format!("cannot inspect container {id}"))?;
+    Ok(id)
 }

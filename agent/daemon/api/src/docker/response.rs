@@ -4,14 +4,16 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-/// The values of `RouteType`.
+/// The `RouteType` of a route through a gateway.
 const NEXT_HOP: u8 = 0;
+/// The `RouteType` of a route to a destination on the link.
 const CONNECTED: u8 = 1;
 
-/// The body of a response. The fields of each are in alphabetical order.
+/// The body of a response. Each variant is encoded as a JSON object of its fields, without its name.
 #[derive(Debug, Serialize)]
 #[serde(untagged, rename_all_fields = "PascalCase")]
 pub(super) enum Response {
+    /// Success without a result. The braces make it `{}` instead of `null`.
     Empty {},
     Error {
         err: String,

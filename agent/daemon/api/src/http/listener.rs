@@ -81,8 +81,7 @@ impl BoundedListener {
 
 /// Makes a unix socket at `path`. Replaces a socket there if no process listens on it, but no other file.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
-    let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
-    if is_socket && StdUnixStream::connect(path).is_err() {
+    if is_stale_socket(path)? {
         fs::remove_file(path)?;
     }
     let listener = StdUnixListener::bind(path)?;
@@ -92,6 +91,21 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
+/// Returns whether `path` is a socket on which no process listens.
+fn is_stale_socket(path: &Path) -> io::Result<bool> {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.file_type().is_socket() => {}
+        Ok(_) => return Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(error),
+    }
+    match StdUnixStream::connect(path) {
+        Ok(_) => Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 impl axum::serve::Listener for BoundedListener {
     type Io = TimedStream;
     type Addr = ListenAddress;
@@ -99,9 +113,7 @@ impl axum::serve::Listener for BoundedListener {
     async fn accept(&mut self) -> (Self::Io, Self::Addr) {
         loop {
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
-                // The semaphore is never closed.
-                std::future::pending::<()>().await;
-                continue;
+                unreachable!("the listener never closes its semaphore");
             };
             match self.accept_any().await {
                 Ok(stream) => return (TimedStream::new(stream, slot), self.address.clone()),
@@ -230,6 +242,14 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
+
+    #[tokio::test]
+    async fn live_socket_of_another_type_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let _other = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+        assert!(bind_unix(&path).is_err());
+    }
 
     #[tokio::test]
     async fn longer_timeout_lasts_from_complete_request_to_complete_answer() {

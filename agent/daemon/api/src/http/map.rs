@@ -1,5 +1,7 @@
-//! Answers `/ui/flows`: the flow log of the whole mesh, which the map of workloads draws. Also answers
-//! `/ui/health` and `/ui/containers`.
+//! Answers the requests of the web pages that need data from all nodes: `/ui/flows` for the map of
+//! workloads, `/ui/health` and `/ui/containers`.
+//!
+//! Details about containers need the [access key](weave_settings::access_key).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,9 +26,10 @@ use weave_status::{StatusReceiver, absence};
 
 use super::response::{json_response, plain};
 
-/// How long the answers of the nodes are used again, at least and per node. Every local user can request
-/// them.
+/// Minimum time for which the nodes' health is cached. Without a cache, any local user could flood the mesh
+/// with queries.
 const MIN_HEALTH_LIFETIME: Duration = Duration::from_secs(5);
+/// The lifetime grows with the mesh, so the agent asks at most five nodes per second on average.
 const HEALTH_LIFETIME_PER_NODE: Duration = Duration::from_millis(200);
 
 /// The last answers of the other nodes.
@@ -44,7 +47,8 @@ impl HealthCache {
             return;
         }
 
-        // A client that ends its request cancels this function. It must not cause more queries by that.
+        // Set the expiry before the query, too. A client that disconnects cancels this function, and its next
+        // request would otherwise ask all nodes again at once.
         self.expires = Some(Instant::now() + MIN_HEALTH_LIFETIME);
         self.nodes = mesh.lock().await.health().await;
         let lifetime = MIN_HEALTH_LIFETIME.max(HEALTH_LIFETIME_PER_NODE * self.nodes.len() as u32);
@@ -69,7 +73,7 @@ impl MapSource {
     }
 
     /// Makes the flow log available. Later calls have no effect.
-    pub fn connect(&self, mesh_flows: MeshFlows) {
+    pub fn provide_flows(&self, mesh_flows: MeshFlows) {
         self.mesh_flows.get_or_init(|| Mutex::new(mesh_flows));
     }
 
@@ -126,6 +130,7 @@ pub(super) async fn flows(
 }
 
 /// Returns the containers of all nodes if the request has the access key, and otherwise those of this node.
+/// The list is empty until the event loop runs.
 pub(super) async fn containers(State(source): State<MapSource>, headers: HeaderMap) -> Response {
     let has_key = source.has_access_key(&headers);
     let fleet = match source.mesh_flows.get() {

@@ -157,7 +157,8 @@ impl Writer<'_> {
     }
 }
 
-/// Converts a count to a double, which is exact up to 2^53.
+/// Converts a count to a double, which is exact up to 2^53. Every unsigned integer fits into a `u128`, but
+/// `usize` has only `TryInto`.
 #[expect(clippy::cast_precision_loss, reason = "Prometheus stores doubles")]
 fn float(count: impl TryInto<u128>) -> f64 {
     count.try_into().unwrap_or(u128::MAX) as f64

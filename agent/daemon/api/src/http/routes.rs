@@ -14,7 +14,7 @@ use weave_proto::local::status::Status;
 use weave_status::render::{self, View};
 use weave_status::{StatusReceiver, StatusSnapshot, complete_status, selection};
 
-use super::filters::{refuse_changes, require_local_host};
+use super::filters::{refuse_changes, refuse_domain_names};
 use super::map::{self, MapSource};
 use super::response::{json_response, plain};
 use super::{addresses, metrics, page};
@@ -22,6 +22,7 @@ use super::{addresses, metrics, page};
 /// Maximum time that `/ring` waits. Less than [`super::listener::IDLE_TIMEOUT`].
 const RING_TIMEOUT: Duration = Duration::from_secs(50);
 
+/// The help in the response to an unknown path.
 const PATHS: &str = "\
 /status, /status/connections, /status/peers, /status/ipam, /status/targets: the output of `weave status`, or JSON \
 with the header Accept: application/json
@@ -54,7 +55,7 @@ pub(super) fn status(receiver: StatusReceiver, map_source: MapSource) -> Router 
         .route("/readyz", get(readiness))
         .route("/metrics", get(metrics))
         .fallback(|request: Request| async move { unknown(&request, PATHS) })
-        .layer(middleware::from_fn(require_local_host))
+        .layer(middleware::from_fn(refuse_domain_names))
         .layer(middleware::from_fn(refuse_changes))
         .with_state(receiver)
 }
@@ -101,6 +102,7 @@ fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
 
 #[derive(Debug, Deserialize)]
 struct ReportQuery {
+    /// `json`, or the JSON pointer of one value, such as `/ipam/range`.
     format: Option<String>,
 }
 
@@ -129,11 +131,15 @@ async fn ui_report(State(receiver): State<StatusReceiver>, Query(query): Query<P
     json_response(StatusCode::OK, serde_json::to_string(&overview))
 }
 
-/// Waits until the range is split, as Weave Net did, but for at most [`RING_TIMEOUT`].
+/// Waits until the peers have divided the pod CIDR among them, as Weave Net's `/ring` did, but for at most
+/// [`RING_TIMEOUT`].
 async fn ring(State(mut receiver): State<StatusReceiver>) -> Response {
     let split = |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| !ipam.entries.is_empty());
-    if let Ok(Ok(_)) = tokio::time::timeout(RING_TIMEOUT, receiver.wait_for(split)).await {
-        return plain(StatusCode::OK, "the range is split\n".to_owned());
+    match tokio::time::timeout(RING_TIMEOUT, receiver.wait_for(split)).await {
+        Ok(Ok(_)) => return plain(StatusCode::OK, "the range is split\n".to_owned()),
+        // The agent is stopping or restarting. The client should retry, as after the timeout.
+        Ok(Err(_sender_dropped)) => {}
+        Err(_elapsed) => {}
     }
 
     let state =

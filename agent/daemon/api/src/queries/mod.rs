@@ -84,11 +84,13 @@ impl Responder {
                     };
                     running.insert((from, id), task::spawn("query", work));
                 }
+                // Dropping a task cancels it.
                 QueryEvent::Ended { from, id } => drop(running.remove(&(from, id))),
             }
         }
     }
 
+    /// Parses a query and answers it. A signed query is unwrapped first, and its answer is encrypted.
     async fn respond(&self, from: PeerName, text: &str) -> QueryResult {
         let query = parse(text)?;
         let Query::Signed(signed) = query else { return self.answer(from, query, None).await };
@@ -132,6 +134,7 @@ impl Responder {
         if shows_connections(&query)
             && let Err(denial) = self.access.check(from, signed)
         {
+            // A member that may not see connections still gets a part of the status.
             let Query::Status { brief } = query else { return Err(denial) };
             return to_json(&only_paths(self.status_excerpt(brief).await, &denial));
         }

@@ -1,8 +1,8 @@
 //! Holds back the effects that depend on the disk while it cannot be written.
 //!
 //! A restart would forget the changes that are not stored. So the executor refuses new addresses, and delays
-//! messages about who owns which addresses. The admin node also delays its admissions and merges. Everything
-//! else continues.
+//! messages about who owns which addresses. The admin node, which signs the list of the mesh's members, also
+//! delays the lists that it has signed meanwhile. Everything else continues.
 
 use std::collections::BTreeMap;
 
@@ -58,8 +58,10 @@ impl Blocked {
 
     /// Delays or refuses an effect that depends on the disk. Carries out any other.
     pub(super) fn perform(&mut self, executor: &Executor, effect: Effect, tasks: &mut TaskGroup<()>) {
-        if let Effect::PublishMembers(view) = &effect {
-            self.has_unstored_decision |= view.decisions != executor.members.borrow().decisions;
+        if let Effect::PublishMembers(view) = &effect
+            && view.decisions != executor.members.borrow().decisions
+        {
+            self.has_unstored_decision = true;
         }
 
         match effect {

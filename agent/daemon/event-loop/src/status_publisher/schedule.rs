@@ -1,4 +1,7 @@
 //! Decides when the status is updated, and when callers get the complete one.
+//!
+//! In a small mesh, each update publishes the *complete* status. In a large mesh, it publishes a *brief* one
+//! without the peers, and a *caller* that needs them requests the complete status.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +13,8 @@ use weave_topology::LinkLists;
 /// Minimum time between two status updates, unless a caller waits for one.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Updates
-/// then use at most 5 % of the time.
+/// The pause after an update is this many times as long as the update, up to [`FIGURES_INTERVAL`]. Below
+/// that limit, updates use at most 5 % of the time.
 const STATUS_COST_FACTOR: u32 = 20;
 
 /// Minimum time between two status updates if only figures have changed, such as round-trip times.
@@ -41,9 +44,10 @@ pub(super) enum Changed {
 /// The changes that wait for an update, and the times of the last one.
 pub(super) struct Schedule {
     changed: Changed,
+    /// `None` before the first update, which the publisher makes at once. No time is due until then.
     last_update: Option<Instant>,
     last_update_took: Duration,
-    /// The earliest time for the next complete status. `None` before the first request.
+    /// The earliest time for the next complete status. `None` before the first answer.
     next_answer: Option<Instant>,
 }
 

@@ -30,15 +30,28 @@ fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
 pub(crate) fn note_http_ports(settings: &Settings) {
     if settings.paths.handover {
         let ports = Vec::from_iter(http_addresses(settings).iter().map(|address| address.port().to_string()));
-        // Without the file, the successor only skips a check.
-        let _ = std::fs::write(settings.paths.run_dir.join(HTTP_PORTS), ports.join("\n"));
+        let path = settings.paths.run_dir.join(HTTP_PORTS);
+        if let Err(error) = std::fs::write(&path, ports.join("\n")) {
+            // Without the file, the successor only skips a check.
+            tracing::warn!(file = %path.display(), %error, "cannot save the HTTP ports");
+        }
     }
 }
 
-/// Fails if another program than the predecessor has a port for HTTP.
+/// Fails if this agent cannot listen on an HTTP port that the predecessor does not list as its own.
+///
+/// Checks nothing without that list, because any port in use may then be the predecessor's.
 pub(super) fn check_http_ports(settings: &Settings) -> Result<()> {
-    // Without the predecessor's list, any port in use may be its own.
-    let Ok(noted) = std::fs::read_to_string(settings.paths.run_dir.join(HTTP_PORTS)) else { return Ok(()) };
+    let path = settings.paths.run_dir.join(HTTP_PORTS);
+    let noted = match std::fs::read_to_string(&path) {
+        Ok(noted) => noted,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => {
+            tracing::warn!(file = %path.display(), %error, "cannot read the HTTP ports of the running agent");
+            return Ok(());
+        }
+    };
+    // A write that has failed, for example on a full disk, leaves an empty file.
     if noted.is_empty() {
         return Ok(());
     }
@@ -52,8 +65,8 @@ pub(super) fn check_http_ports(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the former agent has closed its sockets, which outlast its store. If another program has one,
-/// the start says so.
+/// Waits until the former agent has closed its sockets, which outlast its store. Gives up after
+/// [`SOCKETS_TIMEOUT`]: the start then reports the address that is still in use.
 pub(super) async fn wait_for_sockets(settings: &Settings) {
     let deadline = Instant::now() + SOCKETS_TIMEOUT;
     while is_any_socket_taken(settings) && Instant::now() < deadline {

@@ -17,6 +17,7 @@ pub(super) struct StatusResponse {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {
+    /// The reasons why the agent is not ready. `None` if they are unknown, which also counts as not ready.
     #[serde(deserialize_with = "lenient")]
     waiting_for: Option<Vec<IgnoredAny>>,
     #[serde(deserialize_with = "lenient")]
@@ -56,6 +57,7 @@ struct Peer {
 
 #[derive(Default, Deserialize)]
 struct Method {
+    /// Only a path on which probes are answered has a round-trip time.
     round_trip_us: Option<Number>,
 }
 
@@ -64,6 +66,7 @@ struct Problem {
     summary: Option<String>,
 }
 
+/// Reads a field, or returns its default if another version has given it a different form.
 fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(field: D) -> Result<T, D::Error> {
     Ok(serde_json::from_value(Value::deserialize(field)?).unwrap_or_default())
 }

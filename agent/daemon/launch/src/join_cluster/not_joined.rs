@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_api::control::Control;
+use weave_api::control::{AddressChange, Control, Exposure, Removal};
+use weave_event_loop::EarlierTargets;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
@@ -26,7 +27,7 @@ impl NotJoined {
 }
 
 impl Control for NotJoined {
-    async fn connect(&self, _: Vec<Target>, _: bool) -> Result<(), Failure> {
+    async fn connect(&self, _: Vec<Target>, _: EarlierTargets) -> Result<(), Failure> {
         Err(Self::failure())
     }
 
@@ -38,7 +39,7 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
-    async fn leave(&self) -> Result<(PeerName, u64), Failure> {
+    async fn leave(&self) -> Result<Removal, Failure> {
         Err(Self::failure())
     }
 
@@ -51,11 +52,11 @@ impl Control for NotJoined {
         Err(Failure::new(FailureCode::NotReady, message))
     }
 
-    async fn set_hidden(&self, _: bool) -> Result<(), Failure> {
+    async fn set_exposure(&self, _: Exposure) -> Result<(), Failure> {
         Err(Self::failure())
     }
 
-    async fn set_extra_address(&self, _: IpAddr, _: bool) -> Result<(), Failure> {
+    async fn change_extra_address(&self, _: IpAddr, _: AddressChange) -> Result<(), Failure> {
         Err(Self::failure())
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use weave_proto::local::control::SOCKET;
 use weave_settings::Settings;
-use weave_state_files::presence::Presence;
+use weave_state_files::presence::{OtherAgents, Presence};
 
 use crate::handover;
 
@@ -37,14 +37,24 @@ pub fn begin_node_report(run_dir: &Path, settings: Option<Settings>) -> ReportEn
 /// Decides whether the end of an agent leaves the node without one. `publish` then writes that to the Node.
 struct NodeReport<P> {
     run_dir: PathBuf,
-    presence: Presence,
+    /// `None` if the presence file is unusable. The agent also runs without it.
+    presence: Option<Presence>,
     publish: P,
 }
 
 impl<P: Fn(Option<&str>)> NodeReport<P> {
     fn begin(run_dir: &Path, publish: P) -> Self {
-        let presence = Presence::enter(run_dir);
-        if presence.killed_agents() >= MIN_KILLS && UnixStream::connect(run_dir.join(SOCKET)).is_err() {
+        let mut presence = match Presence::enter(run_dir) {
+            Ok(presence) => Some(presence),
+            Err(error) => {
+                // The run directory may not exist yet, so this is no warning.
+                tracing::debug!(%error, "cannot lock the presence file");
+                None
+            }
+        };
+        let killed_agents = presence.as_mut().map_or(0, record_start);
+        // An agent of version 0.3.0 has no `Presence`. Only its socket shows that it runs.
+        if killed_agents >= MIN_KILLS && UnixStream::connect(run_dir.join(SOCKET)).is_err() {
             publish(Some(KILLED));
         }
         Self { run_dir: run_dir.to_owned(), presence, publish }
@@ -52,18 +62,43 @@ impl<P: Fn(Option<&str>)> NodeReport<P> {
 
     /// Publishes the end, unless another agent runs or stands by.
     fn end(self, error: Option<&str>) {
-        let is_last = self.presence.leave();
+        let is_last = self.presence.is_none_or(|presence| leave(presence) == OtherAgents::Absent);
         if is_last && !has_responding_agent(&self.run_dir) {
             (self.publish)(error);
         }
     }
 }
 
+/// Records this start. Returns the number of killed agents, or 0 if that is unknown.
+fn record_start(presence: &mut Presence) -> usize {
+    presence.record_start().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot record the start in the presence file");
+        0
+    })
+}
+
+/// Ends this agent's presence. If it is unknown whether others run, they count as running.
+fn leave(mut presence: Presence) -> OtherAgents {
+    if let Err(error) = presence.clear_starts() {
+        // The next agent counts this one as killed.
+        tracing::warn!(%error, "cannot empty the presence file");
+    }
+    presence.leave().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot check the presence file for other agents");
+        OtherAgents::Running
+    })
+}
+
 /// Finds an agent of 0.3.0, which has no [`Presence`]. Only a response shows it, because this agent's own
 /// socket may still be open.
 fn has_responding_agent(run_dir: &Path) -> bool {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.is_ok_and(|runtime| runtime.block_on(handover::responds(run_dir)))
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(handover::responds(run_dir)),
+        Err(error) => {
+            tracing::warn!(%error, "cannot check whether another agent runs");
+            false
+        }
+    }
 }
 
 #[cfg(test)]
@@ -118,6 +153,7 @@ mod tests {
     #[test]
     fn only_repeated_kills_are_reported_before_a_start() {
         let own = start_time().unwrap();
+        // The ages of earlier starts are in clock ticks. Age 0 is this process, after a restart in place.
         for (ages, expected) in [(vec![1], 0), (vec![2, 1], 1), (vec![2, 1, 0], 0)] {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join(PRESENCE_FILE);

@@ -33,7 +33,7 @@ pub(super) struct Core {
 }
 
 impl Wiring {
-    /// Starts the three tasks. `port` is that of targets without one.
+    /// Starts the three tasks. `port` is dialed if the address of a peer names no port.
     pub(super) fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
         self.spawn_endless("the event loop", EarlyEnd::ExecutorGone, core.event_loop.run());
 
@@ -56,7 +56,8 @@ impl Wiring {
             notes: self.notes.clone(),
         };
         let work = run_executor(core.effects, executor, self.shutdown.clone());
-        // At shutdown, the executor writes the store and closes the links.
+        // At shutdown, the executor closes the store and the links. All its errors are those of the store,
+        // so the operator sees it under that name.
         self.agent.spawn("the store", AtShutdown::WaitAndCheck, async move {
             work.await.context("cannot save the state")?;
             Ok(Exit::Stop)
@@ -64,10 +65,10 @@ impl Wiring {
     }
 
     fn responder(&self, trust: MeshTrust) -> Responder {
-        let mesh = self.event_loop.clone();
+        let event_loop = self.event_loop.clone();
         let ask: AskPeer = Box::new(move |peer, query, timeout| {
-            let mesh = mesh.clone();
-            async move { mesh.ask(peer, &query, timeout).await }.boxed()
+            let event_loop = event_loop.clone();
+            async move { event_loop.ask(peer, &query, timeout).await }.boxed()
         });
         Responder {
             status: self.status.clone(),

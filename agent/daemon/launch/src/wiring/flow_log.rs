@@ -11,8 +11,9 @@ use super::Wiring;
 use super::tasks::EarlyEnd;
 
 impl Wiring {
-    /// Starts the flow log if it is on. The task for network policies must have started, because it explains
-    /// denied connections.
+    /// Starts the flow log if it is on, and otherwise removes the saved one.
+    ///
+    /// Call this after [`Self::spawn_policy_engine`]: the log asks the engine why a connection was denied.
     pub(super) fn spawn_flow_log(
         &mut self,
         settings: &Settings,
@@ -43,8 +44,8 @@ impl Wiring {
         self.spawn_with_cleanup("the flow log", EarlyEnd::Unexpected, logger.run(self.shutdown.clone()));
     }
 
-    /// Removes the flow log of an earlier run. If it stayed, a later run would claim to know the time in
-    /// between.
+    /// Removes the flow log of an earlier run. A later run would otherwise continue it, and show the time
+    /// without a log as a time without connections.
     fn remove_flow_log(&self) {
         let error = data_dir::FLOW_LOG.at(&self.paths.data_dir).remove().err();
         self.notes.set(ProblemKind::UnsavedFlowLog, error.map(|error| error.to_string()));

@@ -23,11 +23,13 @@ use weave_status::AllocationNamer;
 use super::Wiring;
 use super::tasks::EarlyEnd;
 
-/// Gives the router the listings that an agent starts with.
+/// Gives the router its first labels. In Kubernetes, a node publishes only its TCP port in them. Elsewhere,
+/// the labels of other nodes' containers are restored from the last run.
 pub(super) fn prepare_router(router: &mut Router, settings: &Settings, tcp_port: Option<u16>, notes: &Notes) {
     if settings.kubernetes.kubernetes {
         router.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
     } else {
+        // An unreadable file is reported in the status, and the peers send their labels again.
         let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
         router.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
     }

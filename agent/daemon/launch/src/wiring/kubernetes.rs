@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
@@ -29,7 +29,7 @@ const NETWORKS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Wiring {
     /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`
-    /// started earlier.
+    /// started earlier. Only then can they report that the node is ready, so the CNI socket must exist.
     ///
     /// `former_peer` is the peer that this node was before it lost its store, if pods still have addresses of
     /// that peer.
@@ -39,18 +39,16 @@ impl Wiring {
         joined: ClusterMembership,
         former_peer: Option<PeerName>,
     ) {
-        // If this peer is removed, `kube` reports it to the cluster first, and ends the agent itself.
-        // So the event loop's request for a restart must have no effect: replace its receiver with one that
-        // has no sender.
-        self.agent.rejoin = mpsc::channel(1).1;
+        // If this peer is removed, the client reports that to the cluster, and only then restarts the agent.
+        self.agent.ignore_rejoin_requests();
 
-        let ClusterMembership { cluster, founding, given, served_status, servers, .. } = joined;
+        let ClusterMembership { cluster, founding, configured_peers, served_status, servers, .. } = joined;
         self.spawn("the status servers", forward_status(self.status.clone(), served_status, servers));
 
         let context = AgentContext {
             event_loop: self.event_loop.clone(),
             status: self.status.clone(),
-            configured_peers: given,
+            configured_peers,
             conflist: KubeletConflist {
                 paths: self.paths.clone(),
                 bin_dir: settings.kubernetes.cni_bin_dir.clone(),

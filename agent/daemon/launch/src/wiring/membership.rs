@@ -1,4 +1,4 @@
-//! Starts what a locked mesh needs next to the router.
+//! Starts the tasks for a *locked mesh*: one that admits only the nodes in a signed member list.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,10 @@ use crate::exit::Exit;
 const RESTORE_DELAY: Duration = Duration::from_millis(300);
 
 impl Wiring {
-    /// Starts the tasks that follow the member list, and that restart the agent for a restore.
+    /// Starts the tasks that follow the member list, and that restart the agent for a restore. With
+    /// `must_join`, the agent ends if the mesh refuses it.
+    ///
+    /// Does nothing in the mesh of a Kubernetes cluster, which has no member list.
     pub(super) fn spawn_membership(&mut self, commands: &MemberCommands, must_join: bool) {
         if commands.inviter.is_cluster {
             return;

@@ -155,7 +155,8 @@ async fn bind(
             .await
         {
             Ok(peers) => {
-                tracing::info!("Listening for peers on UDP {}", peers.local_addr().unwrap_or(listen));
+                let address = peers.local_addr()?;
+                tracing::info!("Listening for peers on UDP {address}");
                 return Ok(peers);
             }
             // This is no warning, because it is normal on a machine without IPv6.
@@ -192,7 +193,9 @@ async fn admit_data_connections(
                 u32::from(RefusalCode::NotMember).into(),
                 b"this node is not a member of the locked mesh",
             );
-        } else if admitted.send(event).is_err() {
+            continue;
+        }
+        if admitted.send(event).is_err() {
             break;
         }
     }

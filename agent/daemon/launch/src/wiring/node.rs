@@ -18,42 +18,56 @@ use weave_store::Presence;
 use super::Wiring;
 use super::tasks::EarlyEnd;
 use crate::derived;
+use crate::plan::device_exists;
 
 /// What [`NodeSync`] needs from the parts that have started before it.
 pub(super) struct NodeParts {
     pub(super) name: PeerName,
+    /// Whether the node has the TUN device for encrypted tunnels.
     pub(super) has_tun: bool,
+    /// Lets the flow cache choose among the queues of that device.
     pub(super) steering: Option<Steering>,
     pub(super) presence: Presence,
     pub(super) status: watch::Sender<NodeStatus>,
 }
 
 impl Wiring {
-    /// Starts the task that applies the router's snapshots to the node's network.
-    ///
-    /// # Errors
-    /// Returns an error if the kernel's present state cannot be read.
-    pub(super) fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
-        let flow_cache = match settings.node.accelerate {
+    /// Starts the thread of the flow cache, which is the eBPF fast path, unless the settings turn it off.
+    fn start_flow_cache(&mut self, settings: &Settings, steering: Option<Steering>) -> Result<FlowCache> {
+        match settings.node.accelerate {
             Accelerate::Auto => {
-                let (cache, thread) = FlowCache::start(CacheSettings {
-                    names: settings.names,
-                    steering: parts.steering,
-                    has_shortcut: !settings.network.no_shortcut,
-                })
-                .context("cannot start the flow cache")?;
+                let has_shortcut = !settings.network.no_shortcut;
+                let cache_settings = CacheSettings { names: settings.names, steering, has_shortcut };
+                let (cache, thread) =
+                    FlowCache::start(cache_settings).context("cannot start the flow cache")?;
                 self.agent.flow_cache = Some(thread);
-                cache
+                Ok(cache)
             }
-            Accelerate::Never => FlowCache::off(),
-        };
+            Accelerate::Never => Ok(FlowCache::off()),
+        }
+    }
 
+    /// Starts the tasks that warn if the kernel's tables fill up, or if the agent lacks CPU time.
+    fn watch_resources(&mut self, settings: &Settings) {
         let sysctl_root = settings.paths.proc_sys.clone();
         let limits = LimitWatch { sysctl_root, node: self.node.clone(), notes: self.notes.clone() };
         self.spawn_endless("limit watch", EarlyEnd::Unexpected, limits.run());
         let processor_watch = processor::watch(self.notes.clone(), settings.kubernetes.kubernetes);
         self.spawn_endless("processor watch", EarlyEnd::Unexpected, processor_watch);
+    }
 
+    /// Starts the flow cache, the watches of resources, and the task that applies the router's snapshots to
+    /// the node's network.
+    ///
+    /// # Errors
+    /// Returns an error if the flow cache cannot start, or if the kernel's present state cannot be read.
+    pub(super) fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
+        let flow_cache = self.start_flow_cache(settings, parts.steering)?;
+        self.watch_resources(settings);
+
+        // The device shows that multicast was on in the last run.
+        let ends_multicast =
+            !settings.network.multicast && device_exists(weave_kernel::names::MULTICAST_VXLAN)?;
         let node_sync = NodeSync {
             name: parts.name,
             bridge_mac: own::bridge_mac(settings.names)?,
@@ -67,8 +81,7 @@ impl Wiring {
             applied_mtu: None,
             encrypts: derived::carries_packets(settings),
             has_tun: parts.has_tun,
-            ends_multicast: !settings.network.multicast
-                && weave_kernel::sys::device_index(weave_kernel::names::MULTICAST_VXLAN).is_ok(),
+            ends_multicast,
             options: derived::host_options(settings, self.tcp_port),
             ipv6: Ipv6Gate::new(
                 settings.paths.proc_sys.clone(),

@@ -20,7 +20,8 @@ use super::Wiring;
 pub(crate) struct RuleSources {
     /// `None` without `--policy-dir`.
     pub(crate) folder: Option<Folder>,
-    /// The last policies that have arrived, if the mesh's policies apply. The list may name newer ones.
+    /// The last policies that have arrived, if the mesh's policies apply.
+    /// The member list may already refer to newer ones.
     pub(crate) policies: Option<Arc<PolicyBundle>>,
     pub(crate) start: StartSettings,
     pub(crate) published: PublishedSettings,
@@ -36,7 +37,9 @@ pub(super) struct PolicyChannel {
 
 impl Wiring {
     /// Starts the tasks that follow the member list, and that pass policies and labels to the policy engine.
-    /// `update_channel` is `None` if the node enforces no policies. Returns the policies' hash.
+    /// `update_channel` is `None` if the node enforces no policies.
+    ///
+    /// Returns a receiver for the hash of the policies. Its value stays `None` without `update_channel`.
     pub(super) fn spawn_policy_dir(
         &mut self,
         settings: &Settings,
@@ -46,7 +49,8 @@ impl Wiring {
     ) -> watch::Receiver<Option<u64>> {
         let RuleSources { folder, policies, start, published, tunnel_error } = sources;
 
-        // A node with a folder saves the folder's policies in this file.
+        // One file keeps the last good policies. With `--policy-dir` it belongs to the folder, so the mesh's
+        // policies must not be saved in it.
         let saved_file = match folder {
             Some(_) => None,
             None => Some(FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes)),

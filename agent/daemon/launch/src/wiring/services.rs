@@ -18,7 +18,11 @@ impl Wiring {
     /// Starts the tasks for DNS names and multicast groups. Returns the adapter that connects them to the
     /// mesh's directory.
     ///
-    /// With `--no-dns`, the names are still saved, but no DNS server runs.
+    /// With `--no-dns`, the names are still saved, but no DNS server runs. If multicast is off, the device
+    /// of an earlier run is removed.
+    ///
+    /// # Errors
+    /// Returns an error if that device cannot be removed.
     pub(super) fn spawn_directory(&mut self, settings: &Settings) -> Result<DirectoryAdapter> {
         let mut adapter = DirectoryAdapter { directory: self.directory.clone(), dns: None, members: None };
         if let Some(names) = self.dns_names.clone() {

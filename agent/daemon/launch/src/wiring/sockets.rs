@@ -23,7 +23,7 @@ use crate::derived;
 impl Wiring {
     /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
     pub(super) fn spawn_http(&mut self, servers: Vec<HttpServer>, map_source: &MapSource) {
-        map_source.connect(MeshFlows::new(
+        map_source.provide_flows(MeshFlows::new(
             self.event_loop.clone(),
             self.status.clone(),
             self.log_access.clone(),
@@ -66,7 +66,7 @@ impl Wiring {
 
     /// Starts the socket for the CNI plugin in Kubernetes, where the cluster supplies identities and policies.
     pub(super) fn serve_pods(&mut self, settings: &Settings) -> Result<()> {
-        let cni = self.cni(self.node_adapter(settings));
+        let cni = self.new_cni(self.node_adapter(settings));
         self.spawn_cni_socket(cni)
     }
 
@@ -85,7 +85,7 @@ impl Wiring {
         } else {
             None
         };
-        let cni = self.cni(node);
+        let cni = self.new_cni(node);
 
         let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), policy_channel);
         self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
@@ -120,8 +120,8 @@ impl Wiring {
         }
     }
 
-    /// Returns the handler that attaches and detaches containers.
-    fn cni(&self, node: NodeAdapter) -> Arc<Cni<AllocatorAdapter, NodeAdapter>> {
+    /// Creates the handler that attaches and detaches containers.
+    fn new_cni(&self, node: NodeAdapter) -> Arc<Cni<AllocatorAdapter, NodeAdapter>> {
         let cni = Cni::new(self.allocator_adapter(), node, self.paths.clone());
         Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()))
     }

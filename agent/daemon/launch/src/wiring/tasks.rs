@@ -1,6 +1,7 @@
 //! The ways to start a task of the agent. They differ in what its end means.
 //!
-//! Each task has a name for errors, such as "the DNS server". The agent ends when any task returns.
+//! Each task has a name for errors, such as "the DNS server". The agent ends when any task returns, except
+//! one of [`Wiring::spawn_once`].
 
 use std::fmt;
 
@@ -74,6 +75,7 @@ impl Wiring {
 
     /// Starts a task that may end while the agent runs on.
     pub(super) fn spawn_once(&mut self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        // The agent would end with the task, so the task stays pending after its work.
         self.spawn(task, work.then(|()| std::future::pending()));
     }
 }

@@ -22,7 +22,7 @@ impl Wiring {
 
     /// Starts the task that warns if a rule of DNAT takes the TCP port.
     pub(super) fn watch_tcp_port(&mut self, settings: &Settings) {
-        // kube-proxy has too many rules to list them after each change.
+        // The task lists the NAT rules after each change. In Kubernetes, kube-proxy has too many for that.
         if let Some(port) = settings.network.tcp_port
             && !settings.kubernetes.kubernetes
         {
@@ -32,7 +32,7 @@ impl Wiring {
     }
 
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
-    /// left.
+    /// left. One task also changes the node: it keeps the reverse path filter loose for the old network.
     pub(super) fn watch_old_network(&mut self, settings: &Settings) {
         if let Some(old) = settings.migration.migrate_from {
             let proc_sys = settings.paths.proc_sys.clone();

@@ -9,17 +9,20 @@ pub struct FileKind {
     pub name: &'static str,
     /// What the file has, for messages.
     pub(super) content: &'static str,
-    /// The first line, with the version of the format. A format without one can only get further optional fields.
+    /// The first line, with the version of the format. Empty if the file has no such line: its format can
+    /// then only get further optional fields.
     pub(super) header: &'static str,
     /// The new name of an unreadable file whose content has no other source. Without one, the next write replaces the file.
     pub(super) damaged_name: Option<&'static str>,
     /// What an unreadable file means for the operator, if the agent runs without it.
     pub(super) loss: &'static str,
+    /// The problem that the status shows for an unreadable file.
     pub(super) unread: ProblemKind,
     /// The problem of a failed write. `None` if the caller fails, or has its own warning.
     pub(super) unsaved: Option<ProblemKind>,
 }
 
+/// The values of the fields that an entry leaves out. Each entry sets `name` and `content`.
 const DEFAULTS: FileKind = FileKind {
     name: "",
     content: "",

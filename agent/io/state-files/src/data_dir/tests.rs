@@ -76,9 +76,9 @@ fn cleaning_finds_all_own_files_and_no_others() {
         let temporary = file.path().with_file_name(format!("{}123456", weave_files::TEMPORARY_PREFIX));
         let foreign = dir.join(".tmp123456");
         fs::write(&temporary, "").and_then(|()| fs::write(&foreign, "")).unwrap();
-        let all = BTreeSet::from_iter(files_with_prefix(dir, ""));
-        assert_eq!(Vec::from_iter(all.difference(&own_entries(dir))), [&foreign]);
-        remove_temporary_files(dir);
+        let all = BTreeSet::from_iter(files_with_prefix(dir, "").unwrap());
+        assert_eq!(Vec::from_iter(all.difference(&own_entries(dir).unwrap())), [&foreign]);
+        remove_temporary_files(dir).unwrap();
         assert!(!temporary.exists() && foreign.exists() && file.exists(), "{file:?}");
     });
 }

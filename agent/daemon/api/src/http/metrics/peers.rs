@@ -14,6 +14,10 @@ use super::{Writer, flag, float, table};
 
 const MICROSECONDS_PER_SECOND: f64 = 1e6;
 
+/// Weave Net's values of the label `encryption`.
+const ENCRYPTED: &str = "yes";
+const UNENCRYPTED: &str = "";
+
 /// The labels of `weave_connections`, in the order of its series.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ConnectionLabels {
@@ -42,8 +46,8 @@ struct PeerSeries<'a> {
     listed: Vec<ListedPeer<'a>>,
     /// How many peers have no series, because the mesh is large.
     omitted: u64,
-    /// The unreachable owners of addresses that the status no longer lists as peers. It does so for a minute
-    /// only, but their series must stay, with 0.
+    /// The unreachable owners of addresses that the status no longer lists as peers. It drops a peer a
+    /// minute after it is lost, but an alert needs `weave_peer_reachable` to stay, with the value 0.
     lost_owners: Vec<&'a ShareStatus>,
     /// The names of the owners that are outside the cluster.
     outside: Vec<String>,
@@ -52,6 +56,7 @@ struct PeerSeries<'a> {
 impl<'a> PeerSeries<'a> {
     /// Selects the peers. One whose absence is normal is neither listed nor lost, so it raises no alert.
     fn select(status: &'a Status, shares: &'a [ShareStatus]) -> Self {
+        // A small mesh has no selection: all peers get series.
         let selected = PeerSelection::new(status).map(PeerSelection::into_set);
         let has_series =
             |peer| peer != status.name && selected.as_ref().is_none_or(|set| set.contains(&peer));
@@ -101,7 +106,7 @@ impl Writer<'_> {
         // States without connections have the value 0, because alerts on missing series are difficult.
         for state in ConnectionState::ALL {
             if !counts.keys().any(|labels| labels.state == state) {
-                counts.insert(ConnectionLabels { state, method: "unknown", encryption: "" }, 0);
+                counts.insert(ConnectionLabels { state, method: "unknown", encryption: UNENCRYPTED }, 0);
             }
         }
         let mut samples = Vec::new();
@@ -177,7 +182,7 @@ impl Writer<'_> {
         let lost_names: Vec<_> = lost_owners.iter().map(|share| share.peer.to_string()).collect();
         for (share, name) in lost_owners.iter().zip(&lost_names) {
             let nickname = share.nickname.as_ref().map_or("", |nickname| nickname.as_str());
-            samples.push(([name.as_str(), nickname, "none", ""], 0.0));
+            samples.push(([name.as_str(), nickname, MethodName::None.as_str(), UNENCRYPTED], 0.0));
         }
         self.gauges(&table::PEER_REACHABLE, samples)
     }
@@ -246,5 +251,5 @@ fn method_name(peer: &PeerStatus, owners: &BTreeSet<PeerName>) -> &'static str {
 
 /// Returns Weave Net's label for the encryption of a path.
 fn encryption(method: Option<&MethodStatus>) -> &'static str {
-    if method.is_some_and(|method| method.encrypted) { "yes" } else { "" }
+    if method.is_some_and(|method| method.encrypted) { ENCRYPTED } else { UNENCRYPTED }
 }

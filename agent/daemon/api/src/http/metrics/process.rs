@@ -15,6 +15,7 @@ pub(super) struct Process {
     /// In seconds since 1970.
     pub(super) started: Option<f64>,
     pub(super) threads: Option<f64>,
+    /// How long the agent has waited for a CPU, or was throttled.
     pub(super) processor: ProcessorTimes,
 }
 
@@ -28,27 +29,37 @@ const START_TICKS: usize = 22;
 /// The unit of times in /proc (USER_HZ). It is the same on all architectures that weave supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// The texts of the files that have the values.
+#[derive(Default)]
+struct ProcFiles<'a> {
+    stat: &'a str,
+    status: &'a str,
+    limits: &'a str,
+    system_stat: &'a str,
+}
+
 impl Process {
-    /// Reads the current values. An unreadable file counts as empty, so the scrape only lacks its values.
+    /// Reads the current values. An unreadable file is logged, and the scrape lacks its values.
     pub(super) fn observe() -> Self {
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
-        let memory = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-        let mut process = Self::parse(&stat, &boot, &memory, &limits);
-        if let Ok(descriptors) = fs::read_dir("/proc/self/fd") {
-            process.open_fds = Some(super::float(descriptors.count()));
+        let mut process = Self::parse(ProcFiles {
+            stat: &read_or_log("/proc/self/stat"),
+            status: &read_or_log("/proc/self/status"),
+            limits: &read_or_log("/proc/self/limits"),
+            system_stat: &read_or_log("/proc/stat"),
+        });
+        match fs::read_dir("/proc/self/fd") {
+            Ok(descriptors) => process.open_fds = Some(super::float(descriptors.count())),
+            Err(error) => tracing::debug!(%error, "cannot count the open file descriptors"),
         }
         process.processor = ProcessorTimes::observe();
         process
     }
 
-    /// Returns the values that are in the texts of these four files.
-    fn parse(stat: &str, boot: &str, memory: &str, limits: &str) -> Self {
+    fn parse(ProcFiles { stat, status, limits, system_stat }: ProcFiles<'_>) -> Self {
         let mut process = Self {
             max_fds: number_after(limits, "Max open files"),
-            virtual_bytes: bytes_after(memory, "VmSize:"),
-            resident_bytes: bytes_after(memory, "VmRSS:"),
+            virtual_bytes: bytes_after(status, "VmSize:"),
+            resident_bytes: bytes_after(status, "VmRSS:"),
             threads: stat_field(stat, THREADS),
             ..Self::default()
         };
@@ -57,13 +68,21 @@ impl Process {
         {
             process.cpu_seconds = Some((user + system) / TICKS_PER_SECOND);
         }
-        if let Some(booted) = number_after(boot, "btime")
+        if let Some(booted) = number_after(system_stat, "btime")
             && let Some(ticks_since_boot) = stat_field(stat, START_TICKS)
         {
             process.started = Some(booted + ticks_since_boot / TICKS_PER_SECOND);
         }
         process
     }
+}
+
+/// Returns the text of a file. After an error, logs it and returns an empty text.
+fn read_or_log(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_else(|error| {
+        tracing::debug!(path, %error, "cannot read a file for the metrics");
+        String::new()
+    })
 }
 
 /// Returns the field of /proc/self/stat with this number.
@@ -108,7 +127,12 @@ mod tests {
     #[test]
     fn program_name_with_brackets_does_not_shift_the_fields() {
         let stat = "7 (a) b) S 1 1 1 0 -1 4 0 0 0 0 100 50 0 0 20 0 9 0 300 4096 2 x";
-        let process = Process::parse(stat, "btime 1000\n", "VmSize:\t    4 kB\n", "");
+        let process = Process::parse(ProcFiles {
+            stat,
+            status: "VmSize:\t    4 kB\n",
+            limits: "",
+            system_stat: "btime 1000\n",
+        });
         assert_eq!(process.threads, Some(9.0));
         assert_eq!(process.virtual_bytes, Some(4096.0));
         assert_eq!(process.started, Some(1000.0 + 300.0 / TICKS_PER_SECOND));
@@ -116,7 +140,7 @@ mod tests {
 
     #[test]
     fn missing_values_are_none() {
-        let process = Process::parse("", "", "", "");
+        let process = Process::parse(ProcFiles::default());
         assert_eq!((process.cpu_seconds, process.started, process.max_fds), (None, None, None));
     }
 }

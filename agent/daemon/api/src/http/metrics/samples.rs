@@ -30,7 +30,7 @@ impl Writer<'_> {
 
         self.router(&status.router)?;
         self.peers(status)?;
-        self.reasons(&table::REFUSED, &status.router.refused)?;
+        self.counters_by_label(&table::REFUSED, &status.router.refused)?;
         if let Some(ipam) = &status.ipam {
             self.addresses(ipam)?;
         }
@@ -58,14 +58,16 @@ impl Writer<'_> {
         let lost_addresses: u128 = lost.iter().map(|share| u128::from(share.addresses)).sum();
         self.gauge(&table::IPAM_UNREACHABLE_SHARE, float(lost_addresses) * 100.0 / all)?;
 
+        // A claim is a request for a certain address. `pending` includes the claims.
         let claims = ipam.pending_claims.unwrap_or(0);
-        self.gauge(&table::PENDING_ALLOCATES, float(ipam.pending.len() - claims))?;
+        self.gauge(&table::PENDING_ALLOCATES, float(ipam.pending.len().saturating_sub(claims)))?;
         self.gauge(&table::PENDING_CLAIMS, float(claims))?;
         self.gauge(&table::IPAM_READY, flag(ipam.ready))?;
 
         // Only the share of this peer has a number of active addresses.
-        let (own, used) =
-            ipam.shares.iter().find_map(|share| Some((share.addresses, share.active?))).unwrap_or_default();
+        let own_share = ipam.shares.iter().find(|share| share.active.is_some());
+        let own = own_share.map_or(0, |share| share.addresses);
+        let used = own_share.and_then(|share| share.active).unwrap_or(0);
         self.gauge(&table::OWNED_IPS, float(own))?;
         self.gauge(&table::FREE_IPS, float(own.saturating_sub(used + ipam.quarantined)))?;
         self.gauge(&table::QUARANTINED_IPS, float(ipam.quarantined))?;
@@ -78,8 +80,8 @@ impl Writer<'_> {
             self.gauge(&table::POD_MTU, float(mtu))?;
         }
         self.gauge(&table::PROBLEMS, float(node.problems.len()))?;
-        self.reasons(&table::REPAIRS, &node.repairs)?;
-        self.reasons(&table::DROPS, &node.drops)?;
+        self.counters_by_label(&table::REPAIRS, &node.repairs)?;
+        self.counters_by_label(&table::DROPS, &node.drops)?;
 
         if let Some(cache) = &node.flow_cache {
             self.gauge(&table::CACHE_ENABLED, flag(cache.state == CacheState::On))?;
@@ -111,6 +113,7 @@ impl Writer<'_> {
         self.gauge(&table::POLICY_PODS, float(status.pods))?;
         self.gauge(&table::POLICY_ERRORS, float(status.errors))?;
 
+        // Weave Net's metric has only the protocol, in lower case, and the port.
         let mut by_port = BTreeMap::new();
         for denied in &status.denied {
             let key = (denied.protocol.to_lowercase(), denied.port.to_string());
@@ -135,8 +138,8 @@ impl Writer<'_> {
         self.counter(&table::TUNNEL_RECEIVED, tunnels.received_bytes)?;
         self.counter(&table::TUNNEL_OPENED, tunnels.opened_records)?;
         self.counter(&table::TUNNEL_RELAYED, tunnels.relayed_frames)?;
-        self.reasons(&table::TUNNEL_DROPS, &tunnels.drops_with_former_names())?;
-        self.reasons(&table::TUNNEL_FALLBACKS, &tunnels.fallbacks)
+        self.counters_by_label(&table::TUNNEL_DROPS, &tunnels.drops_with_former_names())?;
+        self.counters_by_label(&table::TUNNEL_FALLBACKS, &tunnels.fallbacks)
     }
 
     pub(super) fn recorder(&mut self, recorder: &Recorder) -> fmt::Result {
@@ -173,7 +176,7 @@ impl Writer<'_> {
     }
 
     /// Writes counters by the value of their only label.
-    fn reasons(&mut self, metric: &table::Metric, counts: &BTreeMap<String, u64>) -> fmt::Result {
+    fn counters_by_label(&mut self, metric: &table::Metric, counts: &BTreeMap<String, u64>) -> fmt::Result {
         self.counters(metric, counts.iter().map(|(reason, count)| ([reason.as_str()], *count)))
     }
 }

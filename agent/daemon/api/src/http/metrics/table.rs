@@ -15,10 +15,13 @@ pub(super) struct Metric {
 /// Who has named a metric. Dashboards and alerts for Weave Net use its names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
+    /// Weave Net, the predecessor of this project. The name and the labels must stay as they were there.
     WeaveNet,
+    /// This project.
     Weave,
 }
 
+/// Defines a constant for each entry `CONSTANT = origin type "name" [labels] "help";`, and the list of all.
 macro_rules! metrics {
     ($($constant:ident = $origin:ident $kind:ident $name:literal [$($label:literal),*] $help:literal;)+) => {
         $(pub(super) const $constant: Metric = Metric {
