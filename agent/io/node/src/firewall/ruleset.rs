@@ -45,8 +45,8 @@ pub(crate) fn replacement_or_additions(desired: &Ruleset, observed: &ObservedRul
     }
 }
 
-/// Returns the elements to add, for tables that differ at most in their elements. Comparing the other objects
-/// takes much longer.
+/// Returns the change that adds the missing elements, and replaces those of maps whose value differs. The
+/// skeleton must be right: this skips its comparison, which takes much longer.
 pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -> Option<Change> {
     let add = missing_elements(desired, observed);
 
@@ -99,8 +99,15 @@ fn obsolete_elements(desired: &Ruleset, observed: &ObservedRuleset) -> BTreeSet<
     let mut obsolete = BTreeSet::new();
     for &set in desired.sets.keys() {
         let Some(found) = observed.sets.get(&set) else { continue };
-        let wanted = desired.encoded(set).collect();
-        obsolete.extend(found.difference(&wanted).map(|element| (set, element.clone())));
+        let wanted: BTreeSet<_> = desired.encoded(set).collect();
+        for old in found.difference(&wanted) {
+            // `element_additions` replaces such an element. The kernel removes by key, so a later removal
+            // would hit the new one.
+            let has_new_value = old.value.is_some() && wanted.iter().any(|new| new.key == old.key);
+            if !has_new_value {
+                obsolete.insert((set, old.clone()));
+            }
+        }
     }
     obsolete
 }

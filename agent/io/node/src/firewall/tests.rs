@@ -49,6 +49,21 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
 }
 
 #[test]
+fn translation_with_new_target_is_replaced_and_then_kept() {
+    let translating_to = |host: u8| {
+        let (mut ruleset, _) = applied(&[]);
+        let element = Element::Translation { from: [10, 32, 0, 9].into(), to: [10, 32, 0, host].into() };
+        ruleset.sets.insert(Set::Translations, [element].into());
+        ruleset
+    };
+    let observed = translating_to(2).as_observed();
+    let desired = translating_to(3);
+    let replacement = element_additions(&desired, &observed).unwrap();
+    assert_eq!(replacement.to_string(), "change nftables set elements (add 1, remove 1)");
+    assert_eq!(element_removals(&desired, &observed), None);
+}
+
+#[test]
 fn adjacent_and_overlapping_ranges_are_merged() {
     let merged = merged(vec![
         range("10.34.0.0", "10.34.0.255"),
