@@ -37,7 +37,7 @@ impl NetworkFile {
         let Ok(found) = serde_json::from_slice::<Value>(&bytes) else { return Ok(Self::Edited) };
         Ok(if found == desired.render() {
             Self::UpToDate
-        } else if desired.is_earlier(&found) || weave_net::is_stock_network(&found) {
+        } else if desired.matches_except_standard_plugins(&found) || weave_net::is_stock_network(&found) {
             Self::Outdated
         } else {
             Self::Edited

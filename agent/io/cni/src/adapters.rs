@@ -1,4 +1,6 @@
 //! The traits by which CNI requests use the rest of the agent: the address allocator and the bridge's ports.
+//!
+//! An *attachment* is one interface of one container. Its *port* is the node's end of its veth pair.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,8 +12,9 @@ use weave_proto::{Cidr, Ipv6Range};
 /// Assigns addresses to attachments. All changes are on the disk before a method returns.
 pub trait AddressAllocator: Send + Sync + 'static {
     /// Assigns an address and stores `port` with it. If the attachment already has an address, that address
-    /// stays, and `port` replaces the stored one. Waits a limited time for an address of another peer. With
-    /// `address`, assigns that one or fails.
+    /// stays, and `port` replaces the stored one. With `address`, assigns that one or fails.
+    ///
+    /// If this node has no free address, waits a limited time for another peer to donate some.
     fn allocate(
         &self,
         key: AttachmentKey,
@@ -48,7 +51,8 @@ pub trait PortManager: Send + Sync + 'static {
     /// Returns the bridge, or why there is none yet.
     fn bridge(&self) -> Result<BridgeInfo, Self::Error>;
 
-    /// Returns [`Self::bridge`], but leaves out its IPv6 range while new pods must get no address from it.
+    /// Returns [`Self::bridge`] as it applies to new pods, by default unchanged. An implementation leaves out
+    /// the IPv6 range while new pods must get no address from it.
     fn bridge_for_new_pods(&self) -> Result<BridgeInfo, Self::Error> {
         self.bridge()
     }
@@ -70,8 +74,9 @@ pub trait PortManager: Send + Sync + 'static {
     /// Returns an error that says what is missing, if the port's state is incomplete.
     fn check(&self, port: PodPort) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Returns when the identities of containers and the network policies use the present result of
-    /// [`Cni::containers`](crate::Cni::containers).
+    /// Updates the identities of containers and the network policies from
+    /// [`Cni::containers`](crate::Cni::containers), and waits until they are in force. Does nothing by
+    /// default.
     fn update_containers(&self) -> impl Future<Output = Result<(), Self::Error>> + Send {
         std::future::ready(Ok(()))
     }
@@ -124,6 +129,7 @@ pub struct BridgeInfo {
     pub has_multicast: bool,
     /// Whether the agent has a DNS server, so that pods need a route to it.
     pub has_dns: bool,
-    /// The domain of that server. `None` while pods cannot use it: the node is hidden, or the port is taken.
+    /// The domain of that server. `None` while pods cannot use it: after `weave hide`, or if another
+    /// program has the DNS port.
     pub dns_domain: Option<String>,
 }

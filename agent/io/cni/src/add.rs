@@ -21,7 +21,7 @@ use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
 use super::del::DetachRequest;
 use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
-use super::forwarding::wait_for_forwarding;
+use super::forwarding::{Forwarding, wait_for_forwarding};
 use super::plan::{self, PodPlan};
 use super::pod::{
     CreateError, PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure, create_veth,
@@ -36,12 +36,13 @@ struct CreatedObjects {
     device: Option<String>,
     /// The number of the allocation. With it, `undo` frees only this allocation, not a later one.
     generation: Option<u64>,
-    has_file: bool,
+    /// Set before the attachment's file is written, because a failed write may still leave the file.
+    may_have_file: bool,
     port: Option<PodPort>,
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Attaches a pod. After an error, it removes everything that it has created.
+    /// Attaches a pod. After an error, [undoes](Self::undo) its steps as far as possible.
     pub(super) async fn add(
         &self,
         add: &Add,
@@ -73,6 +74,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             names.set_container(&add.key, &addresses, &add.names);
         }
         if is_attached_interface(&add.key.interface) {
+            // No DEL follows `weave attach`, so the search for ended containers must run more often now.
             self.attached.notify_one();
         }
         Ok(attached)
@@ -114,7 +116,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let bridge = plan.bridge.name.clone();
         let name = port.host_interface;
-        if !self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await? {
+        let forwarding = self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await?;
+        if forwarding == Forwarding::TimedOut {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
         }
         shim.check_connected()?;
@@ -195,6 +198,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 }
                 Err(CreateError::HostNameTaken) => {
                     tracing::info!(container = %key, device = %host_interface, "interface name taken, trying the next");
+                    // The next attempt keeps the address, and replaces only the stored port.
                     assigned?;
                 }
                 Err(CreateError::PodNameTaken) => {
@@ -225,7 +229,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<PodPort, CniError> {
         let key = &plan.add.key;
         if let Some(description) = self.description_of(plan.add)? {
-            created.has_file = true;
+            created.may_have_file = true;
             self.store_description(key, description).await?;
         }
 
@@ -238,7 +242,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
 
         let port = port.at(given.address);
-        created.has_file = true;
+        created.may_have_file = true;
         let description = self.files.get(key).and_then(|attachment| attachment.description);
         let kind = AttachmentKind::ExternalPod { network: plan.add.network.clone(), port: port.clone() };
         let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
@@ -294,7 +298,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         match veth_removed {
             Ok(()) => {
-                if created.has_file {
+                if created.may_have_file {
                     let removed = self.remove_attachment_file(key).await;
                     note_error(&mut failures, removed);
                 }

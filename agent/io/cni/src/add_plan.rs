@@ -1,5 +1,7 @@
 //! Decides what an ADD creates, from its request and the bridge: the veth pair, the port, and the pod's
 //! addresses and routes.
+//!
+//! The request's field `given` is set if another IPAM plugin has already assigned the pod's address.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,7 +20,7 @@ pub(super) struct AddPlan<'a> {
     pub(super) add: &'a Add,
     pub(super) bridge: BridgeInfo,
     pub(super) gateway: IpAddr,
-    routes: Vec<Route>,
+    ipv4_routes: Vec<Route>,
     families: Families,
     mtu: u32,
 }
@@ -51,10 +53,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(gateway) = plan::gateway(add.given.as_ref(), &bridge) else {
             return Err(self.not_ready_to_add(format!("the bridge {} has no address yet", bridge.name)));
         };
-        let routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
+        let ipv4_routes = plan::routes(&add.settings, add.given.as_ref(), gateway, &bridge)?;
         let mtu = plan::mtu(&add.settings, &bridge);
 
-        // The option applies only to the pods of Kubernetes, whose addresses the agent assigns.
+        // `--ipv6-only` applies only to the pods of Kubernetes, whose addresses the agent assigns.
         let is_ipv6_only = bridge.is_ipv6_only && add.pod.is_some() && add.given.is_none();
         let families = match plan::ipv6_routes(&add.settings, add.given.as_ref(), &bridge)? {
             Some(routes) if is_ipv6_only => Families::Ipv6 { routes },
@@ -62,7 +64,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Some(ipv6_routes) => Families::Both { ipv6_routes },
             None => Families::Ipv4,
         };
-        Ok(AddPlan { add, bridge, gateway, routes, families, mtu })
+        Ok(AddPlan { add, bridge, gateway, ipv4_routes, families, mtu })
     }
 
     fn not_ready_to_add(&self, reason: impl fmt::Display) -> CniError {
@@ -104,6 +106,8 @@ impl AddPlan<'_> {
                 InterfacePlan { primary: self.ipv4(port), additional_ipv6: self.ipv6(port, ipv6_routes) }
             }
             Families::Ipv6 { routes } => {
+                // The allocator assigns an IPv4 address here, too, and the IPv6 address is derived from it.
+                // That fails only outside the pod CIDR, where the IPv4 address is the only one to use.
                 let primary = self.ipv6(port, routes).unwrap_or_else(|| self.ipv4(port));
                 InterfacePlan { primary, additional_ipv6: None }
             }
@@ -118,7 +122,7 @@ impl AddPlan<'_> {
             gateway_mac: self.bridge.mac,
             subnet: plan::subnet(self.add.given.as_ref(), &self.bridge),
             broadcast: plan::broadcast(self.add.given.as_ref(), &self.bridge),
-            routes: self.routes.clone(),
+            routes: self.ipv4_routes.clone(),
             mtu: self.mtu,
         }
     }
@@ -144,7 +148,7 @@ impl AddPlan<'_> {
         self.bridge.has_dns && self.may_use_dns() && !has_default_route
     }
 
-    /// The server answers only IPv4 addresses of the node's share.
+    /// The agent's DNS server answers only queries from IPv4 addresses that this node has assigned.
     fn may_use_dns(&self) -> bool {
         self.add.given.is_none() && !matches!(self.families, Families::Ipv6 { .. })
     }

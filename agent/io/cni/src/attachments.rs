@@ -1,9 +1,8 @@
 //! Describes the attachments that the allocator does not know completely. Each has a file
 //! ([`AttachmentFiles`]).
 //!
-//! These are pods whose address another IPAM plugin assigned, addresses that `weave-ipam` assigned for
-//! interfaces of other plugins, Docker's endpoints, and containers with labels. All other pods are in the
-//! store, and need no file.
+//! An *attachment* is one interface of one container, which Docker calls an *endpoint*. [`AttachmentKind`]
+//! lists those that need a file. The allocator's store has everything about the others.
 
 mod files;
 
@@ -83,7 +82,7 @@ impl Attachment {
         matches!(self.kind, AttachmentKind::DescriptionOnly)
     }
 
-    /// Returns the attachment's network. A description has none, so that no GC takes it for its own.
+    /// Returns the attachment's network. A description has none, so that no network's CNI GC removes it.
     pub(crate) fn network(&self) -> Option<&str> {
         match &self.kind {
             AttachmentKind::ExternalPod { network, .. } | AttachmentKind::AddressOnly { network } => {
@@ -104,6 +103,7 @@ impl Attachment {
         endpoint.joined.as_ref()
     }
 
+    /// Returns whether this endpoint has its own interface in the network namespace at the path `sandbox`.
     pub(crate) fn is_interface_of(&self, sandbox: &str) -> bool {
         self.joined().is_some_and(|joined| joined.has_interface && joined.sandbox == sandbox)
     }
@@ -169,8 +169,8 @@ pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
     AttachmentFiles::new(data_dir).list().iter().filter_map(Attachment::external_port).collect()
 }
 
-/// Returns the addresses of Docker's endpoints without an interface, each with that of its container's
-/// interface.
+/// Returns the addresses that the firewall must translate. A container of Docker has one interface for all
+/// its endpoints. Each key is the address of a further endpoint, and its value the address of that interface.
 pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAddr> {
     // This runs whenever a container starts, so a node without Docker skips the files.
     if !pods.iter().any(|port| container_name(port).is_some()) {

@@ -36,7 +36,8 @@ struct PodInterface {
     routes: Vec<Route>,
     /// The MAC address of the permanent neighbour entry for the gateway.
     gateway_mac: Option<[u8; 6]>,
-    /// The index of the interface by which the pod replies to its gateway.
+    /// The index of the interface by which the pod replies to its gateway. `None` if the pod lacks a gateway,
+    /// its address or a route.
     reply_interface: Option<u32>,
 }
 
@@ -109,7 +110,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         found.ok_or_else(|| difference(&format!("interface {interface} in the pod is gone")))
     }
 
-    /// Checks that an attachment still has the address that `weave-ipam` assigned.
+    /// Checks that an attachment still has the address that `weave-ipam` assigned. If the runtime has passed
+    /// no addresses to compare with, any address is accepted.
     pub(super) async fn verify(&self, verify: &Verify) -> Result<(), CniError> {
         let key = &verify.key;
         let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
@@ -165,10 +167,10 @@ fn check_host_end(host_end: &FoundDevice, key: &AttachmentKey, bridge: &BridgeIn
 fn check_veth_pair(host_end: &FoundDevice, pod_end: &FoundDevice) -> Result<(), CniError> {
     let host = &host_end.name;
     let pod = format!("{} in the pod", pod_end.name);
-    expect_equal(&format!("{host} is up"), host_end.is_up, true)?;
+    expect_up(host, host_end)?;
     expect_index(&format!("the other end of {host}"), host_end.peer, pod_end.index)?;
     expect_index(&format!("the other end of {pod}"), pod_end.peer, host_end.index)?;
-    expect_equal(&format!("{pod} is up"), pod_end.is_up, true)?;
+    expect_up(&pod, pod_end)?;
     if pod_end.mtu <= host_end.mtu {
         return Ok(());
     }
@@ -228,6 +230,10 @@ fn expect_equal<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Resu
     Err(difference(&format!("{what}: ADD set {expected:?}, now it is {found:?}")))
 }
 
+fn expect_up(what: &str, device: &FoundDevice) -> Result<(), CniError> {
+    expect_equal(&format!("{what} is up"), device.is_up, true)
+}
+
 /// Compares the indexes of devices. The error shows a missing device as 0, as the kernel does.
 fn expect_index(what: &str, found: Option<u32>, expected: u32) -> Result<(), CniError> {
     expect_equal(what, found.unwrap_or(0), expected)
@@ -276,6 +282,8 @@ fn read_interface(
     }))
 }
 
+/// Returns an address of the device with this index. `None` also for an address with host bits, which is no
+/// [`Cidr`]. ADD assigns only /32 and /128, so another plugin has added it.
 fn parse_address(message: &RouteNetlinkMessage, index: u32) -> Option<Cidr> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     if message.header.index != index {

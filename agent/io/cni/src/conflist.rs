@@ -5,8 +5,7 @@
 //! the kubelet sends pods. So the shim is installed first, and the configuration only when the agent can
 //! attach pods. The configuration stays when the agent stops, because the runtime needs it to delete pods.
 //!
-//! The *shim* is the CNI plugin `weave-net`, which passes requests to the agent. An agent that runs next to
-//! Weave Net uses *second names* for its plugin and devices, so that the two do not collide.
+//! The *shim* is the CNI plugin `weave-net`, which passes requests to the agent.
 //!
 //! Both files are replaced by renaming a temporary file within the directory. A running program cannot be
 //! overwritten, and containerd does not notice a file that is moved in from another directory.
@@ -26,7 +25,7 @@ use weave_proto::Names;
 use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 
 use super::Paths;
-pub use networks::{EARLY_FILE, FILE, Hidden, hidden_by, networks, path, uses_shim};
+pub use networks::{EARLY_FILE, FILE, PreferredNetwork, hidden_by, networks, path, uses_shim};
 use networks::{plugins_of, read};
 pub use plugins::{
     ChainedPlugin, MissingPlugin, StandardPlugin, broken_links, find_standard_plugins,
@@ -121,8 +120,8 @@ impl From<StandardPlugin> for StandardEntry {
     }
 }
 
-/// Returns the standard plugins that the configuration at `path` does not run. Returns none if the file is
-/// missing, because no pod can start then.
+/// Returns the standard plugins that the configuration at `path` does not run. The list is empty if the file
+/// is missing, unreadable or invalid, because no pod can start then.
 pub fn omitted_plugins(path: &Path) -> Vec<StandardPlugin> {
     let Some(network) = read(path) else { return Vec::new() };
     let mut omitted = StandardPlugin::ALL.to_vec();
@@ -149,9 +148,9 @@ impl Conflist {
         })
     }
 
-    /// Returns true if `found` differs from this configuration only in the standard plugins. Then
-    /// `weave setup-cni` wrote it earlier, when a different set of plugins was installed.
-    pub fn is_earlier(&self, found: &Value) -> bool {
+    /// Returns true if `found` is this configuration with any choice of standard plugins. Then
+    /// `weave setup-cni` wrote it earlier, when other plugins may have been installed.
+    pub fn matches_except_standard_plugins(&self, found: &Value) -> bool {
         use StandardPlugin::{Bandwidth, Portmap};
         let chains: [&[StandardPlugin]; 4] = [&[Portmap, Bandwidth], &[Portmap], &[Bandwidth], &[]];
         for plugins in chains {
@@ -233,6 +232,7 @@ fn insert_foreign_plugins(names: &Names, own: &mut Vec<Value>, found: &[Value]) 
             own.insert(next, plugin.clone());
             next += 1;
         } else if let Some(position) = own.iter().position(|entry| type_of(entry) == Some(kind)) {
+            // `found` may order weave's plugins differently. Moving back would reorder the foreign ones.
             next = next.max(position + 1);
         }
     }

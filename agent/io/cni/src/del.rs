@@ -4,6 +4,8 @@
 //! attachment can have, and recognised by its alias. If it is not found, and the shim could open the pod's
 //! namespace, the pod's end is removed. Any of these objects may be gone already. DEL succeeds if nothing is
 //! left.
+//!
+//! The *shim* is the CNI plugin `weave-net`, which passes the runtime's requests to the agent.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -71,7 +73,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.detach_locked(DetachRequest { key, begun: &self.now(), host_interface: None }, None).await
     }
 
-    /// Removes an attachment. The caller holds its lock.
+    /// Removes an attachment, unless it is newer than the request. The caller holds its lock.
     pub(super) async fn detach_locked(
         &self,
         request: DetachRequest<'_>,
@@ -108,7 +110,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
         self.free_address(key, allocation).await?;
         // The container is gone even if the kernel refuses the new rules. The status reports that.
-        let _ = self.ports.update_containers().await;
+        if let Err(error) = self.ports.update_containers().await {
+            tracing::debug!(container = %key, %error, "cannot update the network policies after a DEL");
+        }
         Ok(())
     }
 
@@ -131,7 +135,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 }
 
-/// Returns which container may get the address of an allocation back.
+/// Returns the name or ID by which a restarted container of Docker or podman gets this address back. `None`
+/// for other runtimes.
 fn holder(Allocation { key, port, .. }: &Allocation) -> Option<&str> {
     let port = port.as_ref()?;
     if is_endpoint(key) {

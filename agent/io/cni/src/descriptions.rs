@@ -52,8 +52,8 @@ impl AttachedContainer {
     }
 }
 
-/// Returns whether podman has attached a container. It does not name itself. Of the runtimes with such IDs,
-/// only podman names no pod.
+/// Returns whether podman has attached a container. A request does not name its runtime. But of the runtimes
+/// with IDs of [`PODMAN_ID_LEN`] hexadecimal digits, only podman passes no name of a `pod`.
 pub(super) fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
     key.container.len() == PODMAN_ID_LEN
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -65,7 +65,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns the containers that have a port on the bridge.
     ///
     /// # Errors
-    /// Returns an error if the agent is stopping.
+    /// Returns an error if the allocator does not list its addresses, as when the agent is stopping.
     pub async fn containers(&self) -> Result<Vec<AttachedContainer>, CniError> {
         // An ADD writes the file before it stores the address. So in this order, no container lacks its
         // description.
@@ -103,7 +103,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Replaces the description of a container. Returns when network policies use it.
     ///
     /// # Errors
-    /// Returns an error if the container is not attached, or its file cannot be written.
+    /// Returns an error if the container is not attached, or its file cannot be written. If only the update
+    /// of the policies fails, the new description stays stored.
     pub async fn describe(
         &self,
         key: &AttachmentKey,
@@ -132,8 +133,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
 
-        // A file delays the ADD. The name of a pod needs none, because it is stored with the address.
-        let needs_name = self.names.is_some() && add.pod.is_none() && !is_of_podman(&add.key, None);
+        // Writing a file delays the ADD, so the name alone causes one only if it has no other source. A
+        // pod's name is stored with its address, and podman is asked later.
+        let pod = add.pod.as_deref();
+        let has_name_registry = self.names.is_some();
+        let needs_name = has_name_registry && pod.is_none() && !is_of_podman(&add.key, pod);
         if !needs_name && add.labels.is_empty() {
             return Ok(None);
         }

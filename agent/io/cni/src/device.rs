@@ -86,6 +86,7 @@ impl fmt::Display for DeviceAlias {
     }
 }
 
+/// Cuts a network's name to [`MAX_NETWORK_LEN`]. CNI allows only ASCII there, so the cut splits no character.
 fn shortened(network: &str) -> &str {
     network.get(..MAX_NETWORK_LEN).unwrap_or(network)
 }
@@ -151,7 +152,7 @@ pub(super) fn find_device(netlink: &Netlink, name: &str) -> Result<Option<FoundD
     Ok(netlink.device(name)?.as_ref().map(FoundDevice::from))
 }
 
-/// Returns the host ends of all pods.
+/// Returns the veth devices that have a [`DeviceAlias`]. These are the host ends of pods.
 pub(super) fn devices_with_alias(host: &Netlink) -> Result<Vec<FoundDevice>, KernelError> {
     let messages = host.list_objects("devices", RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
     let devices = messages.iter().filter_map(|message| match message {
@@ -170,8 +171,8 @@ pub(super) fn remove_device(netlink: &Netlink, device: &FoundDevice) -> Result<(
         RouteNetlinkMessage::DelLink(message),
     );
     match netlink.apply(vec![step]) {
-        Err(error) if error.errno() != Some(Errno::NODEV) => Err(error),
-        Ok(()) | Err(_) => Ok(()),
+        Err(error) if error.errno() == Some(Errno::NODEV) => Ok(()),
+        result => result,
     }
 }
 

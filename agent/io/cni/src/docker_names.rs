@@ -1,4 +1,7 @@
 //! Defines the keys and names by which the attachments of Docker differ from those of CNI runtimes.
+//!
+//! An *attachment* is one interface of one container, which Docker calls an *endpoint*. Both kinds share one
+//! stored format, which has only the fields of CNI. These functions map Docker's values to those fields.
 
 use weave_ipam::PortPlan;
 use weave_proto::local::cni::{AttachmentKey, PodPort, mac_to_text};
@@ -11,7 +14,8 @@ const ID_SUFFIX: &str = "@docker";
 /// Precedes a container's name where a port has the namespace and name of a pod.
 const POD_PREFIX: &str = "docker/";
 
-/// Returns the key of the endpoint with this MAC address.
+/// Returns the key of the endpoint with this MAC address. Docker's first request names neither the container
+/// nor the interface. So the MAC address identifies the endpoint, and the interface's name is a placeholder.
 pub(super) fn key_of(mac: [u8; 6]) -> AttachmentKey {
     AttachmentKey { container: mac_to_text(mac).replace(':', "") + ID_SUFFIX, interface: "eth0".to_owned() }
 }

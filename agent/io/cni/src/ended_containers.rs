@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use weave_proto::local::cni::{AttachmentKey, CniError};
 use weave_reporting::notes::ProblemKind;
 
@@ -24,19 +24,28 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
     pub(super) async fn watch_ended_containers(&self) {
         loop {
-            let mut has_attached = false;
-            // This fails while the agent stops. Its next start frees the addresses.
-            if let Ok(containers) = self.stored_pods(ends_without_del).await {
-                has_attached = containers.iter().any(|pod| is_attached_interface(&pod.key.interface));
-                let freed = self.free_ended_containers(containers).await;
-                self.report_cleanup(freed);
-            }
+            let has_attached = match self.stored_pods(ends_without_del).await {
+                Ok(containers) => {
+                    let has_attached = containers.iter().any(|pod| is_attached_interface(&pod.key.interface));
+                    let freed = self.free_ended_containers(containers).await;
+                    self.report_cleanup(freed);
+                    has_attached
+                }
+                // This is no warning, because it also happens while the agent stops. The next round retries.
+                Err(error) => {
+                    tracing::debug!(%error, "cannot look for containers that have ended");
+                    false
+                }
+            };
 
             if has_attached {
                 sleep(ATTACHED_INTERVAL).await;
             } else {
                 // `weave attach` ends the longer wait early.
-                let _ = timeout(CLEANUP_INTERVAL, self.attached.notified()).await;
+                tokio::select! {
+                    () = self.attached.notified() => {}
+                    () = sleep(CLEANUP_INTERVAL) => {}
+                }
             }
             self.remove_stale_names().await;
         }
@@ -69,7 +78,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let mut created_before = self.now();
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
         let freed = self.detach_without_veth(without_veth).await;
-        freed.and(self.detach_all(moved_back?, &created_before).await)
+        let detached = match moved_back {
+            Ok(keys) => self.detach_all(keys, &created_before).await,
+            Err(error) => Err(error.into()),
+        };
+        freed.and(detached)
     }
 
     /// Leaves out the endpoints that use the interface of another one. Their own is always on the node.
@@ -93,13 +106,21 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// this peer was removed. If the allocator does not respond, the names stay until the next call.
     pub(super) async fn remove_stale_names(&self) {
         let Some(names) = &self.names else { return };
-        let Ok(allocations) = self.addresses.list().await else { return };
+        let allocations = match self.addresses.list().await {
+            Ok(allocations) => allocations,
+            Err(error) => {
+                tracing::debug!(%error, "cannot look for stale names of containers");
+                return;
+            }
+        };
         let allocated = allocations.into_iter().map(|allocation| allocation.key).collect();
         for key in names.containers().difference(&allocated) {
             // An ADD may have run since the allocations were listed, so check again under the lock.
             let _lock = self.locks.lock(key).await;
-            if matches!(self.addresses.lookup(key.clone()).await, Ok(None)) {
-                names.remove_container(key);
+            match self.addresses.lookup(key.clone()).await {
+                Ok(None) => names.remove_container(key),
+                Ok(Some(_)) => {}
+                Err(error) => tracing::debug!(container = %key, %error, "cannot look up an address"),
             }
         }
     }

@@ -71,11 +71,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// # Errors
     /// Returns an error that says what the agent waits for.
     pub async fn ready_bridge(&self) -> Result<(BridgeInfo, IpAddr), CniError> {
-        // This cannot fail, because the sender is a part of `self`.
-        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
+        self.has_started.subscribe().wait_for(|has_started| *has_started).await.map_err(failed)?;
         let bridge = self.ports.wait_for_bridge().await.map_err(|reason| self.not_ready(reason))?;
-        let address =
-            bridge.address.ok_or_else(|| self.not_ready("the bridge has no address yet".to_owned()))?;
+        let address = bridge.address.ok_or_else(|| self.not_ready("the bridge has no address yet"))?;
         Ok((bridge, address))
     }
 
@@ -149,10 +147,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Creates the veth pair of an endpoint whose address was requested with this MAC address, and activates
-    /// its guard.
+    /// its firewall rules.
     ///
     /// # Errors
-    /// Returns an error if there is no such address, or the kernel refuses. Then the address is free.
+    /// Returns an error if the bridge is not ready, the address is not this endpoint's, or the kernel
+    /// refuses. The address is freed only if the creation of a new port has failed.
     pub async fn create_endpoint(&self, id: &str, address: IpAddr, mac: [u8; 6]) -> Result<(), CniError> {
         let (bridge, _) = self.ready_bridge().await?;
         let key = key_of(mac);
@@ -236,6 +235,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         let has_interface = shared.is_none();
+        // The file's format has an empty text for a missing namespace.
         let sandbox = sandbox.unwrap_or_default().to_owned();
         let joined = JoinedEndpoint { id: id.to_owned(), sandbox, has_interface };
         let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6, joined: Some(joined) });
@@ -311,7 +311,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(names)
     }
 
-    /// Sets the name and the labels by which network policies know an endpoint's container.
+    /// Sets the name and the labels by which network policies know an endpoint's container. Succeeds if the
+    /// endpoint is gone, because the container may have ended meanwhile.
     ///
     /// # Errors
     /// Returns an error if they cannot be stored or enforced.
@@ -330,7 +331,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the
-    /// first name. It replaces the first name of an earlier call.
+    /// first name. It replaces the first name of an earlier call. Does nothing if the endpoint is gone.
     pub async fn name_endpoint(
         &self,
         id: &str,
@@ -351,7 +352,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             registry.add_container(key, Some(container), addresses, names);
             // Save the names now, because Docker is not asked for them again. `weave status` shows a failure
             // to save.
-            let _ = registry.save().await;
+            if let Err(error) = registry.save().await {
+                tracing::debug!(container = %key, %error, "cannot save the names of a container");
+            }
         }
 
         let name = names.first().map_or(id, String::as_str);

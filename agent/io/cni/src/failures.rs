@@ -1,8 +1,8 @@
 //! Makes the node not ready while all new pods fail for a reason that no other check knows, such as a missing
 //! kernel module.
 //!
-//! Only a further pod can show that such a fault has ended. So STATUS ignores this state, and the runtime
-//! goes on trying.
+//! Only a further pod can show that such a fault has ended. So the CNI verb STATUS ignores this state, and
+//! the runtime goes on trying.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -31,13 +31,16 @@ pub(super) struct FailureSeries {
 }
 
 impl FailureSeries {
-    /// Adds a failure. Returns whether the series shows a fault of the node.
-    fn add(&mut self, pod: &str, now: Instant) -> bool {
+    fn add(&mut self, pod: &str, now: Instant) {
         if self.pods.len() < MIN_PODS {
             self.pods.insert(pod.to_owned());
         }
-        let began = *self.began.get_or_insert(now);
-        now >= began + MIN_DURATION && self.pods.len() == MIN_PODS
+        self.began.get_or_insert(now);
+    }
+
+    /// Returns whether so many pods have failed for so long that the node must be the cause.
+    fn shows_node_fault(&self, now: Instant) -> bool {
+        self.pods.len() == MIN_PODS && self.began.is_some_and(|began| now >= began + MIN_DURATION)
     }
 }
 
@@ -49,7 +52,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return;
         }
         self.failures.send_modify(|series| {
-            if series.add(pod, Instant::now()) {
+            let now = Instant::now();
+            series.add(pod, now);
+            if series.shows_node_fault(now) {
                 let reason = format!(
                     "all recent pods have failed, the last with: {error}; remove the cause, and start a pod"
                 );
@@ -84,7 +89,11 @@ mod tests {
     fn only_lasting_failures_of_several_pods_show_a_fault() {
         let shows_fault = |failures: [(&str, u64); 4]| {
             let (mut series, start) = (FailureSeries::default(), Instant::now());
-            failures.map(|(pod, seconds)| series.add(pod, start + Duration::from_secs(seconds)))
+            failures.map(|(pod, seconds)| {
+                let now = start + Duration::from_secs(seconds);
+                series.add(pod, now);
+                series.shows_node_fault(now)
+            })
         };
         assert_eq!(shows_fault([("a", 0), ("b", 10), ("a", 20), ("c", 30)]), [false, false, false, true]);
         assert_eq!(shows_fault([("a", 0), ("b", 0), ("c", 1), ("d", 5)]), [false, false, false, true]);

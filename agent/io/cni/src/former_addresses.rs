@@ -14,7 +14,7 @@ use weave_proto::local::cni::AttachmentKey;
 
 use super::{AddressAllocator, AddressError, Cni, PortManager};
 
-/// Limits the remembered addresses. The allocator avoids as many freed ones.
+/// Limits the remembered addresses. The allocator remembers at least as many, to give them out last.
 const MAX_REMEMBERED: usize = 1024;
 
 /// Freed addresses with their last holders, the oldest first.
@@ -22,8 +22,8 @@ const MAX_REMEMBERED: usize = 1024;
 pub(super) struct FormerAddresses(VecDeque<(IpAddr, String)>);
 
 impl FormerAddresses {
-    /// Notes a freed address. Its earlier holder does not get it back, because clients may still expect the
-    /// later one there.
+    /// Notes that only `holder` may get a freed address back, or with `None` that no container may. Earlier
+    /// holders are forgotten, because clients may still expect the last container at this address.
     pub(super) fn add(&mut self, address: IpAddr, holder: Option<&str>) {
         self.0.retain(|(other, _)| *other != address);
         if let Some(holder) = holder {
@@ -59,10 +59,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Some(holder) if wanted.is_none() => lock(&self.former_addresses).take(holder),
             Some(_) | None => None,
         };
-        if former.is_some()
-            && let Ok(allocation) = self.addresses.allocate(key.clone(), former, port.clone()).await
-        {
-            return Ok(allocation);
+        if let Some(address) = former {
+            match self.addresses.allocate(key.clone(), Some(address), port.clone()).await {
+                Ok(allocation) => return Ok(allocation),
+                // Any address will do. If the allocator itself has failed, the next request reports that.
+                Err(error) => tracing::debug!(container = %key, %address, %error, "cannot reuse an address"),
+            }
         }
         self.addresses.allocate(key.clone(), wanted, port).await
     }

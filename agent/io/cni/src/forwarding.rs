@@ -19,19 +19,30 @@ use weave_kernel::{KernelError, Netlink};
 /// runs at least once per second.
 const CHECK_DELAYS_MS: [u64; 11] = [0, 1, 1, 2, 4, 8, 16, 32, 64, 256, 640];
 
-/// Waits until packets pass in both directions between a bridge and its port. Returns false if they still do
-/// not after a second. Blocks the thread.
-pub(super) fn wait_for_forwarding(host: &Netlink, bridge: &str, port: &str) -> Result<bool, KernelError> {
+/// How [`wait_for_forwarding`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Forwarding {
+    Started,
+    TimedOut,
+}
+
+/// Blocks the thread until packets pass in both directions between a bridge and its port, for about a second
+/// at most.
+pub(super) fn wait_for_forwarding(
+    host: &Netlink,
+    bridge: &str,
+    port: &str,
+) -> Result<Forwarding, KernelError> {
     for delay in CHECK_DELAYS_MS {
         std::thread::sleep(Duration::from_millis(delay));
         // The port comes first, because the bridge is ready only after its port.
         if host.device(port)?.is_some_and(|device| may_send(&device) && is_enabled_port(&device))
             && host.device(bridge)?.is_some_and(|device| may_send(&device))
         {
-            return Ok(true);
+            return Ok(Forwarding::Started);
         }
     }
-    Ok(false)
+    Ok(Forwarding::TimedOut)
 }
 
 /// Returns true if the kernel has processed the device's carrier.

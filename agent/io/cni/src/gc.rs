@@ -1,8 +1,9 @@
 //! GC: removes attachments and addresses that no container uses any more. The agent also does this by itself.
 //!
 //! The runtime sends GC with a list of the attachments in use, for one network. A node can have several weave
-//! networks, each with its own runtime. So GC removes only what certainly belongs to its network. The alias
-//! of a veth pair names the network. If an address has no veth pair, the attachment's file does.
+//! networks, each with its own runtime. So GC removes a veth pair only if its alias names that network, and
+//! an address of `weave-ipam` only if its file does. An unlisted pod whose veth pair is gone is removed
+//! whatever its network was, because it can no longer use its address.
 //!
 //! At the start there is no list. Then the agent frees the addresses of pods whose veth pairs are gone, which
 //! are all pods after a reboot. A pod with a veth pair keeps its address.
@@ -32,8 +33,8 @@ pub(super) struct StoredPod {
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Removes the network's pods that are not in the list. Continues after an error, and returns the first
-    /// one.
+    /// Removes the network's pods that are not in the list. Continues if one cannot be removed, and returns
+    /// the first such error. Stops if the pods cannot be listed.
     pub(super) async fn gc(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         // Both sets come from one list of the veth pairs, because a veth pair can disappear at any time.
@@ -51,11 +52,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let freed = self.detach_without_veth(without_veth).await;
         stale.extend(self.unlisted_veths(gc).await?);
-        freed.and(self.detach_all(stale, &gc.begun).await)
+        let detached = self.detach_all(stale, &gc.begun).await;
+        freed.and(detached)
     }
 
     /// Releases the addresses that `weave-ipam` assigned in this network, and that are not in the list.
-    /// Continues after an error, and returns the first one.
+    /// Continues if one cannot be released, and returns the first such error.
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         let mut stale = Vec::new();
@@ -172,12 +174,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let results = join_all(requests.map(|request| self.detach(request, None))).await;
             errors.extend(results.into_iter().filter_map(Result::err));
         }
-        first_of(errors)
+        fail_with_first(errors)
     }
 }
 
 /// Returns the first of the `errors`, with the number of the others in its details.
-fn first_of(errors: Vec<CniError>) -> Result<(), CniError> {
+fn fail_with_first(errors: Vec<CniError>) -> Result<(), CniError> {
     let mut errors = errors.into_iter();
     let Some(first) = errors.next() else { return Ok(()) };
     let others = errors.len();

@@ -11,12 +11,22 @@ use super::attachments::{Attachment, AttachmentKind};
 use super::server::ShimConnection;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager, plan};
 
+/// What an interface had before a request, and keeps if the request fails.
+enum Earlier {
+    NoAddress,
+    /// The address of an earlier request. `file` names that request's network.
+    Address {
+        file: Option<Box<Attachment>>,
+    },
+}
+
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Assigns an address. A second request for the same interface returns the same address.
     ///
     /// # Errors
-    /// Returns an error if there is no free address, or if the interface belongs to a pod of `weave-net`.
-    /// Then nothing has changed.
+    /// Returns an error if the agent is not ready, the settings are invalid, or no address is free. An
+    /// interface that belongs to a pod of `weave-net` is refused, too. A failed assignment is undone. If that
+    /// also fails, the error's details have the reason.
     pub(super) async fn allocate(
         &self,
         allocate: &Allocate,
@@ -35,8 +45,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
 
-        let had_address = self.addresses.lookup(key.clone()).await?.is_some();
-        let earlier_file = self.files.get(key);
+        let earlier = match self.addresses.lookup(key.clone()).await? {
+            Some(_) => Earlier::Address { file: self.files.get(key).map(Box::new) },
+            None => Earlier::NoAddress,
+        };
         let kind = AttachmentKind::AddressOnly { network: allocate.network.clone() };
         let attachment = Attachment::new(key.clone(), allocate.begun.clone(), kind);
         self.write_attachment(attachment).await?;
@@ -46,16 +58,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             Err(error) => error,
         };
 
-        if had_address {
-            // The interface keeps the address that an earlier request has assigned, in that request's
-            // network.
-            if let Some(attachment) = earlier_file {
-                self.write_attachment(attachment).await?;
+        let undone = match earlier {
+            Earlier::NoAddress => self.release_locked(key).await,
+            Earlier::Address { file: Some(file) } => {
+                self.write_attachment(*file).await.map_err(CniError::from)
             }
-        } else if let Err(release_error) = self.release_locked(key).await {
-            return Err(error.with_details(release_error.to_string()));
+            Earlier::Address { file: None } => Ok(()),
+        };
+        match undone {
+            Ok(()) => Err(error),
+            Err(undo_error) => Err(error.with_details(undo_error.to_string())),
         }
-        Err(error)
     }
 
     /// Assigns the address. Returns an error also if the shim has disconnected meanwhile, because the runtime

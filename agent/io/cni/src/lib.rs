@@ -125,7 +125,7 @@ pub struct Cni<A, P> {
     names: Option<NameRegistry>,
     notes: Notes,
     failures: watch::Sender<FailureSeries>,
-    /// Notified after `weave attach`.
+    /// Wakes the search for ended containers after `weave attach`.
     attached: Notify,
     /// True when the stale addresses of the last run are freed.
     has_started: watch::Sender<bool>,
@@ -151,7 +151,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Registers the names of containers from now on.
+    /// Sets the registry for the DNS names of containers. With `None`, they get no names.
     #[must_use]
     pub fn with_names(self, names: Option<NameRegistry>) -> Self {
         Self { names, ..self }
@@ -174,7 +174,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self.ports
     }
 
-    /// Returns the IPv6 addresses of pods, if this node has any.
+    /// Returns the IPv6 range of pods. `None` if the bridge has no such range, or does not exist yet.
     fn ipv6(&self) -> Option<Ipv6Range> {
         self.ports.bridge().ok()?.ipv6
     }
@@ -218,13 +218,18 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Runs `work` in a thread for blocking calls. If it panics, so does the caller.
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        // Acquiring fails only if the semaphore is closed, which never happens.
-        let permit = Arc::clone(&self.kernel_threads).acquire_owned().await.ok();
+        // The semaphore is never closed, so the result always holds a permit.
+        let permit = Arc::clone(&self.kernel_threads).acquire_owned().await;
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()
         });
-        task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        match task.await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // Only the runtime's shutdown cancels the task, and that drops the caller, too.
+            Err(_cancelled) => std::future::pending().await,
+        }
     }
 
     /// Returns the current time since boot.
@@ -237,9 +242,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 }
 
-/// Returns the kernel's boot id. Without `/proc` it is empty, as it is in the shim. Times of different boots
-/// then look alike, but pods can still be attached.
+/// Returns the kernel's boot id. If that cannot be read, it is empty, as in the shim. Times of different
+/// boots then look alike, but pods can still be attached.
 fn read_boot_id() -> String {
-    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    text.trim().to_owned()
+    match std::fs::read_to_string("/proc/sys/kernel/random/boot_id") {
+        Ok(text) => text.trim().to_owned(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read the kernel's boot id");
+            String::new()
+        }
+    }
 }

@@ -18,18 +18,16 @@ pub(super) struct KeyLocks(Locks);
 pub(super) struct KeyGuard {
     key: AttachmentKey,
     locks: Locks,
-    guard: Option<OwnedMutexGuard<()>>,
+    /// `None` while the request waits for its turn.
+    held: Option<OwnedMutexGuard<()>>,
 }
 
 impl KeyLocks {
     pub(super) async fn lock(&self, key: &AttachmentKey) -> KeyGuard {
-        let lock = {
-            let mut locks = lock(&self.0);
-            Arc::clone(locks.entry(key.clone()).or_default())
-        };
+        let mutex = Arc::clone(lock(&self.0).entry(key.clone()).or_default());
         // Created before the wait. So the entry is also removed if the request is cancelled while it waits.
-        let mut guard = KeyGuard { key: key.clone(), locks: Arc::clone(&self.0), guard: None };
-        guard.guard = Some(lock.lock_owned().await);
+        let mut guard = KeyGuard { key: key.clone(), locks: Arc::clone(&self.0), held: None };
+        guard.held = Some(mutex.lock_owned().await);
         guard
     }
 }
@@ -37,9 +35,10 @@ impl KeyLocks {
 impl Drop for KeyGuard {
     fn drop(&mut self) {
         let mut locks = lock(&self.locks);
-        self.guard = None;
+        // The held guard refers to the mutex, too, so it must go before the references are counted.
+        self.held = None;
         // If only the map refers to the lock, no request uses it or waits for it.
-        if locks.get(&self.key).is_some_and(|lock| Arc::strong_count(lock) == 1) {
+        if locks.get(&self.key).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
             locks.remove(&self.key);
         }
     }

@@ -64,6 +64,7 @@ fn devices_in(host: &Netlink, netns: i32) -> Result<Vec<FoundDevice>, KernelErro
     let mut request = LinkMessage::default();
     request.attributes.push(LinkAttribute::IfNetnsId(netns));
     let messages = match host.list_objects("devices of a container", RouteNetlinkMessage::GetLink(request)) {
+        // The kernel reports an unknown `IFLA_TARGET_NETNSID` as EINVAL.
         Err(error) if error.errno() == Some(Errno::INVAL) => Vec::new(),
         other => other?,
     };

@@ -70,7 +70,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 /// Performs pending DELs as they appear. Returns only after an error.
 ///
 /// # Errors
-/// Returns an error if the kernel cannot watch the directory.
+/// Returns an error if the directory cannot be created or watched.
 pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> std::io::Result<()> {
     let dir = cni.pending_dels_dir();
     std::fs::create_dir_all(&dir)?;
@@ -86,8 +86,9 @@ pub async fn watch<A: AddressAllocator, P: PortManager>(cni: Arc<Cni<A, P>>) -> 
         let mut ready = watcher.readable().await?;
         // The events are read only to remove them from the queue.
         match ready.try_io(|fd| rustix::io::read(fd.get_ref(), events.as_mut_slice()).map_err(Into::into)) {
-            Ok(Err(error)) if error.kind() != ErrorKind::Interrupted => return Err(error),
-            Ok(_) => cni.run_pending_dels().await,
+            Ok(Ok(_len)) => cni.run_pending_dels().await,
+            Ok(Err(error)) if error.kind() == ErrorKind::Interrupted => {}
+            Ok(Err(error)) => return Err(error),
             Err(_would_block) => {}
         }
     }
@@ -133,8 +134,10 @@ fn read_or_set_aside(path: &Path) -> std::io::Result<Option<PendingDel>> {
 /// Gives an invalid file a name that [`pending_keys`] skips.
 fn set_aside(path: &Path) {
     let Some(name) = path.file_name() else { return };
-    // If this fails, the file is only reported again.
-    let _ = std::fs::rename(path, path.with_file_name(format!(".invalid-{}", name.display())));
+    let hidden = path.with_file_name(format!(".invalid-{}", name.display()));
+    if let Err(error) = std::fs::rename(path, hidden) {
+        tracing::warn!(path = %path.display(), %error, "cannot set an invalid pending DEL aside");
+    }
 }
 
 #[cfg(test)]

@@ -106,6 +106,7 @@ pub(super) fn routes(
             return Err(CniError::new(ErrorCode::InvalidConfig, msg)
                 .with_details("pods are routed through their node: leave the gateway out"));
         }
+        // The gateway itself is reached directly, and the kernel refuses a duplicate route.
         if route.dst != Cidr::host(gateway) && routes.iter().all(|earlier| earlier.dst != route.dst) {
             routes.push(Route { dst: route.dst, gw: Some(gateway) });
         }
@@ -124,12 +125,14 @@ pub(super) fn ipv6_routes(
     if given.is_some() || mtu(settings, bridge) < IPV6_MIN_MTU {
         return Ok(None);
     }
+    // The rules are those of IPv4, applied to the bridge's IPv6 range and address.
     let address = bridge.address.and_then(|address| range.address(address)).map(IpAddr::V6);
     let ipv6_bridge = BridgeInfo { range: range.cidr(), address, ..bridge.clone() };
     routes(settings, None, IPV6_GATEWAY.into(), &ipv6_bridge).map(Some)
 }
 
-/// Returns the range of the pod's network: that of the mesh, or that of the other IPAM plugin, if it has one.
+/// Returns the range of the pod's network: that of the mesh, or that of the other IPAM plugin. `None` if it
+/// has only the pod's own address, which needs no route.
 pub(super) fn subnet(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Cidr> {
     let subnet = given.map_or(Some(bridge.range), |given| Cidr::containing(given.address, given.prefix));
     subnet.filter(|subnet| subnet.len() > 1)
@@ -165,6 +168,7 @@ pub(super) fn additional_routes(
     additional
 }
 
+/// Returns the destination of a default route in the family of `gateway`.
 pub(super) fn default_destination(gateway: IpAddr) -> Cidr {
     let any = match gateway {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

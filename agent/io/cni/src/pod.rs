@@ -20,6 +20,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, Neig
 use rustix::io::Errno;
 use weave_kernel::netlink::route::family_of;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
+use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
@@ -29,7 +30,7 @@ use super::is_attached_interface;
 use super::plan::{PodPlan, default_destination};
 use super::routes;
 
-/// A pod's network namespace, and a netlink socket inside it. The shim passes both.
+/// A pod's network namespace, and a netlink socket inside it. The CNI plugin passes both to the agent.
 #[derive(Debug)]
 pub(super) struct PodNetns {
     namespace: OwnedFd,
@@ -81,7 +82,8 @@ impl From<KernelError> for CreateError {
 }
 
 /// Creates a pod's veth pair. The end on the node is up and a port of the bridge. The pod's end is down.
-/// Without `pod`, that end stays on the node, for Docker to move. After an error there is no veth pair.
+/// Without `pod`, that end stays on the node, for Docker to move. An incomplete pair is removed. If that
+/// fails too, the error is that of the removal.
 pub(super) fn create_veth(
     host: &Netlink,
     pod: Option<&PodNetns>,
@@ -205,7 +207,7 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
     // This comes after the interface is up, because with `arp_notify` going up would send ARP too.
     let notify = set_device(name, Some(arp_notify()), LinkFlags::empty());
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
-    add_gateway(pod, plan, index, changes)
+    apply_with_routes(pod, plan, index, changes)
 }
 
 /// Adds an IPv6 address to the interface that [`configure`] has set up, with its gateway and routes. Returns
@@ -213,7 +215,8 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
 pub(super) fn add_ipv6(pod: &PodNetns, plan: &PodPlan) -> Result<Option<Vec<Route>>, KernelError> {
     let index = interface_index(pod, &plan.interface)?;
     match pod.netlink.apply(vec![add_address(index, plan)]) {
-        Ok(()) => add_gateway(pod, plan, index, Vec::new()).map(Some),
+        Ok(()) => apply_with_routes(pod, plan, index, Vec::new()).map(Some),
+        // With the sysctl `disable_ipv6`, the kernel refuses an address with EACCES.
         Err(error) if error.errno() == Some(Errno::ACCESS) => Ok(None),
         Err(error) => Err(error),
     }
@@ -229,11 +232,7 @@ pub(super) fn add_multicast_routes(
 ) -> Result<(), KernelError> {
     let index = interface_index(pod, interface)?;
     for groups in addresses.iter().flat_map(|&address| routes::groups(address)) {
-        let any_source = default_destination(groups.first()).first();
-        if is_attached_interface(interface)
-            && routes::output_interface(&pod.netlink, any_source, groups.last())?
-                .is_some_and(|output| output != index)
-        {
+        if is_attached_interface(interface) && leaves_by_other_interface(pod, groups, index)? {
             continue;
         }
         match pod.netlink.apply(vec![routes::multicast(index, groups)]) {
@@ -243,6 +242,14 @@ pub(super) fn add_multicast_routes(
         }
     }
     Ok(())
+}
+
+/// Returns whether the pod routes `groups` through another interface than that with this index. The last
+/// address of the range stands for all.
+fn leaves_by_other_interface(pod: &PodNetns, groups: Cidr, index: u32) -> Result<bool, KernelError> {
+    let any_source = default_destination(groups.first()).first();
+    let output = routes::output_interface(&pod.netlink, any_source, groups.last())?;
+    Ok(output.is_some_and(|output| output != index))
 }
 
 fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
@@ -257,7 +264,7 @@ fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
 /// Routes the agent's DNS address through an interface that does not have the default route.
 pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) -> Result<(), KernelError> {
     match pod.netlink.apply(vec![routes::dns(interface_index(pod, interface)?, gateway)]) {
-        // The interface has it as a standby route.
+        // A further interface of `weave attach` already has a copy of the first one's route.
         Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
         result => result,
     }
@@ -265,7 +272,7 @@ pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) ->
 
 /// Makes the `changes`, and then adds the gateway's neighbour entry and the routes. Returns those in the main
 /// table.
-fn add_gateway(
+fn apply_with_routes(
     pod: &PodNetns,
     plan: &PodPlan,
     index: u32,

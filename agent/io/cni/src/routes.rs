@@ -47,6 +47,9 @@ const RULE_PRIORITY: u32 = 6784;
 /// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's
 /// default route.
 pub const IPV4_GROUPS: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
+/// The destinations of multicast in IPv6, which has no broadcast.
+const IPV6_GROUPS: [&str; 1] = ["ff00::/8"];
+
 /// The bit that locks the MTU of a route.
 const LOCK_MTU: u32 = 1 << RTAX_MTU;
 
@@ -134,6 +137,7 @@ fn own_table(plan: &PodPlan, index: u32) -> [ChangeRequest; 2] {
     let gateway = plan.gateway;
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
     let mut in_own_table = on_link(index, &default);
+    // The header has only eight bits for the table, so an attribute carries the number.
     in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
     in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
 
@@ -176,7 +180,8 @@ pub(super) fn dns(index: u32, gateway: IpAddr) -> ChangeRequest {
 
 /// Returns the destinations of multicast and broadcast in the family of `address`.
 pub(super) fn groups(address: IpAddr) -> impl Iterator<Item = Cidr> {
-    let groups: &[&str] = if address.is_ipv4() { &IPV4_GROUPS } else { &["ff00::/8"] };
+    let groups: &[&str] = if address.is_ipv4() { &IPV4_GROUPS } else { &IPV6_GROUPS };
+    // The test below shows that all of these constants are valid.
     groups.iter().filter_map(|groups| groups.parse().ok())
 }
 
@@ -210,8 +215,8 @@ pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
     ChangeRequest::append(format!("add a route to {address}"), RouteNetlinkMessage::NewRoute(route))
 }
 
-/// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Most pods have none,
-/// and a rule without routes has no effect. So errors do not matter.
+/// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Errors are only
+/// logged, because a rule has no effect once its interface is gone.
 pub(super) fn remove_rules(pod: &Netlink, address: IpAddr, ipv6: Option<Ipv6Range>) {
     remove_rule(pod, address);
     if let Some(twin) = ipv6.and_then(|range| range.address(address)) {
@@ -222,7 +227,12 @@ pub(super) fn remove_rules(pod: &Netlink, address: IpAddr, ipv6: Option<Ipv6Rang
 fn remove_rule(pod: &Netlink, address: IpAddr) {
     let step = format!("remove the routing rule for packets from {address}");
     let removal = ChangeRequest::modify(step, RouteNetlinkMessage::DelRule(rule_from(address)));
-    let _no_effect = pod.apply(vec![removal]);
+    match pod.apply(vec![removal]) {
+        Ok(()) => {}
+        // Only a pod with several networks has the rule.
+        Err(error) if error.errno() == Some(Errno::NOENT) => {}
+        Err(error) => tracing::debug!(%address, %error, "cannot remove a routing rule of a pod"),
+    }
 }
 
 /// Returns the index of the interface by which the pod sends packets from `from` to `to`. `None` without a
@@ -291,4 +301,15 @@ fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {
         interface: output_index_of(route)?,
         is_in_main_table: route.header.table == RouteHeader::RT_TABLE_MAIN,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_groups_are_valid_ranges() {
+        assert_eq!(groups(Ipv4Addr::LOCALHOST.into()).count(), IPV4_GROUPS.len());
+        assert_eq!(groups(Ipv6Addr::LOCALHOST.into()).count(), IPV6_GROUPS.len());
+    }
 }

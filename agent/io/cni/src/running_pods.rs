@@ -16,17 +16,21 @@ use weave_proto::local::cni::{BootTime, PodPort};
 use super::attachments::{Attachment, AttachmentKind};
 use super::device::{FoundDevice, devices_with_alias, find_device, permanent_neighbours};
 
-/// Returns an attachment for each pod that the kernel has.
+/// Returns an attachment for each pod whose container and address the kernel has.
+///
+/// Each has the kind of a pod with another IPAM plugin's address. Only that kind carries its own port, and
+/// so needs no entry in the allocator's store.
 pub fn running_pods() -> Result<Vec<Attachment>, KernelError> {
     let host = Netlink::open_route()?;
     let neighbours = permanent_neighbours(&host)?.into_iter();
+    // A host end has one entry, for IPv4. The IPv6 neighbours of pods are on the bridge.
     let addresses: BTreeMap<u32, IpAddr> = neighbours.map(|entry| (entry.device, entry.address)).collect();
     let devices = devices_with_alias(&host)?;
     Ok(devices.into_iter().filter_map(|device| recover_attachment(device, &addresses)).collect())
 }
 
 /// Returns the attachment of a host end. `addresses` has the pods' addresses by the indexes of their host
-/// ends.
+/// ends. `None` if the pod has no address there, or if its names were too long for the alias.
 fn recover_attachment(device: FoundDevice, addresses: &BTreeMap<u32, IpAddr>) -> Option<Attachment> {
     let alias = device.alias?;
     let address = *addresses.get(&device.index)?;

@@ -55,12 +55,14 @@ impl ShimConnection<'_> {
     /// Returns an error if the shim has disconnected. The runtime then counts the request as failed, except
     /// for a DEL, which the shim has saved.
     pub(super) fn check_connected(self) -> Result<(), CniError> {
+        let disconnected = || CniError::new(ErrorCode::TryAgain, "the CNI shim has disconnected");
         let mut byte = [0_u8; 1];
         match recv(self.0.as_fd(), byte.as_mut_slice(), RecvFlags::PEEK | RecvFlags::DONTWAIT) {
             Err(rustix::io::Errno::AGAIN) => Ok(()),
             // The shim sends nothing after its request. So the socket is readable only if the shim has closed
             // it.
-            Ok(_) | Err(_) => Err(CniError::new(ErrorCode::TryAgain, "the CNI shim has disconnected")),
+            Ok(_) => Err(disconnected()),
+            Err(error) => Err(disconnected().with_details(error.to_string())),
         }
     }
 }
@@ -74,7 +76,7 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
     }
 
     /// Performs pending DELs and frees stale addresses, then accepts requests until `stop` is done. Waits for
-    /// running requests at the end.
+    /// running requests at the end, for at most [`SHUTDOWN_TIMEOUT`].
     pub async fn run(self, stop: impl Future<Output = ()>) {
         self.cni.run_pending_dels().await;
         self.cni.free_stale_addresses().await;
@@ -135,7 +137,9 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
         Ok(received) => received,
         Err(error) => {
             tracing::debug!(%error, "invalid request on the CNI socket");
-            send(&mut stream, &Answer::Refused(error)).await;
+            if let Err(error) = send(&mut stream, &Answer::Refused(error)).await {
+                tracing::debug!(%error, "cannot answer the CNI shim");
+            }
             return;
         }
     };
@@ -145,11 +149,14 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
     recorder().count_cni(verb(&request.call), answer.is_ok(), started.elapsed());
 
     let answer = answer.unwrap_or_else(Answer::Refused);
-    let is_delivered = send(&mut stream, &answer).await;
+    let sent = send(&mut stream, &answer).await;
+    if let Err(error) = &sent {
+        tracing::debug!(%error, "cannot answer the CNI shim");
+    }
     if let Call::Add(add) = &request.call
         && matches!(answer, Answer::Attached(_))
     {
-        if is_delivered {
+        if sent.is_ok() {
             tracing::info!(container = %add.key, pod = add.pod.as_deref(), "attached a pod");
         } else {
             cni.roll_back(add, pod.if_valid()).await;
@@ -201,15 +208,14 @@ async fn perform<A: AddressAllocator, P: PortManager>(
     Ok(Answer::Done)
 }
 
-/// Sends the answer. Returns false if the shim has disconnected or does not read it.
-async fn send(stream: &mut UnixStream, answer: &Answer) -> bool {
-    // An answer has only texts, numbers and lists, so encoding does not fail.
-    let Ok(mut line) = serde_json::to_vec(answer) else { return false };
+/// Sends the answer. Returns an error if the shim has disconnected or does not read it in time.
+async fn send(stream: &mut UnixStream, answer: &Answer) -> io::Result<()> {
+    let mut line = serde_json::to_vec(answer)?;
     line.push(b'\n');
     // A write can succeed although the shim has disconnected. This matters if the answer assigns an address.
     let assigns_address = matches!(answer, Answer::Attached(_) | Answer::Allocated(_));
-    if assigns_address && ShimConnection(stream).check_connected().is_err() {
-        return false;
+    if assigns_address {
+        ShimConnection(stream).check_connected().map_err(io::Error::other)?;
     }
-    matches!(timeout(ANSWER_TIMEOUT, stream.write_all(&line)).await, Ok(Ok(())))
+    timeout(ANSWER_TIMEOUT, stream.write_all(&line)).await?
 }

@@ -18,6 +18,9 @@ const DIRECTORY: &str = "cni/records";
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
+/// Limits the files that one warning names. A failing disk can make hundreds unreadable.
+const MAX_NAMED_FILES: usize = 5;
+
 /// Why the files of attachments cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains it")]
@@ -46,7 +49,7 @@ pub struct AttachmentFiles {
 }
 
 impl AttachmentFiles {
-    /// Returns the directory in the data directory.
+    /// Locates the files below `data_dir`, without accessing the disk.
     pub fn new(data_dir: &Path) -> Self {
         Self { dir: data_dir.join(DIRECTORY), notes: Notes::default() }
     }
@@ -74,10 +77,18 @@ impl AttachmentFiles {
         }
     }
 
-    /// Returns an attachment. `None` if its file is missing or invalid: DEL then searches for the veth pair.
+    /// Returns an attachment, or `None` if it has no file.
+    ///
+    /// An unreadable file is logged and counts as missing. It must not block DEL, which can find the veth
+    /// pair without it.
     pub(crate) fn get(&self, key: &AttachmentKey) -> Option<Attachment> {
-        let attachment = read(&self.path(key)).inspect_err(|error| tracing::warn!("{error}")).ok()??;
-        (attachment.key == *key).then_some(attachment)
+        match read(&self.path(key)) {
+            Ok(found) => found.filter(|attachment| attachment.key == *key),
+            Err(error) => {
+                tracing::warn!("{error}");
+                None
+            }
+        }
     }
 
     /// Removes the file of an attachment, if there is one.
@@ -112,23 +123,33 @@ impl AttachmentFiles {
         };
 
         let mut attachments = Vec::new();
-        let mut warning = None;
+        let mut errors = Vec::new();
         for path in paths {
             match read(&path) {
                 Ok(attachment) => attachments.extend(attachment),
-                Err(error) => {
-                    warning = Some(format!(
-                        "{error}; restart its container, or remove the file if the container is gone"
-                    ));
-                }
+                Err(error) => errors.push(error),
             }
         }
-        self.notes.set(ProblemKind::UnreadAttachments, warning);
+        self.notes.set(ProblemKind::UnreadAttachments, unread_warning(&errors));
         Ok(attachments)
     }
 
+    /// The files of attachments and of pending DELs are named alike, in different directories.
     fn path(&self, key: &AttachmentKey) -> PathBuf {
         self.dir.join(PendingDel::file_name(key))
+    }
+}
+
+/// Returns the warning about unreadable files. `None` if there are no `errors`.
+fn unread_warning(errors: &[FileError]) -> Option<String> {
+    let fix = "restart its container, or remove the file if the container is gone";
+    match errors {
+        [] => None,
+        [error] => Some(format!("{error}; {fix}")),
+        _ => {
+            let named: Vec<_> = errors.iter().take(MAX_NAMED_FILES).map(ToString::to_string).collect();
+            Some(format!("{}; for each of the {} unreadable files, {fix}", named.join("; "), errors.len()))
+        }
     }
 }
 
@@ -185,6 +206,15 @@ mod tests {
         std::fs::remove_file(&damaged).unwrap();
         assert!(files.try_list().unwrap().is_empty());
         assert!(!notes.has(ProblemKind::UnreadAttachments));
+    }
+
+    #[test]
+    fn warning_names_the_first_files_and_counts_all() {
+        let errors = ["/a", "/b", "/c", "/d", "/e", "/f"]
+            .map(|path| FileError::Read { path: path.into(), error: ErrorKind::InvalidData.into() });
+        let warning = unread_warning(&errors).unwrap();
+        assert!(warning.contains("/a") && warning.contains("/e") && !warning.contains("/f"), "{warning}");
+        assert!(warning.contains("the 6 unreadable files"), "{warning}");
     }
 
     #[test]

@@ -1,7 +1,12 @@
 //! Finds the network configurations of a node, and checks whether the container runtime uses weave's.
 //!
-//! Any program may have written these files, so they are read without a fixed shape.
+//! Any program may have written these files, so they are read without a fixed shape. A file or directory
+//! that cannot be read is logged and counts as missing: the runtime, which also runs as root, cannot use it
+//! either.
+//!
+//! The *shim* is weave's own CNI plugin.
 
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -16,13 +21,24 @@ pub const EARLY_FILE: &str = "05-weave-migrated.conflist";
 /// File name extensions that container runtimes accept for a network.
 const NETWORK_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 
-/// Returns the JSON document in a file. `None` if the file is missing or invalid.
+/// Returns the JSON document in a file. `None` if the file is missing, unreadable or invalid.
 pub(super) fn read(path: &Path) -> Option<Value> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    match try_read(path) {
+        Ok(network) => Some(network),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::debug!(path = %path.display(), %error, "cannot read a network configuration");
+            None
+        }
+    }
 }
 
-/// Returns the file with the configuration. A node that has switched from another network keeps
-/// [`EARLY_FILE`].
+fn try_read(path: &Path) -> io::Result<Value> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+}
+
+/// Returns the file with weave's configuration. It is [`EARLY_FILE`] if the node has switched from another
+/// network, or if the agent runs next to Weave Net ([`Names::are_second`]).
 pub fn path(names: &Names, conf_dir: &Path) -> PathBuf {
     let early = conf_dir.join(EARLY_FILE);
     if names.are_second() || early.exists() { early } else { conf_dir.join(FILE) }
@@ -36,14 +52,14 @@ pub fn path(names: &Names, conf_dir: &Path) -> PathBuf {
     .preferred.display(),
     .own.file_name().unwrap_or_default().display()
 )]
-pub struct Hidden {
+pub struct PreferredNetwork {
     preferred: PathBuf,
     own: PathBuf,
 }
 
 /// Returns the configuration that the container runtime uses instead of weave's. `None` if it uses weave's,
 /// or if `conf_dir` does not have weave's.
-pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
+pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<PreferredNetwork> {
     let files = networks(conf_dir);
     let ours = path(names, conf_dir);
     let preferred = files.first()?.clone();
@@ -51,10 +67,11 @@ pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<Hidden> {
         return None;
     }
 
-    let network = read(&preferred).unwrap_or_default();
-    let reaches_shim = has_shim(names, &network)
-        || plugins_of(&network).any(|plugin| delegates_to_shim(names, plugin, &files));
-    if reaches_shim { None } else { Some(Hidden { preferred, own: ours }) }
+    let reaches_shim = read(&preferred).is_some_and(|network| {
+        has_shim(names, &network)
+            || plugins_of(&network).any(|plugin| delegates_to_shim(names, plugin, &files))
+    });
+    if reaches_shim { None } else { Some(PreferredNetwork { preferred, own: ours }) }
 }
 
 /// Returns true if the plugin is Multus, and gives each pod a network with the shim. Multus either has a copy
@@ -74,17 +91,27 @@ fn delegates_to_shim(names: &Names, plugin: &Value, files: &[PathBuf]) -> bool {
 }
 
 /// Returns the network configurations in the order in which a container runtime prefers them.
-///
-/// A directory that cannot be read counts as empty: the runtime, which also runs as root, finds no network
-/// there either.
 pub fn networks(conf_dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(conf_dir) else { return Vec::new() };
-    let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    files.retain(|file| {
-        file.extension().is_some_and(|found| NETWORK_EXTENSIONS.iter().any(|known| found == *known))
-    });
+    match try_networks(conf_dir) {
+        Ok(files) => files,
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            tracing::debug!(path = %conf_dir.display(), %error, "cannot list the network configurations");
+            Vec::new()
+        }
+    }
+}
+
+fn try_networks(conf_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(conf_dir)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|found| NETWORK_EXTENSIONS.iter().any(|known| found == *known)) {
+            files.push(file);
+        }
+    }
     files.sort();
-    files
+    Ok(files)
 }
 
 /// Returns true if the file is a network configuration with the shim.

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two checks whether that plugin has exited. It usually needs a few milliseconds.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The standard plugin that containerd calls for each pod. The shim can stand in for it.
+/// The standard plugin that containerd calls for each pod. weave's own plugin can stand in for it.
 pub(super) const LOOPBACK: &str = "loopback";
 
 /// An installed standard plugin.
@@ -137,9 +137,14 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
 pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
     let mut chained = Vec::new();
     for plugin in installed_plugins(bin_dir) {
-        // A plugin that does not report its versions gets only those that all plugins support.
-        let versions = versions(&bin_dir.join(plugin.name())).unwrap_or_default();
-        let supports_newest = versions.iter().any(|version| version == NEWEST_VERSION);
+        let supports_newest = match query_versions(&bin_dir.join(plugin.name())) {
+            Ok(versions) => versions.iter().any(|version| version == NEWEST_VERSION),
+            // The plugin gets only the versions that all plugins support.
+            Err(error) => {
+                tracing::debug!(plugin = plugin.name(), %error, "CNI plugin does not report its versions");
+                false
+            }
+        };
         chained.push(ChainedPlugin { plugin, supports_newest });
     }
 
@@ -167,7 +172,7 @@ struct VersionResponse {
 }
 
 /// Calls a plugin with VERSION, and returns the versions that it supports. Ends a plugin that takes too long.
-fn versions(plugin: &Path) -> io::Result<Vec<String>> {
+fn query_versions(plugin: &Path) -> io::Result<Vec<String>> {
     let request = serde_json::to_vec(&VersionRequest { cni_version: VERSION })?;
     let mut process = Command::new(plugin)
         .env_clear()
@@ -177,15 +182,21 @@ fn versions(plugin: &Path) -> io::Result<Vec<String>> {
         .stderr(Stdio::null())
         .spawn()?;
     if let Some(mut input) = process.stdin.take() {
-        // This fails if the plugin does not read its input.
-        let _ = input.write_all(&request);
+        match input.write_all(&request) {
+            Ok(()) => {}
+            // A plugin may answer and exit without reading its input.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
+            Err(error) => {
+                kill_and_reap(process)?;
+                return Err(error);
+            }
+        }
     }
 
     let deadline = Instant::now() + VERSION_TIMEOUT;
     while process.try_wait()?.is_none() {
         if Instant::now() >= deadline {
-            process.kill()?;
-            process.wait()?;
+            kill_and_reap(process)?;
             return Err(ErrorKind::TimedOut.into());
         }
         std::thread::sleep(EXIT_POLL_INTERVAL);
@@ -193,4 +204,10 @@ fn versions(plugin: &Path) -> io::Result<Vec<String>> {
 
     let response: VersionResponse = serde_json::from_slice(&process.wait_with_output()?.stdout)?;
     Ok(response.supported_versions)
+}
+
+fn kill_and_reap(mut process: Child) -> io::Result<()> {
+    process.kill()?;
+    process.wait()?;
+    Ok(())
 }

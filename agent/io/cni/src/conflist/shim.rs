@@ -1,4 +1,7 @@
 //! Installs the CNI shim in the directory of plugins, under each of its names.
+//!
+//! The *shim* is the small plugin that passes CNI requests to the agent. It also works as the IPAM plugin
+//! `weave-ipam`, and as the standard plugin `loopback`, without which containerd starts no pod.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -16,16 +19,29 @@ const PLUGIN_MODE: u32 = 0o755;
 /// The bits of a mode that let the owner, the group and others execute a file.
 const EXECUTE_BITS: u32 = 0o111;
 
-/// Returns the plugin `loopback` in `bin_dir` if it is a copy of the installed shim.
+/// Returns the plugin `loopback` in `bin_dir` if it is known to be a copy of the installed shim. Only then
+/// may it be replaced or removed.
 pub fn own_loopback(names: &Names, bin_dir: &Path) -> Option<PathBuf> {
     let loopback = bin_dir.join(LOOPBACK);
     let shim = bin_dir.join(names.plugin);
-    let is_copy = !loopback.is_symlink() && std::fs::read(&loopback).ok()? == std::fs::read(shim).ok()?;
+    let is_copy = !loopback.is_symlink() && read_program(&loopback)? == read_program(&shim)?;
     if is_copy { Some(loopback) } else { None }
 }
 
-/// Copies the program `shim` into `bin_dir`, under both names of the shim, and as `loopback` unless another
-/// program has that name. Changes nothing if it is already installed.
+/// Reads a program for a comparison. `None` if it is missing, or after another error, which is logged.
+fn read_program(path: &Path) -> Option<Vec<u8>> {
+    match std::fs::read(path) {
+        Ok(binary) => Some(binary),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::debug!(path = %path.display(), %error, "cannot read an installed program");
+            None
+        }
+    }
+}
+
+/// Copies the program `shim` into `bin_dir`, also as `loopback` unless another program has that name. Links
+/// `weave-ipam` to it, unless the agent runs next to Weave Net. Changes nothing that is already installed.
 ///
 /// # Errors
 /// Returns an error if `shim` cannot be read, or `bin_dir` cannot be written to.
@@ -34,14 +50,15 @@ pub fn install_shim(names: &Names, shim: &Path, bin_dir: &Path) -> io::Result<()
     let binary = std::fs::read(shim)?;
     let path = bin_dir.join(names.plugin);
 
-    // This is a copy. With a link, `cp` of the standard plugin would overwrite the shim.
+    // `loopback` comes first, because an old copy is recognised only while the old shim is there. It is no
+    // link, because `cp` of the standard plugin would follow that and overwrite the shim.
     if !is_installed(bin_dir, LOOPBACK) || own_loopback(names, bin_dir).is_some() {
         install_program(&bin_dir.join(LOOPBACK), &binary)?;
     }
     install_program(&path, &binary)?;
 
     let ipam = bin_dir.join(IPAM_SHIM);
-    // With second names, this program belongs to Weave Net.
+    // An agent has second names if it runs next to Weave Net, which then owns `weave-ipam`.
     if names.are_second() || std::fs::read_link(&ipam).is_ok_and(|target| target == Path::new(names.plugin)) {
         return Ok(());
     }
@@ -50,7 +67,7 @@ pub fn install_shim(names: &Names, shim: &Path, bin_dir: &Path) -> io::Result<()
 
 /// Writes an executable file, unless it has this content already.
 pub fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
-    let is_same = std::fs::read(path).is_ok_and(|installed| installed == binary);
+    let is_same = read_program(path).is_some_and(|installed| installed == binary);
     if is_same && std::fs::metadata(path)?.permissions().mode() & EXECUTE_BITS == EXECUTE_BITS {
         return Ok(());
     }

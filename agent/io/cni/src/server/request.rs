@@ -1,4 +1,5 @@
-//! Reads and checks a request of the shim: one line of JSON, and the descriptors that come with it.
+//! Reads and checks a request of the *shim*, weave's CNI plugin: one line of JSON, and the descriptors that
+//! come with it.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -25,6 +26,7 @@ const READ_SIZE: usize = 16 * 1024;
 
 /// The pod's network namespace, as the shim has passed it. Only some verbs need one.
 pub(super) enum PassedNetns {
+    /// At least one of the two descriptors is missing.
     Missing,
     Invalid(CniError),
     Valid(Arc<PodNetns>),
@@ -59,7 +61,8 @@ impl PassedNetns {
     }
 }
 
-/// Checks that the descriptors are a network namespace other than the node's, and a netlink socket.
+/// Checks that the descriptors are a namespace other than the node's network namespace, and a netlink socket.
+/// The kernel refuses another type of namespace when the veth pair is created.
 fn check_netns(namespace: OwnedFd, netlink: OwnedFd) -> Result<PodNetns, CniError> {
     let passed = rustix::fs::fstat(&namespace)
         .map_err(|error| invalid_netns(format!("cannot read the passed namespace: {error}")))?;
@@ -104,9 +107,8 @@ async fn receive(stream: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), CniErro
     let mut line = Vec::new();
     let mut descriptors = Vec::new();
     loop {
-        let result = stream.readable().await.and_then(|()| {
-            stream.try_io(Interest::READABLE, || receive_part(stream, &mut line, &mut descriptors))
-        });
+        let read = || receive_part(stream, &mut line, &mut descriptors);
+        let result = stream.async_io(Interest::READABLE, read).await;
         match result {
             Ok(0) => return Err(invalid("the request ends without a newline")),
             Ok(_) if line.len() > MAX_LINE => return Err(invalid("the request is too long")),
@@ -114,7 +116,7 @@ async fn receive(stream: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), CniErro
                 return Err(invalid("too many descriptors were passed"));
             }
             Ok(_) => {}
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(invalid(&format!("cannot read the request: {error}"))),
         }
         if let Some(end) = line.iter().position(|&byte| byte == b'\n') {
@@ -126,6 +128,7 @@ async fn receive(stream: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), CniErro
     }
 }
 
+/// Reads once, and appends to `line` and `descriptors`. Returns the number of bytes, 0 at the stream's end.
 fn receive_part(
     stream: &UnixStream,
     line: &mut Vec<u8>,
