@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use kube::Client;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use weave_reporting::notes::ProblemKind;
-use weave_settings::Settings;
+use weave_settings::{KubernetesSettings, Settings};
 
-use super::api::{self, ApiError};
+use super::api::{self, AccessError, ApiError};
 use super::condition::{Condition, WEAVE_READY};
 use super::nodes;
 use super::report::{EventType, create_event};
@@ -16,24 +17,43 @@ use super::report::{EventType, create_event};
 const END_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const STOPPED: &str = "the agent has stopped: until the next one runs, no pod can start here, and encrypted packets do not pass";
 
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error("cannot start a runtime: {0}")]
+    Runtime(#[from] std::io::Error),
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error("the API server did not answer in time")]
+    Timeout(#[from] Elapsed),
+}
+
 /// Reports that the agent has stopped, or has failed with this error. Without access to the API server, the
 /// Node stays as it is.
 ///
-/// No failure of the report is logged, because the last lines of the log must stay those with the agent's own
-/// error.
+/// A failure of the report is logged only at debug level, so that the log ends with the agent's own error.
 pub fn report_end(settings: &Settings, error: Option<&str>) {
     let mut config = settings.kubernetes.clone();
     config.proxy = settings.tcp.proxy();
-    let Some(node) = config.node_name() else { return };
-    let Some(server) = config.api_server() else { return };
+    if let Err(error) = report_blocking(&config, error) {
+        tracing::debug!(%error, "cannot report the end of the agent at its Node");
+    }
+}
 
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
-    runtime.block_on(async {
-        let Ok(client) = api::connect(&server, &config) else { return };
-        let _ = timeout(END_REPORT_TIMEOUT, report(&client, node, error)).await;
+fn report_blocking(config: &KubernetesSettings, agent_error: Option<&str>) -> Result<(), ReportError> {
+    // An agent without these settings refuses to start, and names them in its own error.
+    let (Some(node), Some(server)) = (config.node_name(), config.api_server()) else { return Ok(()) };
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async {
+        let client = api::connect(&server, config)?;
+        timeout(END_REPORT_TIMEOUT, report(&client, node, agent_error)).await??;
+        Ok(())
     });
     // A lookup of the server's name may still block a thread, and must not delay the end of the process.
     runtime.shutdown_background();
+    result
 }
 
 async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), ApiError> {
@@ -43,6 +63,7 @@ async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), 
     };
     let Some(before) = nodes::fetch(client, node).await? else { return Ok(()) };
 
+    // Both kinds have a reason.
     let reason = kind.node_reason().unwrap_or_default();
     let condition = Condition { is_true: false, reason, message: message.to_owned() };
     let was_true = before.weave_ready.as_ref().map(|ready| ready.is_true);

@@ -48,7 +48,7 @@ pub enum AccessError {
     )]
     Account { path: PathBuf, reason: AccountFileError },
     #[error("{server:?} is not the address of an API server: write https://HOST:PORT")]
-    Server { server: String },
+    Server { server: String, source: http::uri::InvalidUri },
     #[error("cannot set up TLS for the API server: {0}")]
     Tls(Box<kube::Error>),
 }
@@ -70,7 +70,7 @@ pub enum AccountFileError {
 /// settings. The client reads the token again when it is renewed.
 pub(super) fn connect(server: &str, settings: &KubernetesSettings) -> Result<Client, AccessError> {
     let account = &settings.service_account;
-    let url = server.parse().map_err(|_| AccessError::Server { server: server.to_owned() })?;
+    let url = server.parse().map_err(|source| AccessError::Server { server: server.to_owned(), source })?;
     let ca = account.join("ca.crt");
     let certificates =
         read_certificates(&ca).map_err(|reason| AccessError::Account { path: ca.clone(), reason })?;
@@ -130,6 +130,7 @@ async fn send(client: Client, mut request: Request<Body>) -> kube::Result<Respon
         }
         drop(response);
         sleep(delay + random_delay(delay / PAGE_JITTER_DIVISOR)).await;
+        // Only lists are repeated, and their requests have no body.
         request = Request::from_parts(head, Body::empty());
     }
 }
@@ -174,7 +175,7 @@ pub(super) async fn request<T>(
 ) -> Result<T, ApiError> {
     match timeout(REQUEST_TIMEOUT, response).await {
         Ok(response) => response.map_err(|error| ApiError::from_client(action, error)),
-        Err(_) => Err(ApiError::timeout(action, REQUEST_TIMEOUT)),
+        Err(_elapsed) => Err(ApiError::timeout(action, REQUEST_TIMEOUT)),
     }
 }
 

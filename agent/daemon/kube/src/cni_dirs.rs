@@ -112,12 +112,15 @@ impl Cluster {
             ListParams::default().fields(&format!("involvedObject.uid={uid},reason=FailedCreatePodSandBox"));
         let events = api::request("list the Events of a pod", events.list(&selection)).await?;
 
-        // An Event without a time cannot count as recent.
-        let recent = events
-            .iter()
-            .filter_map(|event| SandboxEvent::deserialize(&event.data).ok())
-            .filter(|event| event.last_timestamp.0 >= since);
-        Ok(recent.max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
+        let mut recent = Vec::new();
+        for event in &events {
+            match SandboxEvent::deserialize(&event.data) {
+                Ok(event) if event.last_timestamp.0 >= since => recent.push(event),
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, uid, "skipping an unreadable Event of a pod"),
+            }
+        }
+        Ok(recent.into_iter().max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
     }
 }
 
@@ -152,14 +155,14 @@ struct SandboxEvent {
 
 /// Returns the first directory in libcni's error about a missing plugin, if weave installs that plugin.
 /// An Event has this error only as text.
-fn searched_dir<'a>(error: &'a str, shim: &str) -> Option<&'a str> {
+fn searched_dir<'a>(error: &'a str, weave_plugin: &str) -> Option<&'a str> {
     let (_, rest) = error.split_once("failed to find plugin \"")?;
     let (plugin, dirs) = rest.split_once("\" in path [")?;
     let dir = dirs.split([' ', ']']).next()?;
-    // Users can write Events, and an operator will paste this text.
+    // Any user may have written the Event, and the operator will paste the directory into a Helm command.
     let is_plain_path =
         dir.starts_with('/') && dir.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    let is_own_plugin = plugin == shim || plugin == "loopback";
+    let is_own_plugin = plugin == weave_plugin || plugin == "loopback";
     if is_plain_path && is_own_plugin { Some(dir) } else { None }
 }
 

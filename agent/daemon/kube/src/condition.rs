@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 pub(super) const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// The condition that says whether new pods get a working network.
 pub(super) const WEAVE_READY: &str = "WeaveReady";
-/// Kubernetes limits the message of an Event to 1024 bytes.
+/// The longest message in bytes. It stays below the 1024 that Kubernetes allows for an Event.
 const MAX_MESSAGE: usize = 1000;
 
 /// A condition without its name and its times.

@@ -14,9 +14,11 @@ use weave_reporting::notes::Notes;
 use weave_settings::Target;
 use weave_status::StatusReceiver;
 
+/// The handles and settings that [`Cluster::run`](crate::Cluster::run) shares among its tasks.
 pub struct AgentContext {
     pub event_loop: EventLoopHandle,
     pub status: StatusReceiver,
+    /// The peers that the operator has named. The agent dials them even if no Node has their address.
     pub configured_peers: Vec<Target>,
     /// The network configuration for the container runtime.
     pub conflist: KubeletConflist,
@@ -27,13 +29,15 @@ pub struct AgentContext {
     pub is_migrating: bool,
     /// Whether the packets of pods pass through the agent.
     pub carries_packets: bool,
-    /// Whether the operator has turned IPv6 on or off.
+    /// Whether the operator has set the IPv6 prefix, even if only to `off`.
     pub has_ipv6_setting: bool,
-    /// The first split of the range, if this agent knows it.
+    /// The initial allocation of the pod CIDR to peers, if this agent knows it.
     pub founding: Option<Founding>,
     /// The peer that this node was before it lost its store, if pods still have addresses of it.
     pub former_peer: Option<weave_proto::PeerName>,
+    /// Receives the problems that the agent's status shows.
     pub notes: Notes,
+    /// Whether this peer is a confirmed member of the mesh, and so may give addresses to new pods.
     pub membership: watch::Sender<Membership>,
     /// The queue of the task that enforces network policies. `None` if they are not enforced.
     pub policy_changes: Option<mpsc::Sender<Change>>,

@@ -45,6 +45,7 @@ impl Cluster {
             context.notes.set(ProblemKind::CutOff, if has_lasted { Some(text.clone()) } else { None });
 
             sleep(CUT_OFF_INTERVAL).await;
+            // No change announces the end of `CUT_OFF_DELAY`, so poll until then.
             if is_separated && !has_lasted {
                 continue;
             }
@@ -65,8 +66,10 @@ fn is_cut_off(nodes: &Nodes, own: &str, reached: &BTreeSet<PeerName>) -> bool {
     out_of_reach > own_part || (in_reach == 0 && out_of_reach > 0)
 }
 
-/// Returns false if the Node itself explains why its pods are out of reach. Nodes that are cut off still
-/// count: otherwise the agents of a partition would end each other's reports, again and again.
+/// Returns whether the Node's conditions show a working agent, which this one should therefore reach.
+///
+/// A Node that reports being cut off counts too. Otherwise, its report would remove it from the other side's
+/// count, and the warnings of both sides would flap.
 fn should_answer(node: &Node) -> bool {
     node.is_weave_ready() || (node.kubelet != KubeletState::Silent && node.reports(ProblemKind::CutOff))
 }

@@ -33,8 +33,10 @@ impl DaemonSet {
         self.status.number_unavailable > 0
     }
 
-    /// Returns `maxSurge` as a number of nodes, rounded as the controller does. It is at least 1.
+    /// Returns `maxSurge` as a number of nodes, rounded as the controller does. It is at least 1, because
+    /// a rollout without `maxSurge` also proceeds.
     pub(super) fn surge_limit(&self) -> usize {
+        // The API server refuses negative numbers, and texts other than a percentage.
         let limit = match self.max_surge() {
             Some(IntOrString::Int(pods)) => u64::try_from(*pods).unwrap_or(0),
             Some(IntOrString::String(share)) => {
@@ -112,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_rolling_update_that_could_surge_is_named() {
-        let is_named = |kind, limits| daemon_set(kind, limits).stops_old_agent_first();
-        assert!(is_named("RollingUpdate", json!({"maxSurge": 0, "maxUnavailable": "10%"})));
-        assert!(!is_named("RollingUpdate", json!({"maxUnavailable": "10%"})));
-        assert!(!is_named("OnDelete", json!({"maxSurge": 0})));
-        assert!(!is_named("RollingUpdate", json!({"maxSurge": "10%", "maxUnavailable": 0})));
+    fn only_a_rolling_update_with_zero_surge_stops_first() {
+        let stops_first = |kind, limits| daemon_set(kind, limits).stops_old_agent_first();
+        assert!(stops_first("RollingUpdate", json!({"maxSurge": 0, "maxUnavailable": "10%"})));
+        assert!(!stops_first("RollingUpdate", json!({"maxUnavailable": "10%"})));
+        assert!(!stops_first("OnDelete", json!({"maxSurge": 0})));
+        assert!(!stops_first("RollingUpdate", json!({"maxSurge": "10%", "maxUnavailable": 0})));
     }
 
     #[test]

@@ -7,6 +7,9 @@
 //! A peer is *registered* when an annotation of its Node has its name. After each failure or wait, the steps
 //! begin again from the start. Steps that are complete have no effect then.
 //!
+//! The *ring* is the stored table that says which peer owns which addresses. The *first split* is its initial
+//! content, which a ConfigMap records ([`universe`]).
+//!
 //! An agent that has a ring and a copy of the secret skips these steps, because its pods must not depend on
 //! the API server. It only reads its own Node, for at most [`REMOVAL_CHECK_TIMEOUT`]. [`super::tasks`] does
 //! the rest while the agent runs.
@@ -150,6 +153,7 @@ impl Joiner<'_> {
 
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
         let founding = if needs_founding { Some(self.fetch_founding(&nodes, range).await?) } else { None };
+        // An automatic IPv6 prefix is derived from the first split, so the check above could not include it.
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
             self.ranges.check_overlaps(range, founding.as_ref()).await?;
         }
@@ -164,9 +168,9 @@ impl Joiner<'_> {
         let mut pod_cidr = None;
         if is_unregistered {
             self.cluster.needs_nodes.notify_one();
-            // The store may be from a former cluster, and must not give its pod CIDR to this one. Running
-            // pods never wait, nor does a node whose search for pods fails.
-            if self.ranges.choice == PodCidrChoice::MeshOrCluster && matches!(has_pods(), Ok(false)) {
+            // The store may be from a former cluster, and must not give its pod CIDR to this one. Asking
+            // for the cluster's pod CIDR may cause a wait, so a node with running pods does not ask.
+            if self.ranges.choice == PodCidrChoice::MeshOrCluster && !may_have_pods() {
                 pod_cidr = self.ranges.find_pod_cidr(&self.nodes()?).await?;
             }
         }
@@ -174,12 +178,19 @@ impl Joiner<'_> {
     }
 
     /// Returns true if the API server reports that the own Node is missing or does not name this peer as a
-    /// member.
+    /// member. False after a failure: the agent must start without the API server, and [`super::membership`]
+    /// checks again when the Nodes are listed.
     async fn is_unregistered(&self) -> bool {
         match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
             Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
-            // The agent starts without the API server. `membership` checks again when the Nodes are listed.
-            Ok(Err(_)) | Err(_) => false,
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "cannot check the registration of this peer");
+                false
+            }
+            Err(_elapsed) => {
+                tracing::debug!("the check of this peer's registration timed out");
+                false
+            }
         }
     }
 
@@ -202,11 +213,11 @@ impl Joiner<'_> {
 
     async fn register(&self, nodes: &Nodes) -> Result<(), JoinError> {
         let Cluster { node: own, name, key, has_ring, .. } = self.cluster;
-        let found = nodes.get(own).cloned().unwrap_or_default();
+        let found = nodes.get(own).ok_or_else(|| WaitReason::NoOwnNode(own.clone()))?;
         // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer
         // removes it.
         let universe = if *has_ring { found.universe.as_deref() } else { None };
-        let Some(patch) = nodes::registration_patch(&found, *key, universe, None) else { return Ok(()) };
+        let Some(patch) = nodes::registration_patch(found, *key, universe, None) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");
         Ok(())
@@ -236,8 +247,9 @@ impl Joiner<'_> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
         // A copy that cannot be read is of no more use than a missing one, and is replaced.
-        if let Ok(text) = secret_copy::read(copy) {
-            return Ok(text);
+        match secret_copy::read(copy) {
+            Ok(text) => return Ok(text),
+            Err(error) => tracing::debug!(%error, "this node has no usable copy of the secret"),
         }
         match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
             Some(reason) => Err(WaitReason::OtherAgents(reason).into()),
@@ -253,20 +265,28 @@ impl Joiner<'_> {
         let found = found.ok_or(WaitReason::NoObject(universe::NAME))?;
         if let Some(decision) = Decision::read(&found, range)? {
             decision.check(nodes, own)?;
-            return Ok(decision.founding());
+            return Ok(decision.into_founding());
         }
 
         let now = Instant::now();
         let since = *self.universe_empty_since.get_or_insert(now);
         let founders = match universe::next_step(nodes, own, *name, since, now) {
             FoundingStep::Wait(reason) => return Err(WaitReason::OtherAgents(reason).into()),
-            FoundingStep::Found(founders) => founders,
+            FoundingStep::Bootstrap(founders) => founders,
         };
         let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
         api::fill(&api, &found, Decision::new(range, founding.clone()).content()).await?;
         tracing::info!(name = universe::NAME, %range, "wrote the first split of the range to the ConfigMap");
         Ok(founding)
     }
+}
+
+/// Returns false only if the kernel confirms that this node has no pods.
+fn may_have_pods() -> bool {
+    has_pods().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot look for running pods");
+        true
+    })
 }
 
 /// Reports at the Node what the agent waits for, if the wait is long.

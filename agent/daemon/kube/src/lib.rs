@@ -12,7 +12,10 @@
 //!   policies, pods, namespaces, Nodes ──> the task that enforces network policies
 //! ```
 //!
-//! No type of Kubernetes leaves this module. Pods keep their network without the API server, and an agent
+//! The *ring* is the table that says which peer owns which addresses of the pod CIDR, and the *first split*
+//! is its initial content. *Targets* are the addresses that the agent dials.
+//!
+//! No object of Kubernetes leaves this crate. Pods keep their network without the API server, and an agent
 //! that has a ring starts and runs without it. An API server that does not answer never causes a decision.
 //!
 //! Permissions of the service account:

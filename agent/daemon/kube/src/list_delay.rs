@@ -14,7 +14,7 @@ use std::time::Duration;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use weave_policy::v1;
 
 use super::nodes::Node;
@@ -49,7 +49,12 @@ pub(super) async fn watch_nodes(
     saved_peers: usize,
     needs_nodes: Arc<Notify>,
 ) {
-    let _ = timeout(scale_delay(delay, saved_peers), needs_nodes.notified()).await;
+    tokio::select! {
+        () = sleep(scale_delay(delay, saved_peers)) => {}
+        () = needs_nodes.notified() => {}
+    }
+
+    // The watcher also calls `later_delay` before its first list. The count is then 0, which adds no delay.
     let known = cache.subscribe();
     let node_count = move || known.borrow().objects.as_ref().map_or(0, BTreeMap::len);
     let later_delay = |added| sleep(added + scale_delay(delay, node_count()));
@@ -59,6 +64,7 @@ pub(super) async fn watch_nodes(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tokio::time::timeout;
     use weave_os::task;
 
     use super::*;
@@ -75,8 +81,8 @@ mod tests {
         let reply = move |line: &str| {
             if line.contains("watch=true") { Reply::Open } else { Reply::Http(200, list.clone()) }
         };
-        let (server, (cache, nodes)) =
-            (TestServer::start(reply).await, watch::channel(ObjectCache::default()));
+        let server = TestServer::start(reply).await;
+        let (cache, nodes) = watch::channel(ObjectCache::default());
         let watcher =
             watch_nodes(server.client(), cache, Duration::from_secs(1 << 30), saved_peers, needs_nodes);
         (server, nodes, task::spawn("node watcher", watcher))

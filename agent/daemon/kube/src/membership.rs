@@ -9,6 +9,9 @@
 //! 2. Another owner of addresses is connected, and has had time to report a removal.
 //!
 //! Only then does the agent write its universe into its Node, so that a restart does not end the wait.
+//!
+//! The *ring* is the stored table that says which peer owns which addresses. The *first split* is its initial
+//! content, and the *universe* is an ID that is derived from that split.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -131,6 +134,7 @@ impl Cluster {
             sleep(REMOVAL_DELAY).await;
             set_membership(context, Membership::Confirmed);
         }
+        // A channel has closed, so the agent is stopping. Returning would make it join as a new peer.
         std::future::pending().await
     }
 
@@ -163,8 +167,17 @@ impl Cluster {
     /// missing or malformed, and an API server that does not answer.
     async fn fetch_decision(&self) -> Option<Decision> {
         let objects = self.objects::<ConfigMap>();
-        let object = api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await.ok()??;
-        Decision::read_any(&object).ok()?
+        let object = match api::request("read the ConfigMap", objects.get_opt(universe::NAME)).await {
+            Ok(object) => object?,
+            Err(error) => {
+                tracing::debug!(%error, "cannot fetch the first split");
+                return None;
+            }
+        };
+        Decision::read_any(&object).unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot use the first split");
+            None
+        })
     }
 }
 

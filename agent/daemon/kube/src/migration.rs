@@ -35,20 +35,18 @@ fn is_ready(node: &Node) -> bool {
     node.peer.is_some() && node.weave_ready.as_ref().is_some_and(|ready| ready.is_true)
 }
 
-/// Writes the network configuration if the own Node has the label, and removes it if not. Without current
-/// `nodes`, nothing changes.
+/// Writes or removes weave's network configuration as [`decide`] chooses, and shows its warning. Nothing
+/// changes unless `nodes` are known and include the Node `own`.
 pub(super) fn switch(context: &AgentContext, nodes: Option<&Nodes>, own: &str) -> io::Result<()> {
     let Some(nodes) = nodes else { return Ok(()) };
     let Some(node) = nodes.get(own) else { return Ok(()) };
     let path = context.cni_conf_dir.join(EARLY_FILE);
     let choice = decide(nodes, node, &conflist::networks(&context.cni_conf_dir), &path);
     context.notes.set(ProblemKind::Migration, choice.warning);
-    if choice.network == PodNetwork::Weave {
-        context.conflist.install(&path)
-    } else if path.exists() {
-        fs::remove_file(&path)
-    } else {
-        Ok(())
+    match choice.network {
+        PodNetwork::Weave => context.conflist.install(&path),
+        PodNetwork::Old if path.try_exists()? => fs::remove_file(&path),
+        PodNetwork::Old => Ok(()),
     }
 }
 
@@ -64,10 +62,10 @@ struct Choice {
     warning: Option<String>,
 }
 
-/// Chooses the network for new pods of `node`. `networks` are the node's CNI configurations, and `own` is
-/// weave's.
-fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], own: &Path) -> Choice {
-    let has_switched = networks.iter().any(|path| path == own);
+/// Chooses the network for new pods of `node`. `networks` are the node's CNI configurations, in which
+/// weave's has the path `weave_file`.
+fn decide(nodes: &Nodes, node: &Node, networks: &[PathBuf], weave_file: &Path) -> Choice {
+    let has_switched = networks.iter().any(|path| path == weave_file);
     if is_labelled(node) {
         // The pods of a node without an agent could not reach the new ones.
         if !has_switched

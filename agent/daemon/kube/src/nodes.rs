@@ -3,7 +3,8 @@
 //! Each agent writes the name of its peer into an annotation of its own Node before the peer can own
 //! addresses. The Node then *names* the peer, and the peer is *registered*. Once the peer is a confirmed
 //! member ([`super::membership`]), the agent also writes its universe. Together with the name, the agent
-//! writes the whole public key, of which the name is a short hash.
+//! writes the whole public key, of which the name is a short hash. The *universe* is the ID that all peers
+//! with the same initial allocation of addresses share ([`super::universe`]).
 //!
 //! If a Node is deleted, its peer is no longer registered. If a Node's disk is wiped, the Node names a new
 //! peer. There is no separate list that could differ from the Nodes, and no object that all agents write to.
@@ -113,6 +114,7 @@ impl From<v1::Node> for Node {
 
         let pod_cidrs = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
         let mut annotations = node.metadata.annotations.unwrap_or_default();
+        // A malformed annotation counts as missing, so that the Node's agent writes it again.
         Self {
             address,
             peer: annotations.get(PEER).and_then(|name| name.parse().ok()),
@@ -166,6 +168,7 @@ fn others<'a>(nodes: &'a Nodes, own: &str) -> impl Iterator<Item = (&'a String, 
 pub(super) fn targets(nodes: &Nodes, own: &str) -> BTreeSet<Target> {
     let own_address = nodes.get(own).and_then(|node| node.address);
     let addresses = others(nodes, own).filter_map(|(_, node)| node.address);
+    // A stale Node may still have the address that this one has now.
     let addresses = addresses.filter(|address| Some(*address) != own_address);
     addresses.filter_map(|address| address.to_string().parse().ok()).collect()
 }
@@ -210,7 +213,7 @@ pub(super) fn unregistered(nodes: &Nodes, own: &str) -> BTreeSet<String> {
 }
 
 /// Returns the patch that registers this peer at its Node. `None` if the Node is correct. Without `overlay`,
-/// the address that the Node has stays.
+/// the address that the Node has stays. Without `universe`, the patch removes that annotation.
 pub(super) fn registration_patch(
     node: &Node,
     key: PeerKey,

@@ -109,24 +109,30 @@ async fn sync<K>(
     let _watcher = task::spawn("object watcher", run_watcher::<K, _>(api.clone(), selection, sender));
     let mut backoff = ApiBackoff::default();
     loop {
-        let reaction = cache.borrow_and_update().current().map(|objects| match objects.get(name) {
-            Some(found) => react(found),
-            None => Reaction::Warn(missing(name)),
-        });
+        let reaction = match cache.borrow_and_update().current() {
+            Some(objects) => match objects.get(name) {
+                Some(found) => Some(react(found)),
+                None => Some(Reaction::Warn(missing_object_warning(name))),
+            },
+            None => None,
+        };
         match reaction {
             // The API server does not answer, so the last warning stays.
             None => {}
             Some(Reaction::Accept) => context.notes.set(problem_kind, None),
             Some(Reaction::Warn(warning)) => context.notes.set(problem_kind, Some(warning)),
+            // Another agent may write during the delay, so `fill_again` decides on the contents again.
             Some(Reaction::Fill(_)) => {
                 sleep(random_delay(WRITE_JITTER)).await;
-                // A conflict or a deletion needs no retry, because the watch then reports the new state.
-                if let Err(error) = fill_again(&api, name, &react).await
-                    && !matches!(error.kind, ApiErrorKind::Conflict | ApiErrorKind::NotFound)
-                {
-                    tracing::debug!(%error, "cannot fill an object of the cluster");
-                    sleep(error.retry_delay(&mut backoff)).await;
-                    continue;
+                match fill_again(&api, name, &react).await {
+                    Ok(()) => {}
+                    // After a conflict or a deletion, the watch reports the new state.
+                    Err(error) if matches!(error.kind, ApiErrorKind::Conflict | ApiErrorKind::NotFound) => {}
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot fill an object of the cluster");
+                        sleep(error.retry_delay(&mut backoff)).await;
+                        continue;
+                    }
                 }
             }
         }
@@ -150,7 +156,7 @@ where
     Ok(())
 }
 
-pub(super) fn missing(name: &str) -> String {
+pub(super) fn missing_object_warning(name: &str) -> String {
     let manifest = Deployment::of_this_node().manifest();
     format!("{name} is missing in the namespace of the agents: apply {manifest} again to create it")
 }

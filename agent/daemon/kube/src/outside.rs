@@ -1,5 +1,6 @@
-//! Stores the [`Roster`] of the machines outside the cluster in a ConfigMap, and warns if such a machine is
-//! in danger.
+//! Stores the [`Roster`] of the machines outside the cluster in a ConfigMap, and warns if such a machine may
+//! lose its addresses. The roster has their addresses, and a copy of the *ring*: the table that says which
+//! peer owns which addresses.
 //!
 //! The manifest creates the ConfigMap empty, and it stays so until a machine joins. Each agent that knows
 //! more than the ConfigMap writes it, unless another agent has been faster. An agent removes no peer before
@@ -26,7 +27,7 @@ use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
 use super::episode::Episode;
 use super::nodes::{self, Node};
-use super::object_sync::missing;
+use super::object_sync::missing_object_warning;
 use super::universe::some_of;
 use super::watcher::{ObjectCache, run_watcher};
 
@@ -44,7 +45,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(15);
 enum SaveError {
     #[error("this peer is no confirmed member")]
     NoMember,
-    #[error("{}", missing(NAME))]
+    #[error("{}", missing_object_warning(NAME))]
     NoObject,
     #[error(transparent)]
     Encode(#[from] codec::EncodeError),
@@ -123,7 +124,7 @@ impl RosterSync<'_> {
     async fn update(&mut self) -> Vec<String> {
         let object = RosterObject::from_cache(&self.objects.borrow_and_update());
         let listed = self.nodes.borrow_and_update().current().map(nodes::registered);
-        let (found, registered) = match (object, listed) {
+        let (config_map, registered) = match (object, listed) {
             (RosterObject::Found(found), Some(registered)) => (Ok(found), registered),
             (RosterObject::Unavailable(reason), Some(registered)) => (Err(reason), registered),
             // Another task reports an API server that does not answer.
@@ -136,7 +137,14 @@ impl RosterSync<'_> {
         let mut problems =
             Vec::from_iter(unmarked_machines_warning(&self.context.status.borrow(), &registered));
         let node_count = registered.len();
-        let stored = found.as_deref().ok().and_then(format::read);
+        let stored = match &config_map {
+            Ok(object) => format::read(object).unwrap_or_else(|error| {
+                tracing::debug!(%error, name = NAME, "treating a malformed roster as empty");
+                None
+            }),
+            // This matters only if there is a roster to write, and `save` then returns the reason.
+            Err(_reason) => None,
+        };
         // The event loop ends only with the agent.
         let Ok(step) = self.context.event_loop.sync_roster(stored, registered).await else { return problems };
         self.set_has_roster(step != RosterStep::Behind);
@@ -145,7 +153,7 @@ impl RosterSync<'_> {
             RosterStep::Keep => {}
             RosterStep::Behind => problems.push(behind_warning()),
             RosterStep::Write(roster) => {
-                if let Err(reason) = self.save(found, &roster, node_count).await {
+                if let Err(reason) = self.save(config_map, &roster, node_count).await {
                     problems.push(unsaved_warning(&reason));
                 }
             }
@@ -158,9 +166,10 @@ impl RosterSync<'_> {
     }
 
     /// Writes the roster into the object after a random delay, unless another agent is faster.
+    /// `config_map` is that object, or why it is unavailable.
     async fn save(
         &mut self,
-        found: Result<Box<ConfigMap>, SaveError>,
+        config_map: Result<Box<ConfigMap>, SaveError>,
         roster: &Roster,
         node_count: usize,
     ) -> Result<(), SaveError> {
@@ -168,7 +177,7 @@ impl RosterSync<'_> {
         if !self.context.membership.borrow().is_confirmed() {
             return Err(SaveError::NoMember);
         }
-        let found = found?;
+        let found = config_map?;
 
         let jitter = WRITE_JITTER_PER_NODE * u32::try_from(node_count).unwrap_or(u32::MAX);
         let has_changed = timeout(random_delay(jitter), self.objects.clone().changed()).await.is_ok();

@@ -24,7 +24,7 @@ use super::watcher::{ObjectSink, run_watcher};
 impl Cluster {
     /// Runs the watch, and the tasks that read it. Never returns.
     pub(super) async fn watch_own_pods(&self, context: &AgentContext) {
-        // As for the kubelet, the API server answers from its cache, which has an index by node. A list of
+        // `any_semantic` lets the API server answer from its cache, which has an index by node. A list of
         // the newest state would make an API server before 1.31 read all pods of the cluster.
         let selection = Config::default().fields(&format!("spec.nodeName={}", self.node)).any_semantic();
         let sink = OwnPodSink {
@@ -100,7 +100,8 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
     }
 
     async fn apply(&mut self, update: Update<String, OwnPod>) {
-        if !update.apply_to(&mut self.pods) {
+        let has_changed = update.apply_to(&mut self.pods);
+        if !has_changed {
             return;
         }
 
@@ -124,7 +125,9 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        if self.context.own_pods.is_none() {
+        // The warning below is only about the flow log.
+        let has_flow_log = self.context.own_pods.is_some();
+        if !has_flow_log {
             return;
         }
         // Another warning reports an API server that does not answer.

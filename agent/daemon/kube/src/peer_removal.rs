@@ -32,6 +32,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(10);
 struct ReclaimInputs {
     nodes: watch::Receiver<ObjectCache<Node>>,
     status: watch::Receiver<StatusSnapshot>,
+    /// Whether the agent knows the [machines outside the cluster](super::outside).
     has_roster: watch::Receiver<bool>,
 }
 
@@ -49,7 +50,7 @@ impl ReclaimInputs {
     ) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             changed = self.nodes.changed() => changed,
-            _ = self.has_roster.changed() => Ok(()),
+            changed = self.has_roster.changed() => changed,
             changed = self.status.wait_for(|status| owners(status) != *last_owners) => changed.map(drop),
         }
     }
@@ -72,6 +73,7 @@ impl Cluster {
             let has_roster = *inputs.has_roster.borrow_and_update();
             // The event loop ends only with the agent.
             let Ok(mut ring) = context.event_loop.ring_snapshot().await else { return };
+            // An unconfirmed member may itself have been removed, and must not take over addresses.
             ring.can_allocate &= context.membership.borrow().is_confirmed();
             let port = inputs.status.borrow().router.port;
             let registered = inputs.registered_nodes();
@@ -79,8 +81,9 @@ impl Cluster {
             let registered = if has_roster { registered } else { None };
 
             let step = reclaimer.update(&ring, registered.as_ref(), Instant::now());
-            if reclaimer.gone() != last_sent {
-                last_sent = reclaimer.gone();
+            let gone = reclaimer.gone();
+            if gone != last_sent {
+                last_sent = gone;
                 context.event_loop.set_deleted_nodes(last_sent.clone()).await;
             }
 
@@ -88,6 +91,7 @@ impl Cluster {
             match step {
                 ReclaimStep::WaitForNodes(_) => {
                     sleep(RECLAIM_INTERVAL).await;
+                    // The wait goes on, so `waiting_since` stays.
                     continue;
                 }
                 ReclaimStep::Remove(peers) => {
@@ -111,7 +115,9 @@ impl Cluster {
             Ok(Answer::Removed { heir, addresses }) => {
                 tracing::info!(target: "weave_ipam", %peer, %heir, own_addresses = addresses, "removed a peer");
             }
-            Ok(_) => {}
+            Ok(answer) => {
+                tracing::debug!(target: "weave_ipam", ?answer, %peer, "unexpected answer to a removal")
+            }
             Err(error) => tracing::warn!(target: "weave_ipam", %error, %peer, "cannot remove a peer yet"),
         }
     }
@@ -120,6 +126,7 @@ impl Cluster {
     pub(super) async fn wait_for_own_removal(&self, context: &AgentContext) {
         let mut status = context.status.clone();
         if status.wait_for(|status| is_removed(status)).await.is_err() {
+            // The agent is stopping. Returning would make it join as a new peer.
             return std::future::pending().await;
         }
         let pods = lost_pods(&status.borrow());

@@ -2,8 +2,8 @@
 //!
 //! The container runtime starts such a pod without an error, and does not call the plugin once it is
 //! installed. So the agent records for each pod whether the network configuration had the plugin in time. The
-//! record is a file in the run directory, because deleting the agent's pod is the usual way to get `portmap`
-//! back.
+//! record is a file in the run directory, because it must outlast the agent: operators usually reinstall
+//! `portmap` by deleting the agent's pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,7 +22,7 @@ use weave_state_files::run_dir::POD_PLUGINS;
 
 use super::context::AgentContext;
 
-/// Interval between checks of the installed plugins. The network configuration follows them as often.
+/// Interval between checks of the installed plugins. The network configuration is updated at the same rate.
 const PLUGINS_INTERVAL: Duration = Duration::from_secs(10);
 /// The annotations that limit a pod's bandwidth.
 const BANDWIDTH_ANNOTATIONS: [&str; 2] =
@@ -117,12 +117,15 @@ fn update_starts(known: &Starts, uses: &[PluginUse], omitted: &[StandardPlugin])
             // without one.
             starts.insert(key, Start::WithoutPlugin);
         } else if plugin_use.has_address {
+            // Until the pod has an address, the plugin may still disappear before the runtime calls it.
             starts.insert(key, Start::WithPlugin);
         }
     }
     starts
 }
 
+/// Describes the needed plugins that are not installed (`missing`), and the pods that have started without
+/// one.
 fn warning(
     missing: &[(StandardPlugin, MissingPlugin)],
     uses: &[PluginUse],

@@ -109,8 +109,12 @@ impl Cluster {
             Err(error) if error.kind == ApiErrorKind::Forbidden => None,
             Err(error) => return Err(error),
         };
-        let text = object.and_then(|object| object.data?.remove(key)).unwrap_or_default();
-        Ok(weave_manifests::first_document(&text).unwrap_or_default())
+        let Some(text) = object.and_then(|object| object.data?.remove(key)) else { return Ok(Value::Null) };
+        let Some(document) = weave_manifests::first_document(&text) else {
+            tracing::debug!(name, key, "ignoring a ConfigMap without a valid YAML document");
+            return Ok(Value::Null);
+        };
+        Ok(document)
     }
 }
 
@@ -134,7 +138,7 @@ pub(super) fn decide(stated: &[StatedCidr], nodes: &Nodes) -> Result<Option<Cidr
         }
     };
 
-    // The route to a Node in another subnet is often the default route, which shows no overlap.
+    // The later check for overlapping routes misses a Node that is reached by the default route.
     for (name, node) in nodes {
         if node.address.is_some_and(|address| cidr.contains(address)) {
             return Err(PodCidrError::Unusable { cidr, reason: UnusableReason::ContainsNode(name.clone()) });
@@ -165,8 +169,8 @@ fn ipv4_parts(node: &Node) -> impl Iterator<Item = Cidr> {
     node.pod_cidrs.iter().copied().filter(|cidr| cidr.first().is_ipv4())
 }
 
-/// Refuses another pod CIDR than that of this node's running pods, whose mesh has lost its store and its
-/// ConfigMap.
+/// Returns an error if this node has running pods, and none has an address in `cidr`. That can happen after
+/// a mesh has lost both its store and its ConfigMap.
 pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
     let pods = running_pods().map_err(|error| PodCidrError::Unusable {
         cidr,

@@ -86,8 +86,8 @@ struct PolicyFeed<'a> {
     /// The task that enforces the policies, and receives `changes`.
     engine: &'a PolicyHandle,
     notes: &'a Notes,
-    /// The kinds of policies that exist.
-    policies: watch::Sender<BTreeSet<Source>>,
+    /// The kinds of which the cluster has at least one policy.
+    kinds_in_use: watch::Sender<BTreeSet<Source>>,
     /// Whether a policy has had domain names since the agent started.
     has_seen_domains: watch::Sender<bool>,
     /// Those of `SELECTED_KINDS` whose first list was sent.
@@ -116,7 +116,7 @@ impl<'a> PolicyFeed<'a> {
             changes,
             engine,
             notes,
-            policies: watch::Sender::default(),
+            kinds_in_use: watch::Sender::default(),
             has_seen_domains: watch::Sender::default(),
             listed: watch::Sender::default(),
             errors: FeedErrors::default(),
@@ -132,12 +132,12 @@ impl<'a> PolicyFeed<'a> {
     async fn run(&self) {
         let policies = PolicySink {
             feed: self,
-            kind: Source::NetworkPolicies,
+            source: Source::NetworkPolicies,
             object_kind: "NetworkPolicy",
             problem_kind: ProblemKind::NetworkPolicies,
             trim: |policy: NetworkPolicy| Policy::from_network_policy(&policy),
             to_change: Change::NetworkPolicies,
-            problems: BTreeMap::new(),
+            problems_by_policy: BTreeMap::new(),
         };
         tokio::join!(
             run_watcher(self.api(), Config::default(), policies),
@@ -155,12 +155,12 @@ impl<'a> PolicyFeed<'a> {
     fn cluster_policy_sink(&self) -> PolicySink<'_, ClusterPolicyObject> {
         PolicySink {
             feed: self,
-            kind: Source::ClusterNetworkPolicies,
+            source: Source::ClusterNetworkPolicies,
             object_kind: "ClusterNetworkPolicy",
             problem_kind: ProblemKind::ClusterNetworkPolicies,
             trim: |object: ClusterPolicyObject| object.into_policy(),
             to_change: Change::ClusterNetworkPolicies,
-            problems: BTreeMap::new(),
+            problems_by_policy: BTreeMap::new(),
         }
     }
 
@@ -173,7 +173,7 @@ impl<'a> PolicyFeed<'a> {
                 Availability::Absent => self.cluster_policy_sink().apply(Update::All(BTreeMap::new())).await,
                 Availability::Unreadable => {
                     // The last known policies still select pods.
-                    self.policies.send_if_modified(|kinds| kinds.insert(Source::ClusterNetworkPolicies));
+                    self.kinds_in_use.send_if_modified(|kinds| kinds.insert(Source::ClusterNetworkPolicies));
                     self.send_policies(Change::UnreadableClusterNetworkPolicies).await;
                 }
             }
@@ -205,12 +205,11 @@ impl<'a> PolicyFeed<'a> {
                 Ok(Discovery { availability: answer, warning }) => {
                     self.notes.set(ProblemKind::UnsupportedPolicies, warning);
                     let is_absent = answer == Availability::Absent;
-                    let is_first_absence = is_absent && !was_absent;
-                    if Some(answer) != last {
-                        let needs_second_answer = is_first_absence && self.knows_cluster_policies().await;
-                        if !needs_second_answer {
-                            return answer;
-                        }
+                    let has_changed = Some(answer) != last;
+                    let is_first_absence = has_changed && is_absent && !was_absent;
+                    let needs_second_answer = is_first_absence && self.knows_cluster_policies().await;
+                    if has_changed && !needs_second_answer {
+                        return answer;
                     }
                     was_absent = is_absent;
                     backoff.reset();
@@ -223,7 +222,7 @@ impl<'a> PolicyFeed<'a> {
 
     /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
     async fn knows_cluster_policies(&self) -> bool {
-        let is_listed = self.policies.borrow().contains(&Source::ClusterNetworkPolicies);
+        let is_listed = self.kinds_in_use.borrow().contains(&Source::ClusterNetworkPolicies);
         is_listed || self.engine.read(has_cluster_policy).await == Some(true)
     }
 
@@ -249,11 +248,14 @@ impl<'a> PolicyFeed<'a> {
         }
     }
 
-    /// Returns the number of Nodes as soon as they are listed.
+    /// Returns the number of Nodes as soon as they are listed, or 0 if the agent stops before that.
     async fn count_nodes(&self) -> usize {
         let mut cache = self.nodes.clone();
         let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
-        listed.ok().and_then(|cache| cache.objects.as_ref().map(BTreeMap::len)).unwrap_or_default()
+        match listed {
+            Ok(cache) => cache.objects.as_ref().map_or(0, BTreeMap::len),
+            Err(_closed) => 0,
+        }
     }
 
     async fn send(&self, change: Change) {

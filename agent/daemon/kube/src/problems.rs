@@ -16,11 +16,13 @@ pub(super) struct ReasonMessage {
 /// Returns the problems that the Node shows, the most important first.
 pub(super) fn by_reason(problems: &Problems) -> Vec<ReasonMessage> {
     let mut sorted = Vec::from_iter(problems.iter());
+    // `ProblemKind` is ordered by importance.
     sorted.sort_by_key(|problem| problem.kind);
 
     let mut messages = Vec::new();
+    // Kinds with the same reason are adjacent in that order.
     for group in sorted.chunk_by(|one, other| one.kind.node_reason() == other.kind.node_reason()) {
-        let Some(reason) = group[0].kind.node_reason() else { continue };
+        let Some(reason) = group.first().and_then(|problem| problem.kind.node_reason()) else { continue };
         let sentences: Vec<_> = group.iter().flat_map(|problem| problem.sentences()).collect();
         messages.push(ReasonMessage { reason, message: sentences.join("; ") });
     }
@@ -33,7 +35,8 @@ pub(super) fn ready_condition(problems: &Problems) -> Condition {
     let is_blocked = problems.blocking().next().is_some();
     let is_cut_off = problems.iter().any(|problem| problem.kind == ProblemKind::CutOff);
     let mut reasons = by_reason(problems).into_iter();
-    // The other agents read this reason, so no warning may hide it.
+    // Other agents look for the reason of `CutOff` (see `cut_off`), so only a blocking problem may replace
+    // it.
     let first = if is_cut_off && !is_blocked {
         reasons.find(|problem| Some(problem.reason) == ProblemKind::CutOff.node_reason())
     } else {

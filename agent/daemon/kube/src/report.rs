@@ -1,7 +1,7 @@
 //! Reports the state of this agent to Kubernetes: the condition `WeaveReady` of the Node, and Events.
 //!
-//! An Event is written when a problem begins, and when the last problem has ended. `kubectl describe node`
-//! shows both.
+//! The condition shows the most important problem. When it changes, each new problem gets an Event, and so
+//! does the end of the last one. `kubectl describe node` shows both.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ impl Report {
 }
 
 impl Cluster {
-    /// Keeps the condition `WeaveReady` correct, and writes Events when problems begin and end.
+    /// Keeps the condition `WeaveReady` correct, and writes Events when it changes.
     pub(super) async fn report(&self, context: &AgentContext) {
         let mut status = context.status.clone();
         let mut nodes = self.nodes.clone();
@@ -128,11 +128,11 @@ impl Cluster {
     }
 
     /// Reports what an agent waits for that has not joined the cluster yet.
-    pub(super) async fn report_waiting(&self, reason: &str) -> Result<(), ApiError> {
-        let problem = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
-        let condition = Condition { is_true: false, reason: problem, message: reason.to_owned() };
+    pub(super) async fn report_waiting(&self, message: &str) -> Result<(), ApiError> {
+        let reason = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
+        let condition = Condition { is_true: false, reason, message: message.to_owned() };
         self.set_weave_ready(&condition).await?;
-        create_event(&self.client, &self.node, EventType::Warning, problem, reason).await
+        create_event(&self.client, &self.node, EventType::Warning, reason, message).await
     }
 
     /// Reports the removal of this peer in the log and, if the API server answers soon, in an Event.
@@ -141,7 +141,11 @@ impl Cluster {
         let reason = ProblemKind::Removed.node_reason().unwrap_or_default();
         let event = create_event(&self.client, &self.node, EventType::Warning, reason, message);
         // The restart must not depend on the API server, and the log has the message.
-        let _ = timeout(REMOVAL_REPORT_TIMEOUT, event).await;
+        match timeout(REMOVAL_REPORT_TIMEOUT, event).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::debug!(%error, "cannot report the removal of this peer"),
+            Err(_elapsed) => tracing::debug!("the report of this peer's removal timed out"),
+        }
     }
 }
 
@@ -161,6 +165,7 @@ pub(super) async fn create_event(
             api_version: Some("v1".to_owned()),
             kind: Some("Node".to_owned()),
             name: node.clone(),
+            // The kubelet also writes the name here, and `kubectl describe node` searches for it.
             uid: node.clone(),
             ..ObjectReference::default()
         },

@@ -2,9 +2,9 @@
 //!
 //! A *successor* is a new agent that starts next to the running one, its *predecessor*.
 //!
-//! The DaemonSet controller counts a node towards `maxSurge` only while it has its old pod (`rollingUpdate` in Kubernetes'
-//! pkg/controller/daemon). So it continues after new agents have failed. A successor therefore counts those nodes itself, before it
-//! stops the running agent.
+//! The DaemonSet controller counts a node towards `maxSurge` only while it has its old pod (`rollingUpdate`
+//! in Kubernetes' pkg/controller/daemon). So it continues after new agents have failed. A successor therefore
+//! counts those nodes itself, before it stops the running agent.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,8 @@ pub enum RolloutError {
 }
 
 impl Cluster {
-    /// Checks that the rollout may take this node. An agent without a DaemonSet, or without the right to read it, passes.
+    /// Checks that the rollout may take this node. An agent without a DaemonSet, or without the right to read
+    /// it, passes.
     pub async fn check_rollout(&self, names: &Names) -> Result<(), RolloutError> {
         match self.fetch_blocking_nodes(names).await {
             Ok(nodes) if nodes.is_empty() => Ok(()),
@@ -54,7 +55,8 @@ impl Cluster {
     }
 }
 
-/// Returns the nodes on which the revision of the own pod has failed, if they leave no room for the own node within `limit`.
+/// Returns the nodes on which the revision of the own pod has failed, if they leave no room for the own node
+/// within `limit`.
 fn blocking_nodes(mut pods: Vec<Pod>, own_node: &str, limit: usize) -> Vec<String> {
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
     pods.sort_by_cached_key(|pod| (pod.creation_timestamp(), pod.name_any()));
@@ -69,14 +71,15 @@ fn blocking_nodes(mut pods: Vec<Pod>, own_node: &str, limit: usize) -> Vec<Strin
     }
 
     let mut failed = Vec::new();
-    // These successors go first, and may fail too.
+    // Successors that were created before the own pod replace their agents first. They may fail too, so they
+    // count towards the limit. But they block nothing while no node has failed.
     let mut older_successors = 0;
     for (index, pod) in pods.iter().enumerate() {
         let node = node_of(pod);
         if node == Some(own_node) || pod.labels().get(REVISION_LABEL) != revision {
             continue;
         }
-        let has_predecessor = pod_counts[&node] > 1;
+        let has_predecessor = pod_counts.get(&node).is_some_and(|&count| count > 1);
         if has_predecessor && index < own_index {
             older_successors += 1;
         } else if !has_predecessor && has_failed(pod) {
@@ -93,7 +96,8 @@ fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 
-/// Returns whether the agent has started, and is not ready. A node that is off reports neither, so it stops no rollout.
+/// Returns whether the agent has started, and is not ready. A node that is off reports neither, so it stops
+/// no rollout.
 fn has_failed(pod: &Pod) -> bool {
     let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     containers.any(|container| container.container_id.is_some() && !container.ready)

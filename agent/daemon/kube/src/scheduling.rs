@@ -18,11 +18,12 @@ impl Cluster {
         let mut cache = self.nodes.clone();
         let mut status = context.status.clone();
         let mut backoff = ApiBackoff::default();
-        // The reason and the message are Weave Net's.
+        // The reason and the message are the same as those of Weave Net, this program's predecessor.
         let available =
             Condition { is_true: false, reason: "WeaveIsUp", message: "Weave pod has set this".to_owned() };
         loop {
-            // Only a new pod can show that pods no longer fail.
+            // `FailingPods` does not count. It ends only when a new pod starts, which the condition would
+            // prevent.
             let is_ready = status
                 .borrow_and_update()
                 .found

@@ -31,17 +31,19 @@ pub async fn find_service(
     let spec = spec.ok_or_else(|| not_found("it does not exist; `kubectl get services -A` lists all"))?;
 
     let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    // A headless Service has the text "None" in place of an address.
     let addresses: Vec<IpAddr> = texts.filter_map(|text| text.parse().ok()).collect();
     // IPv4 addresses sort before IPv6 addresses.
     let preferred = addresses.iter().min();
     let address =
         *preferred.ok_or_else(|| not_found("it has no address of its own; name one of its pods"))?;
-    let ports = spec.ports.iter().flatten().filter_map(port).collect();
+    let ports = spec.ports.iter().flatten().filter_map(test_packet_for).collect();
     Ok(ServiceAddress { address, ipv6: addresses.into_iter().find(IpAddr::is_ipv6), ports })
 }
 
-/// Returns a port. `None` for SCTP.
-fn port(port: &ServicePort) -> Option<PacketContent> {
+/// Returns the packet that tests a port. `None` for SCTP, which `weave trace` cannot send, or an invalid
+/// number.
+fn test_packet_for(port: &ServicePort) -> Option<PacketContent> {
     let number = port.port.try_into().ok()?;
     match port.protocol.as_deref() {
         None | Some("TCP") => Some(PacketContent::Tcp(number)),

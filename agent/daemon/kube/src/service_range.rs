@@ -28,7 +28,9 @@ impl Cluster {
         let cidrs = match api::request("list the ServiceCIDRs", cidrs.list(&ListParams::default())).await {
             Ok(list) => list.items,
             // Clusters before 1.33 do not have this kind of object.
-            Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => {
+            Err(error) if error.kind == ApiErrorKind::NotFound => Vec::new(),
+            Err(error) if error.kind == ApiErrorKind::Forbidden => {
+                tracing::debug!(%error, "checking only the Service kubernetes for an overlap");
                 Vec::new()
             }
             Err(error) => return Err(error),
@@ -36,7 +38,8 @@ impl Cluster {
         Ok(ranges.iter().find_map(|&range| overlap(range, api_server.as_ref(), &cidrs)))
     }
 
-    /// Refuses the IPv6 range for new pods while it contains Services. Running pods keep their addresses.
+    /// Raises [`ProblemKind::Ipv6Services`] until the IPv6 range contains no Services. While that problem is
+    /// raised, new pods get no IPv6 address. Running pods keep theirs.
     ///
     /// `join` makes the same check, but an agent that has joined earlier skips it, even if its IPv6 prefix is
     /// new.
@@ -44,17 +47,24 @@ impl Cluster {
         let mut status = context.status.clone();
         let has_range = status.wait_for(|status| status.node.ipv6_range.is_some());
         let range = has_range.await.ok().and_then(|status| status.node.ipv6_range);
+        // The wait ends without a range only if the agent stops.
         let Some(range) = range else { return };
         let mut backoff = ApiBackoff::default();
         loop {
             match self.find_service_overlap(&[range]).await {
-                Ok(None) => return context.notes.set(ProblemKind::Ipv6Services, None),
+                Ok(None) => {
+                    context.notes.set(ProblemKind::Ipv6Services, None);
+                    return;
+                }
                 Ok(Some(overlap)) => {
                     let warning = format!("new pods get no IPv6 address, because {overlap}");
                     context.notes.set(ProblemKind::Ipv6Services, Some(warning));
                     sleep(OVERLAP_INTERVAL).await;
                 }
-                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot compare the IPv6 range with the Services");
+                    sleep(error.retry_delay(&mut backoff)).await;
+                }
             }
         }
     }

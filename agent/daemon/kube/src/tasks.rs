@@ -1,8 +1,8 @@
 //! Runs all tasks that an agent has in a cluster, and implements the small ones. The others have a module
 //! each.
 //!
-//! Each task waits for a change, acts on it, and tries again later if the API server refuses. No task waits
-//! for another, and each may be cancelled at any `await`: the agent completes the work after its next start.
+//! Each task waits for a change, acts on it, and tries again later if the API server refuses. The tasks run
+//! concurrently, and each may be cancelled at any `await`: the agent completes the work after its next start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +30,7 @@ pub struct RemovedForGood;
 impl Cluster {
     /// Runs all tasks. Returns when the agent must start again as a new peer.
     pub async fn run(self, context: AgentContext) -> RemovedForGood {
+        // Large futures are boxed, so that this one stays small.
         let tasks = async {
             tokio::join!(
                 self.end_list_delay_for_new_pod(&context),
@@ -52,7 +53,7 @@ impl Cluster {
                 self.check_update_strategy(&context),
                 self.watch_dual_stack(&context),
             );
-            // The tasks return only when the agent stops, which also ends this future.
+            // The end of all tasks must not look like a removal.
             std::future::pending::<()>().await;
         };
         // Each of the last two returns when it finds that this peer cannot stay.

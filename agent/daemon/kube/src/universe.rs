@@ -1,4 +1,8 @@
-//! The ConfigMap that decides the first split of the range, once for all agents.
+//! The ConfigMap that records the initial allocation of the pod CIDR, once for all agents.
+//!
+//! That allocation is the *first split*, and the peers that get a share in it are the *founders*. All peers
+//! whose addresses come from one first split form a *universe*. Later peers ask these for addresses
+//! (*donation*).
 //!
 //! The manifest creates it empty. An agent fills it only if it has not changed since the agent read it. So
 //! there is one decision, even if many agents start at the same time or cannot reach each other. The decision
@@ -48,13 +52,13 @@ pub(super) struct Decision {
     pub(super) nonce: u64,
 }
 
-/// What an agent without a ring does if the ConfigMap is empty.
+/// What an agent that is in no universe yet does if the ConfigMap is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FoundingStep {
     /// Waits for this reason.
     Wait(String),
     /// Founds the universe: writes a decision with these founders.
-    Found(BTreeSet<PeerName>),
+    Bootstrap(BTreeSet<PeerName>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -108,17 +112,17 @@ impl Decision {
     /// Compares the decision with the annotations of the other Nodes. Returns an error if most of them name
     /// another universe.
     pub(super) fn check(&self, nodes: &Nodes, own: &str) -> Result<(), DecisionError> {
-        let id = nodes::universe_name(universe_id(self.range, &self.clone().founding()));
+        let id = nodes::universe_name(universe_id(self.range, &self.clone().into_founding()));
         let (agree, contradict): (BTreeSet<_>, BTreeSet<_>) = nodes::in_a_universe(nodes, own)
             .into_iter()
-            .partition(|name| nodes[name].universe.as_ref() == Some(&id));
+            .partition(|name| nodes.get(name).is_some_and(|node| node.universe.as_ref() == Some(&id)));
         if contradict.len() > agree.len() {
             return Err(DecisionError::Contradicted(some_of(&contradict)));
         }
         Ok(())
     }
 
-    pub(super) fn founding(self) -> Founding {
+    pub(super) fn into_founding(self) -> Founding {
         Founding { founders: self.founders, nonce: self.nonce }
     }
 
@@ -148,7 +152,7 @@ pub(super) fn next_step(
         ));
     }
     let others = nodes::registered(nodes).into_iter().filter(|peer| *peer != name);
-    FoundingStep::Found(others.take(MAX_FOUNDERS - 1).chain([name]).collect())
+    FoundingStep::Bootstrap(others.take(MAX_FOUNDERS - 1).chain([name]).collect())
 }
 
 /// Returns why an agent must leave the empty object to the agents of an existing mesh. `None` if there is no

@@ -13,8 +13,8 @@ use crate::context::AgentContext;
 /// Time between two requests while the warning lasts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// It advises no `kubectl patch`. The next `kubectl apply` would restore `maxUnavailable` next to `maxSurge`,
-/// which is refused.
+/// The warning asks for a change of the manifest itself. After a `kubectl patch`, the next `kubectl apply`
+/// would restore `maxUnavailable` next to `maxSurge`, and the API server refuses that combination.
 const WARNING: &str = "an update with a wrong image or value would cut this node off, because the DaemonSet stops the old agent \
     first: set the chart's value handover=true, or set maxSurge in your manifest as its comment says, and apply it";
 
@@ -32,8 +32,8 @@ impl Cluster {
                 }
                 Ok(_) => break,
                 Err(error) if matches!(error.kind, ApiErrorKind::NotFound | ApiErrorKind::Forbidden) => break,
-                // The warning stays as it is while the API server is unreachable or overloaded.
-                Err(_) => {}
+                // The warning stays as it is until the next attempt.
+                Err(error) => tracing::debug!(%error, "cannot check the update strategy"),
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

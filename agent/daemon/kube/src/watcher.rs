@@ -73,8 +73,8 @@ pub(super) trait ObjectSink<K>: Send {
     type Name: Ord + Send;
     type Object: Send;
 
-    /// Returns the name of an object and its needed parts. A list has many objects, so the others are dropped
-    /// at once.
+    /// Returns the name of an object and its needed parts. A list has many objects, so other parts are
+    /// dropped at once.
     fn trim(&mut self, object: K) -> (Self::Name, Self::Object);
 
     /// Receives a change. It also means that the last request succeeded. The object may be the same as
@@ -133,6 +133,7 @@ pub(super) async fn run_delayed_watcher<K, S, F>(
             retries.on_list_progress(list.began.elapsed());
         }
         let event = match event {
+            // The stream of kube's watcher is endless, so this does not happen.
             None => return,
             Some(Ok(event)) => event,
             Some(Err(error)) => {
@@ -192,7 +193,8 @@ impl ListTimer {
 
 /// Adds the duration of a watch and the size of a page.
 fn with_limits(selection: Config) -> Config {
-    // With pages, kube asks for the newest state in any case.
+    // A selection that accepts cached objects gets no page size, because kube would then ask for the newest
+    // state.
     let page_size = if selection.list_semantic == ListSemantic::MostRecent { Some(PAGE_SIZE) } else { None };
     let watch_duration = MIN_WATCH + random_delay(MIN_WATCH);
     Config { timeout: u32::try_from(watch_duration.as_secs()).ok(), page_size, ..selection }
@@ -208,8 +210,9 @@ where
         ListParams { field_selector: config.field_selector.clone(), limit: Some(1), ..ListParams::default() };
     loop {
         sleep(RESUME_DELAY).await;
-        if api::request("list one object", api.list(&first)).await.is_ok() {
-            return;
+        match api::request("list one object", api.list(&first)).await {
+            Ok(_) => return,
+            Err(error) => tracing::debug!(%error, "the API server is still unavailable"),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! `weave policy check --observed`.
 //!
 //! The agent watches these objects only while the cluster has policies, but the first policies are written
-//! before that. It never keeps the probes of pods.
+//! before that. Its watch also drops the health probes of pods, which these commands need.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,10 +60,11 @@ async fn list_objects(client: Client, namespaces: &[String]) -> Result<(ClusterS
     if namespaces.is_empty() {
         pod_lists.push(Api::all(client.clone()));
     }
-    // The log may name a namespace that was deleted since.
+    // The names come from the flow log, and a namespace may have been deleted since.
     let existing = namespaces.iter().filter(|name| cluster.namespaces.contains_key(*name));
     pod_lists.extend(existing.map(|name| Api::namespaced(client.clone(), name)));
 
+    // The first pod of a workload represents it, and gets the sum of the probes of all its pods.
     let mut first_pods = BTreeMap::new();
     let mut probes = ProbePorts::new();
     for pods in pod_lists {

@@ -59,12 +59,15 @@ pub(super) async fn dial(server: Uri, proxy: ProxySettings) -> Result<TokioIo<Tc
     Ok(TokioIo::new(stream))
 }
 
+/// Returns the server in the form that the proxy settings take. `None` if the URL has no host that is valid
+/// there. Such a server is dialled directly.
 fn tcp_target(server: &Uri) -> Option<Target> {
     format!("tcp://{}:{}", server.host()?, server.port_u16().unwrap_or(HTTPS_PORT)).parse().ok()
 }
 
 async fn dial_directly(server: Uri) -> Result<TcpStream, BoxError> {
     let mut connector = HttpConnector::new();
+    // Accept `https` URLs. The caller adds TLS.
     connector.enforce_http(false);
     Ok(connector.oneshot(server).await?.into_inner())
 }
@@ -77,7 +80,7 @@ async fn dial_directly_or_by_proxy(
     let direct = match timeout(DIRECT_TIMEOUT, dial_directly(server)).await {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(error)) => DirectError::Failed(error),
-        Err(_) => DirectError::TimedOut,
+        Err(_elapsed) => DirectError::TimedOut,
     };
     proxy.connect(target).await.map_err(|error| NoConnection { direct, by_proxy: error.into() })
 }

@@ -32,13 +32,15 @@ pub(crate) enum ApiErrorKind {
     Conflict,
     /// The API server has forgotten the requested version.
     Gone,
+    /// The API server refuses the token (401), or the account lacks the permission (403).
     Forbidden,
     /// The connection has failed, or the response is overdue.
     Unreachable,
     /// The client cannot use its token.
     Credentials,
-    /// The request cannot be encoded, or the response cannot be decoded.
+    /// Any other failure in the client. Usually it cannot encode the request, or decode the response.
     Malformed,
+    /// Another HTTP status, or a list that takes too long.
     Other,
 }
 

@@ -1,4 +1,5 @@
-//! An HTTP server that replies to the requests of [`super`] as a test decides. It keeps the responses to watches open.
+//! An HTTP server that replies to the requests of [`super`] as a test decides. It keeps the responses to
+//! watches open.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -106,10 +107,18 @@ impl TestServer {
     fn try_send(&self, path: &str, event: &str) -> bool {
         let mut state = lock(&self.state);
         state.open.retain(|response| !response.is_closed());
+        let line = format!("{event}\n");
         let mut is_sent = false;
         for OpenResponse { request_line, stream } in &state.open {
-            if request_line.contains(&format!("{path}?")) {
-                is_sent |= stream.try_write(format!("{event}\n").as_bytes()).is_ok();
+            if !request_line.contains(&format!("{path}?")) {
+                continue;
+            }
+            match stream.try_write(line.as_bytes()) {
+                Ok(written) => {
+                    assert_eq!(written, line.len(), "the event does not fit into the socket's buffer");
+                    is_sent = true;
+                }
+                Err(error) => tracing::debug!(%error, request_line, "cannot send an event to a watch"),
             }
         }
         is_sent
@@ -137,7 +146,8 @@ async fn serve(
     }
 }
 
-/// Returns the first line of a request. `None` if the connection ends.
+/// Reads a request that has no body, and returns its first line. `None` if the connection ends or fails, as
+/// when a test drops its client.
 async fn read_request(stream: &mut TcpStream) -> Option<String> {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {

@@ -3,7 +3,7 @@
 use tower::BoxError;
 
 use crate::api::ApiError;
-use crate::object_sync::missing;
+use crate::object_sync::missing_object_warning;
 use crate::pod_cidr::PodCidrError;
 use crate::universe::DecisionError;
 
@@ -25,7 +25,7 @@ pub(super) enum WaitReason {
     )]
     NoOwnNode(String),
     /// The ConfigMap or Secret with this name does not exist.
-    #[error("{}", missing(.0))]
+    #[error("{}", missing_object_warning(.0))]
     NoObject(&'static str),
     /// The text says what other agents must do first.
     #[error("{0}")]

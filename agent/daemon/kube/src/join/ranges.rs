@@ -1,4 +1,7 @@
 //! The steps of joining that concern the addresses of pods: find the pod CIDR, and check that it is free.
+//!
+//! The *mesh* is the set of connected agents. A ConfigMap records its pod CIDR and its *first split*, the
+//! initial allocation ([`universe`]). An agent has a *ring* once it has stored who owns which addresses.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
@@ -18,7 +21,7 @@ use crate::{Cluster, api};
 pub(super) struct RangeSteps<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) choice: PodCidrChoice,
-    /// The agent's own devices, which are no other network.
+    /// The names of the agent's own devices. Their routes do not count as an overlap.
     pub(super) names: &'a Names,
 }
 
@@ -41,6 +44,8 @@ impl RangeSteps<'_> {
         if self.choice == PodCidrChoice::MeshOrDefault {
             return Ok(None);
         }
+        // Only a new mesh may take the cluster's pod CIDR. That needs an empty ConfigMap, and no Node whose
+        // agent could fill it again.
         if found.is_none() {
             return Err(WaitReason::NoObject(universe::NAME).into());
         }
@@ -73,7 +78,8 @@ impl RangeSteps<'_> {
             ranges.push(ipv6.into());
         }
 
-        // A node with a ring may have running pods. A new route of another program must not keep its agent from starting.
+        // A node with a ring may have running pods. A new route of another program must not keep its agent
+        // from starting.
         if !has_ring {
             for &range in &ranges {
                 self.check_other_networks(range)?;

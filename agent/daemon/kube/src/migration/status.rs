@@ -36,7 +36,7 @@ pub async fn migration_status(
     };
     let client = api::connect(&server, settings).map_err(internal)?;
     let mut nodes = list_nodes(client.clone()).await.map_err(internal)?;
-    count_pods(client, &mut nodes, from.range, range).await.map_err(internal)?;
+    count_pods(client, &mut nodes, PodCidrs { old: from.range, new: range }).await.map_err(internal)?;
 
     let problems = notes.subscribe();
     let obstacle = problems.borrow().get(&ProblemKind::OldNetworkRoutes).cloned();
@@ -62,12 +62,17 @@ async fn list_nodes(client: Client) -> Result<MigratingNodes, ApiError> {
     Ok(nodes)
 }
 
+/// The pod CIDRs of the old network and of weave.
+struct PodCidrs {
+    old: Cidr,
+    new: Cidr,
+}
+
 /// Adds each pod to its Node's count for the `old` network, the `new` one, or any other.
 async fn count_pods(
     client: Client,
     nodes: &mut MigratingNodes,
-    old: Cidr,
-    new: Cidr,
+    PodCidrs { old, new }: PodCidrs,
 ) -> Result<(), ApiError> {
     api::for_each(Api::all(client), "list the Pods", PAGE_SIZE, |pod: v1::Pod| {
         let Some((name, address)) = node_and_address(pod) else { return };
@@ -75,6 +80,7 @@ async fn count_pods(
             Some(node) if old.contains(address) => node.old_pods += 1,
             Some(node) if new.contains(address) => node.new_pods += 1,
             Some(node) => node.other_pods += 1,
+            // The Node takes no part in the migration, or was not in the list.
             None => {}
         }
     })
@@ -89,6 +95,7 @@ fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
     if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return None;
     }
+    // IPv4 addresses sort before IPv6 addresses.
     let address = status.pod_ips?.iter().filter_map(|pod_ip| pod_ip.ip.parse().ok()).min()?;
     Some((spec.node_name?, address))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weave_proto::codec;
 use weave_proto::peer::{Message, WireVersion};
@@ -16,14 +17,37 @@ const NICKNAMES: &str = "nicknames";
 const RING: &str = "ring";
 const RING_VERSION: WireVersion = WireVersion(1);
 
-/// Returns `None` if the object is empty or malformed. The agents then write it again.
-pub(super) fn read(object: &ConfigMap) -> Option<Roster> {
-    let data = object.data.as_ref()?;
-    let frame = object.binary_data.as_ref()?.get(RING)?;
-    let Ok(Some(Message::Ipam(ring))) = codec::decode_frame(RING_VERSION, &frame.0) else { return None };
-    let addresses = serde_json::from_str(data.get(ADDRESSES)?).ok()?;
-    let nicknames = serde_json::from_str(data.get(NICKNAMES)?).ok()?;
-    Some(Roster { addresses, nicknames, ring: *ring })
+/// Why the content of the ConfigMap is not a roster.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FormatError {
+    #[error("the key {0} is missing")]
+    MissingKey(&'static str),
+    #[error("the key {key} is invalid: {error}")]
+    Json { key: &'static str, error: serde_json::Error },
+    #[error("the key {RING} is invalid: {0}")]
+    Frame(codec::DecodeError),
+    #[error("the key {RING} has another kind of message")]
+    OtherMessage,
+}
+
+/// Returns the roster in the object. `None` if the object has no data yet.
+pub(super) fn read(object: &ConfigMap) -> Result<Option<Roster>, FormatError> {
+    let Some(data) = &object.data else { return Ok(None) };
+    let frame = object.binary_data.as_ref().and_then(|binary| binary.get(RING));
+    let ByteString(frame) = frame.ok_or(FormatError::MissingKey(RING))?;
+    let message = codec::decode_frame(RING_VERSION, frame).map_err(FormatError::Frame)?;
+    let Some(Message::Ipam(ring)) = message else { return Err(FormatError::OtherMessage) };
+    let addresses = read_json(data, ADDRESSES)?;
+    let nicknames = read_json(data, NICKNAMES)?;
+    Ok(Some(Roster { addresses, nicknames, ring: *ring }))
+}
+
+fn read_json<T: DeserializeOwned>(
+    data: &BTreeMap<String, String>,
+    key: &'static str,
+) -> Result<T, FormatError> {
+    let text = data.get(key).ok_or(FormatError::MissingKey(key))?;
+    serde_json::from_str(text).map_err(|error| FormatError::Json { key, error })
 }
 
 /// Returns the patch that writes the roster.
@@ -62,17 +86,18 @@ mod tests {
             ring: IpamState { range, phase: IpamPhase::Electing(BTreeMap::new()) },
         };
         let mut object: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
-        assert_eq!(read(&object), Some(roster));
+        assert_eq!(read(&object).unwrap(), Some(roster));
         object.binary_data.as_mut().unwrap().get_mut(RING).unwrap().0.pop();
-        assert_eq!(read(&object), None);
-        assert_eq!(read(&ConfigMap::default()), None);
+        assert!(read(&object).is_err());
+        assert_eq!(read(&ConfigMap::default()).unwrap(), None);
     }
 
     #[test]
     fn released_rosters_are_read_whole() {
         for text in weave_lab::releases::stored_texts("roster.json") {
             let stored: ConfigMap = serde_json::from_str(&text).unwrap();
-            let again: ConfigMap = serde_json::from_value(content(&read(&stored).unwrap()).unwrap()).unwrap();
+            let roster = read(&stored).unwrap().unwrap();
+            let again: ConfigMap = serde_json::from_value(content(&roster).unwrap()).unwrap();
             assert_eq!((again.data, again.binary_data), (stored.data, stored.binary_data));
         }
     }

@@ -40,7 +40,8 @@ impl Version {
     }
 }
 
-/// Whether the API server has ClusterNetworkPolicies.
+/// Whether the API server has ClusterNetworkPolicies. The variants are ordered from worst to best, and
+/// [`discover`] takes the best of all versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Availability {
     Absent,
@@ -93,7 +94,8 @@ pub(super) async fn discover(client: &Client) -> Result<Discovery, ApiError> {
     Ok(Discovery { availability, warning })
 }
 
-/// Returns a warning unless the cluster has no object of a kind that the agent does not enforce.
+/// Looks for an object of a kind that the agent does not enforce. Returns a warning if there is one, or if
+/// the request fails. That failure must not delay the policies that the agent does enforce.
 async fn check_unsupported(client: &Client, resource: &ApiResource) -> Option<String> {
     let objects = Api::<DynamicObject>::all_with(client.clone(), resource);
     let kind = &resource.kind;
@@ -141,6 +143,7 @@ impl ClusterPolicyObject {
 
     /// Returns the policy that replaces an unreadable one.
     fn fallback(&self) -> Policy {
+        // Fail closed: this tier and priority come before all others.
         let only_subject = json!({ "tier": "Admin", "priority": 0, "subject": self.spec["subject"] });
         if let Ok((policy, problems)) = self.read(&only_subject)
             && problems.is_empty()
@@ -149,6 +152,7 @@ impl ClusterPolicyObject {
             return Policy { ingress: Some(vec![deny.clone()]), egress: Some(vec![deny]), ..policy };
         }
 
+        // Without `ingress` and `egress`, the policy has no effect on its subject.
         Policy {
             namespace: String::new(),
             name: self.metadata.name.clone().unwrap_or_default(),

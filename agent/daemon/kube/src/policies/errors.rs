@@ -15,10 +15,13 @@ use crate::api::{ApiError, ApiErrorKind};
 pub(super) struct FeedErrors(watch::Sender<BTreeMap<Source, ApiError>>);
 
 impl FeedErrors {
-    /// Notes the result of a source's last request.
+    /// Notes the result of a source's last request: its error, or `None` after a success.
     pub(super) fn set(&self, source: Source, error: Option<&ApiError>) {
         self.0.send_if_modified(|errors| match error {
-            Some(error) => errors.insert(source, error.clone()).as_ref() != Some(error),
+            Some(error) => {
+                let previous = errors.insert(source, error.clone());
+                previous.as_ref() != Some(error)
+            }
             None => errors.remove(&source).is_some(),
         });
     }

@@ -23,7 +23,7 @@ const RUNNING_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase
 impl PolicyFeed<'_> {
     /// Watches the objects that policies select while there are policies.
     pub(super) async fn watch_selected_objects(&self) {
-        let mut policies = self.policies.subscribe();
+        let mut policies = self.kinds_in_use.subscribe();
         while policies.wait_for(|kinds| !kinds.is_empty()).await.is_ok() {
             let watchers =
                 async { tokio::join!(self.watch_namespaces(), self.forward_nodes(), self.watch_pods()) };
@@ -32,6 +32,7 @@ impl PolicyFeed<'_> {
                 () = self.wait_until_unused() => {}
             }
 
+            // No policy needs the objects any more, so the receiver can free them.
             self.listed.send_replace(BTreeSet::new());
             self.errors.forget(&SELECTED_KINDS);
             self.send(Change::Pods(Update::All(BTreeMap::new()))).await;
@@ -46,7 +47,7 @@ impl PolicyFeed<'_> {
         };
         let sink = SelectedSink {
             feed: self,
-            kind: Source::Namespaces,
+            source: Source::Namespaces,
             trim,
             to_change: Change::Namespaces,
             known: BTreeMap::new(),
@@ -56,16 +57,17 @@ impl PolicyFeed<'_> {
     }
 
     async fn watch_pods(&self) {
-        // After a restart, the list shares the pods that were read from the disk.
+        // After a restart, the policy engine has pods from the disk. Listed pods that equal them share their
+        // memory. Starting without them only costs that saving.
         let known = self.engine.read(|compiler| compiler.cluster().pods.clone()).await.unwrap_or_default();
         let mut pool = PodPool::default();
         let trim = |object: &Pod, known: &Pods| {
             let pod = weave_policy::Pod::from(object);
-            let known = known.get(&pod.object_name());
-            let pod = pool.share(pod, known);
+            let previous = known.get(&pod.object_name());
+            let pod = pool.share(pod, previous);
             (pod.object_name(), pod)
         };
-        let sink = SelectedSink { feed: self, kind: Source::Pods, trim, to_change: Change::Pods, known };
+        let sink = SelectedSink { feed: self, source: Source::Pods, trim, to_change: Change::Pods, known };
         let selection = Config::default().fields(RUNNING_PODS);
         run_delayed_watcher(self.api::<Pod>(), selection, sink, |added| self.delay_list(added)).await;
     }
@@ -104,7 +106,7 @@ impl PolicyFeed<'_> {
 
     /// Returns when there has been no policy for [`Self::unused_pods_ttl`].
     async fn wait_until_unused(&self) {
-        let mut policies = self.policies.subscribe();
+        let mut policies = self.kinds_in_use.subscribe();
         while policies.wait_for(BTreeSet::is_empty).await.is_ok() {
             let next_policy = policies.wait_for(|kinds| !kinds.is_empty());
             if timeout(self.unused_pods_ttl, next_policy).await.is_err() {

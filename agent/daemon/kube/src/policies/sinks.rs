@@ -18,37 +18,41 @@ const MAX_SHOWN_PROBLEMS: usize = 3;
 /// Sends the policies of one kind.
 pub(super) struct PolicySink<'a, K> {
     pub(super) feed: &'a PolicyFeed<'a>,
-    pub(super) kind: Source,
+    pub(super) source: Source,
     /// The field `kind` of these objects.
     pub(super) object_kind: &'static str,
     /// The kind of warnings about the contents of these policies.
     pub(super) problem_kind: ProblemKind,
     pub(super) trim: fn(K) -> (Policy, Vec<Problem>),
     pub(super) to_change: fn(Update<ObjectName, Policy>) -> Change,
-    /// All policies and their problems.
-    pub(super) problems: BTreeMap<ObjectName, Vec<Problem>>,
+    /// Has an entry for every policy, also for one without problems.
+    pub(super) problems_by_policy: BTreeMap<ObjectName, Vec<Problem>>,
 }
 
 impl<K> PolicySink<'_, K> {
-    /// Notes a policy. Logs its problems if they are new.
-    fn note(&mut self, name: ObjectName, problems: Vec<Problem>) {
-        if self.problems.get(&name) != Some(&problems) {
+    fn has_policies(&self) -> bool {
+        !self.problems_by_policy.is_empty()
+    }
+
+    /// Records a policy. Logs its problems if they are new.
+    fn record_policy(&mut self, name: ObjectName, problems: Vec<Problem>) {
+        if self.problems_by_policy.get(&name) != Some(&problems) {
             for Problem { object, field, reason } in &problems {
                 tracing::warn!(object, field, reason, "a network policy has an unusable field");
             }
         }
-        self.problems.insert(name, problems);
+        self.problems_by_policy.insert(name, problems);
     }
 
     /// Shows the problems in the status, and starts the other watchers if there are policies now.
     fn publish(&self) {
-        let problems = Vec::from_iter(self.problems.values().flatten());
+        let problems = Vec::from_iter(self.problems_by_policy.values().flatten());
         let hint = if problems.len() > MAX_SHOWN_PROBLEMS { ", see the log" } else { "" };
         let text = abridged_with("; ", problems, MAX_SHOWN_PROBLEMS) + hint;
         self.feed.notes.show(self.problem_kind, if text.is_empty() { None } else { Some(text) });
 
-        self.feed.policies.send_if_modified(|kinds| {
-            if self.problems.is_empty() { kinds.remove(&self.kind) } else { kinds.insert(self.kind) }
+        self.feed.kinds_in_use.send_if_modified(|kinds| {
+            if self.has_policies() { kinds.insert(self.source) } else { kinds.remove(&self.source) }
         });
     }
 }
@@ -70,43 +74,44 @@ impl<K: Resource> ObjectSink<K> for PolicySink<'_, K> {
     async fn apply(&mut self, update: Update<ObjectName, Self::Object>) {
         let update = match update {
             Update::All(listed) => {
-                self.problems.retain(|name, _| listed.contains_key(name));
+                self.problems_by_policy.retain(|name, _| listed.contains_key(name));
                 let mut policies = BTreeMap::new();
                 for (name, (policy, problems)) in listed {
-                    self.note(name.clone(), problems);
+                    self.record_policy(name.clone(), problems);
                     policies.insert(name, policy);
                 }
                 Update::All(policies)
             }
             Update::One(name, Some((policy, problems))) => {
-                self.note(name.clone(), problems);
+                self.record_policy(name.clone(), problems);
                 Update::One(name, Some(policy))
             }
             Update::One(name, None) => {
-                self.problems.remove(&name);
+                self.problems_by_policy.remove(&name);
                 Update::One(name, None)
             }
         };
         self.publish();
 
         let change = (self.to_change)(update);
-        // The map has an entry for every policy. Without policies, no other objects must be listed first.
-        if self.problems.is_empty() {
-            self.feed.send(change).await;
-        } else {
+        if self.has_policies() {
             self.feed.send_policies(change).await;
+        } else {
+            // `send_policies` would wait for the list of pods, which is requested only while there are
+            // policies.
+            self.feed.send(change).await;
         }
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.errors.set(self.kind, error);
+        self.feed.errors.set(self.source, error);
     }
 }
 
 /// Sends the objects of one kind that policies select, unless their needed parts are unchanged.
 pub(super) struct SelectedSink<'a, N, T, F> {
     pub(super) feed: &'a PolicyFeed<'a>,
-    pub(super) kind: Source,
+    pub(super) source: Source,
     /// Returns the name and the needed parts of an object. It also receives [`Self::known`], to share their
     /// memory.
     pub(super) trim: F,
@@ -138,7 +143,7 @@ where
                 self.known.remove(name);
             }
             Update::All(listed) => {
-                // The copy can use the memory of the old map.
+                // Free the old map first. `clone_from` alone would keep it until the copy is complete.
                 self.known.clear();
                 self.known.clone_from(listed);
             }
@@ -147,11 +152,11 @@ where
         let is_list = matches!(update, Update::All(_));
         self.feed.send((self.to_change)(update)).await;
         if is_list {
-            self.feed.listed.send_if_modified(|kinds| kinds.insert(self.kind));
+            self.feed.listed.send_if_modified(|kinds| kinds.insert(self.source));
         }
     }
 
     fn set_error(&mut self, error: Option<&ApiError>) {
-        self.feed.errors.set(self.kind, error);
+        self.feed.errors.set(self.source, error);
     }
 }

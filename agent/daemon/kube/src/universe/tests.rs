@@ -33,7 +33,7 @@ fn written_decision_is_read_again_and_immutable() {
 
 #[test]
 fn decision_that_most_nodes_contradict_is_refused() {
-    let id = nodes::universe_name(universe_id(range(), &decision().founding()));
+    let id = nodes::universe_name(universe_id(range(), &decision().into_founding()));
     let nodes = |universes: &[Option<&str>]| -> Nodes {
         let named = universes.iter().enumerate();
         named.map(|(index, universe)| node(&format!("n{index}"), None, *universe)).collect()
@@ -71,12 +71,12 @@ fn agents_that_register_in_time_become_founders() {
     assert!(matches!(next_step(&nodes, "a", peer(1), start, start), FoundingStep::Wait(_)));
     assert_eq!(
         next_step(&nodes, "a", peer(1), start, start + FOUNDER_WAIT),
-        FoundingStep::Found(BTreeSet::from([peer(1)]))
+        FoundingStep::Bootstrap(BTreeSet::from([peer(1)]))
     );
     nodes.extend([node("b", Some(peer(2)), None)]);
     assert_eq!(
         next_step(&nodes, "a", peer(1), start, start),
-        FoundingStep::Found(BTreeSet::from([peer(1), peer(2)]))
+        FoundingStep::Bootstrap(BTreeSet::from([peer(1), peer(2)]))
     );
 }
 
@@ -92,7 +92,7 @@ fn no_second_universe_while_another_node_has_one() {
     }
     // The annotation of this Node's former peer does not prevent a new universe.
     let alone = Nodes::from([node("a", Some(peer(9)), Some("00ff"))]);
-    assert!(matches!(next_step(&alone, "a", peer(1), start, start), FoundingStep::Found(_)));
+    assert!(matches!(next_step(&alone, "a", peer(1), start, start), FoundingStep::Bootstrap(_)));
 }
 
 proptest! {
@@ -104,7 +104,7 @@ proptest! {
             .map(|(index, name)| node(&format!("n{index}"), name.map(peer), None)).collect();
         let start = Instant::now();
         match next_step(&nodes, "own", peer(own), start, start + Duration::from_secs(waited)) {
-            FoundingStep::Found(founders) => {
+            FoundingStep::Bootstrap(founders) => {
                 prop_assert!(founders.contains(&peer(own)) && founders.len() <= MAX_FOUNDERS);
                 let known: BTreeSet<_> = nodes::registered(&nodes).into_iter().chain([peer(own)]).collect();
                 prop_assert!(founders.is_subset(&known));

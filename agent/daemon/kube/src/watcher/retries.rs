@@ -19,7 +19,8 @@ const MAX_LIST_SPREAD: Duration = Duration::from_secs(3600);
 struct ListSpread {
     /// How long the last list has taken so far. Zero once its watch works.
     last_list: Duration,
-    spread: Duration,
+    /// The upper limit of the random delay before the next list.
+    window: Duration,
 }
 
 impl ListSpread {
@@ -27,7 +28,7 @@ impl ListSpread {
     fn on_gone(&mut self) {
         let last_list = std::mem::take(&mut self.last_list);
         if last_list >= LIST_TIMEOUT {
-            self.spread = (self.spread.max(last_list) * 2).min(MAX_LIST_SPREAD);
+            self.window = (self.window.max(last_list) * 2).min(MAX_LIST_SPREAD);
         }
     }
 }
@@ -44,7 +45,7 @@ pub(super) struct Retries {
 impl Retries {
     /// Returns a random time to add to the delay before a list.
     pub(super) fn added_list_delay(&self) -> Duration {
-        random_delay(self.spread.spread)
+        random_delay(self.spread.window)
     }
 
     /// Notes how long the present list has taken so far.
@@ -85,7 +86,7 @@ mod tests {
         let spreads = [1, 150, 90, 0, 2000].map(|seconds| {
             spread.last_list = Duration::from_secs(seconds);
             spread.on_gone();
-            spread.spread.as_secs()
+            spread.window.as_secs()
         });
         assert_eq!(spreads, [0, 300, 600, 600, 3600]);
     }
