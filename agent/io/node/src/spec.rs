@@ -37,8 +37,8 @@ pub struct NodeSpec {
     pub vxlan_from: Vec<IpAddr>,
     /// Whether the data plane has created the TUN device.
     pub has_tun: bool,
-    /// The pods of this node, including external ones. [`crate::net::NodeNetwork::attach`] adds further pods, until a later
-    /// spec lists them.
+    /// The pods of this node, also those with an address outside `mesh_range`. A pod that
+    /// [`crate::net::NodeNetwork::attach`] has added stays, even if this list does not have it yet.
     pub pods: Vec<PodPort>,
     /// The overlay's MTU (see [`crate::net::mtu`]).
     pub mtu: u32,
@@ -77,7 +77,8 @@ pub struct HostOptions {
     pub names: &'static Names,
     /// The networks that see the addresses of pods, and need routes to them. Others see the node's address.
     pub no_masquerade: Vec<Cidr>,
-    /// The underlay addresses of peers in these networks. They still see the node's address, because they would drop a pod's.
+    /// The underlay addresses of peers in the networks of `no_masquerade`. They still see the node's address,
+    /// because they would drop a pod's.
     pub masqueraded_peers: BTreeSet<IpAddr>,
     /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
     /// of Weave Net). Otherwise they get the node's address.

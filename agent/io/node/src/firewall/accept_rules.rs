@@ -13,7 +13,8 @@ use weave_proto::names::USUAL;
 
 use super::foreign::{Backend, ForeignChain};
 use super::iptables::{
-    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, legacy_program, nft_program, run,
+    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, has_rule, legacy_program,
+    nft_program, run,
 };
 use super::iptables_legacy;
 
@@ -106,10 +107,15 @@ impl DeviceMatch {
             Side::Input => Field::INPUT_NAME,
             Side::Output => Field::OUTPUT_NAME,
         };
-        let name = match self.pattern.strip_suffix('+') {
-            Some(prefix) => prefix.to_owned(),
-            None => format!("{}\0", self.pattern),
-        };
+        if let Some(prefix) = self.pattern.strip_suffix('+') {
+            return if self.is_negated {
+                rule.lacks_prefix(field, prefix)
+            } else {
+                rule.has_prefix(field, prefix)
+            };
+        }
+        // iptables compares a whole name with its terminating zero, and without further padding.
+        let name = format!("{}\0", self.pattern);
         if self.is_negated { rule.differs(field, name) } else { rule.equals(field, name) }
     }
 }
@@ -122,7 +128,6 @@ fn as_arguments(devices: &[DeviceMatch]) -> String {
 fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
     let bridge = names.bridge;
     let ports = &format!("{}+", names.port_prefix);
-    // The agent uses its second set of device names if Weave Net may have the usual ones.
     if !names.are_second() {
         return [
             vec![DeviceMatch::input(bridge)],
@@ -130,6 +135,7 @@ fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
             vec![DeviceMatch::output(ports)],
         ];
     }
+    // The agent uses its second set of device names while its predecessor, Weave Net, may have the usual ones.
     // Weave Net's own rules and policies decide on the packets of its bridge.
     let old = USUAL.bridge;
     [
@@ -159,9 +165,7 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
-        // If the check fails for another reason than a missing rule, the insertion fails too, and reports it.
-        let exists = run(program, Operation::Check(&rule)).is_ok();
-        if !exists {
+        if !has_rule(program, &rule)? {
             run(program, Operation::Insert(&rule))?;
             changed.push(format!("{program} -I {rule}"));
         }
@@ -170,7 +174,7 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
 }
 
 /// Removes the accept rules, and adds their descriptions to `removed`. Continues after an error, and returns the
-/// first.
+/// first. Skips `iptables-legacy` if its rules cannot be listed.
 pub(crate) fn remove_accepts(netfilter: &Netlink, removed: &mut Vec<String>) -> io::Result<()> {
     let mut result = Ok(());
     for family in [IpFamily::V4, IpFamily::V6] {
@@ -207,8 +211,16 @@ fn remove_legacy(family: IpFamily, removed: &mut Vec<String>) -> io::Result<()> 
         return Ok(());
     }
     let program = legacy_program(family);
-    // If this program does not work, the agent has added no rules with it.
-    let Ok(listed) = run(program, Operation::ListChain(IPTABLES_FORWARD)) else { return Ok(()) };
+    let listed = match run(program, Operation::ListChain(IPTABLES_FORWARD)) {
+        Ok(listed) => listed,
+        // The program is not installed, so the agent has added no rules with it.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // The table may have only rules of other programs, so this must not fail a reset.
+        Err(error) => {
+            tracing::debug!(%error, "cannot search iptables-legacy for accept rules");
+            return Ok(());
+        }
+    };
 
     let mut result = Ok(());
     for line in listed.lines().filter(|line| has_our_comment(line)) {

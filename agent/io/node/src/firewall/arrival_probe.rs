@@ -1,13 +1,13 @@
 //! Probes whether this node's firewalls forward packets from other nodes to its pods, for `weave check`.
 //!
 //! Only another node can make a packet arrive by a tunnel device. So peers send test packets to an unused
-//! address of this node.
+//! address of this node. The *twin* of an IPv4 address is the IPv6 address that the same pod would have.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
 
-use rustix::net::{AddressFamily, Protocol, SendFlags, SocketType, sockopt};
+use rustix::net::{AddressFamily, Protocol, SendFlags, SocketFlags, SocketType, sockopt};
 use weave_nftables::flow_counters::TEST_TTL;
 use weave_nftables::{Field, IpFamily};
 use weave_proto::Ipv6Range;
@@ -60,19 +60,21 @@ fn arrival_test(address: IpAddr) -> HookTest {
 /// # Errors
 /// Returns an error if CAP_NET_RAW or a route is missing.
 pub fn send(from: Ipv4Addr, to: Ipv4Addr, ipv6: Option<Ipv6Range>) -> io::Result<()> {
-    send_packet(AddressFamily::INET, from.into(), to.into())?;
+    send_packet(from.into(), to.into())?;
     if let Some(range) = ipv6
         && let Some(from) = range.address(from)
         && let Some(to) = range.address(to)
     {
-        send_packet(AddressFamily::INET6, from.into(), to.into())?;
+        send_packet(from.into(), to.into())?;
     }
     Ok(())
 }
 
-fn send_packet(domain: AddressFamily, from: IpAddr, to: IpAddr) -> io::Result<()> {
+fn send_packet(from: IpAddr, to: IpAddr) -> io::Result<()> {
+    let domain = if from.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let protocol = NonZeroU32::new(PROTOCOL.into()).map(Protocol::from_raw);
-    let socket = rustix::net::socket(domain, SocketType::RAW, protocol)?;
+    let socket = rustix::net::socket_with(domain, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+    // The flow log recognises test packets by this TTL, and leaves them out.
     if from.is_ipv4() {
         sockopt::set_ip_ttl(&socket, TEST_TTL.into())?;
     } else {

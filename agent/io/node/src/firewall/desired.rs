@@ -1,7 +1,8 @@
 //! Derives the elements of the firewall's sets from a `NodeSpec`: those of pods, of peers, and a few fixed
 //! ones.
 //!
-//! [`Set`] describes each set. A *block* is one of 256 equal parts of the mesh's range.
+//! [`Set`] describes each set. A *block* is one of 256 equal parts of the mesh's range. The *guard* is the
+//! anti-spoofing filter at the pods' ports. An *external* pod has an address outside the mesh's range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -136,6 +137,7 @@ pub(crate) fn guard_elements(
 pub(super) fn pod_elements(pod: &PodPort, gateway: Mac) -> Vec<Element> {
     let port = pod.host_interface.clone();
     let mac = Mac(pod.mac);
+    // A pod is known by its IPv4 address. `with_ipv6` derives the elements for its IPv6 address.
     let IpAddr::V4(address) = pod.address else { return Vec::new() };
     vec![
         Element::Frame { port: port.clone(), gateway, mac, address },
@@ -160,7 +162,7 @@ fn peer_elements(peer: &PeerSpec, mesh_range: Cidr) -> Vec<Element> {
     let mut elements = vec![Element::peer(underlay), Element::Sender(mac)];
 
     let mut ranges: Vec<AddressRange> = peer.ranges.iter().copied().map(AddressRange::from).collect();
-    // After a donation, the peer's own address may be outside its ranges.
+    // The peer may have given the range with its own address to another peer.
     ranges.extend(AddressRange::new(peer.overlay, peer.overlay));
     for range in merged(ranges) {
         for network in range.cidrs() {

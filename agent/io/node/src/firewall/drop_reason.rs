@@ -57,7 +57,7 @@ pub enum DropReason {
 }
 
 impl DropReason {
-    /// All reasons, those of the guard first.
+    /// All reasons, first those of the anti-spoofing filter in the table family `bridge`.
     pub const ALL: [Self; 19] = [
         Self::ForgedAddress,
         Self::ForgedMac,
@@ -107,19 +107,26 @@ impl DropReason {
 
     /// Returns the table family of the table with the counter.
     pub const fn table_family(self) -> TableFamily {
-        let is_routed = matches!(
-            self,
+        match self {
+            Self::ForgedAddress
+            | Self::ForgedMac
+            | Self::ForgedArp
+            | Self::ToNeighbour
+            | Self::Multicast
+            | Self::MulticastRate
+            | Self::PodIpv6
+            | Self::OtherProtocol
+            | Self::UnknownPort => TableFamily::Bridge,
             Self::ForgedVxlan
-                | Self::ForgedSource
-                | Self::AroundOverlay
-                | Self::NotUnicast
-                | Self::ToLoopback
-                | Self::PodToAgent
-                | Self::ToHiddenNode
-                | Self::ForgedIcmp
-                | Self::NoGateway
-                | Self::OutsideRange
-        );
-        if is_routed { TableFamily::Inet } else { TableFamily::Bridge }
+            | Self::ForgedSource
+            | Self::AroundOverlay
+            | Self::NotUnicast
+            | Self::ToLoopback
+            | Self::PodToAgent
+            | Self::ToHiddenNode
+            | Self::ForgedIcmp
+            | Self::NoGateway
+            | Self::OutsideRange => TableFamily::Inet,
+        }
     }
 }

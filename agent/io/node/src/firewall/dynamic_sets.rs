@@ -1,5 +1,5 @@
 //! The guard's dynamic sets, to which its own rules add elements: which pods announce a new address, and
-//! whose packets are dropped.
+//! whose packets are dropped. The *guard* is the anti-spoofing filter at the pods' ports of the bridge.
 //!
 //! An *announcement* is ARP with the pod's IP address from a new MAC address, which the agent may then
 //! accept. A *claim* is ARP or a neighbour advertisement from an IP address that is not the pod's. The status
@@ -22,6 +22,8 @@ use super::elements::TABLE;
 /// How long an announcement stays, and thus the least time between two of one pod. The agent reads them every
 /// second.
 const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(5);
+/// How long the kernel keeps the measurement of a port's multicast rate.
+const RATE_LIFETIME: Duration = Duration::from_secs(5);
 /// How long a port stays after its last dropped packet: as long as the status reports the drops.
 const DROP_LIFETIME: Duration = Duration::from_secs(60);
 /// How long the status names a pod that has announced another IP address. keepalived announces it only after
@@ -70,7 +72,7 @@ impl DynamicSet {
     pub(super) const OF_MULTICAST: [Self; 2] = [Self::FastPorts, Self::MulticastRates];
 
     /// The sets that always exist.
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const UNCONDITIONAL: [Self; 8] = [
         Self::NewMacs,
         Self::NewMacPorts,
         Self::ForgedMacPorts,
@@ -102,7 +104,8 @@ impl DynamicSet {
             Self::Claims => (vec![KeyField::Device, KeyField::Ipv4], CLAIM_LIFETIME),
             Self::Claims6 => (vec![KeyField::Device, KeyField::Ipv6], CLAIM_LIFETIME),
             Self::ClaimingPorts => (vec![KeyField::Device], CLAIM_LIFETIME),
-            Self::NewMacPorts | Self::MulticastRates => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
+            Self::MulticastRates => (vec![KeyField::Device], RATE_LIFETIME),
+            Self::NewMacPorts => (vec![KeyField::Device], ANNOUNCEMENT_LIFETIME),
             Self::FragmentingPorts => (vec![KeyField::Device], FRAGMENT_LIFETIME),
             Self::ForgedMacPorts | Self::ForgedAddressPorts | Self::FastPorts => {
                 (vec![KeyField::Device], DROP_LIFETIME)
@@ -155,6 +158,7 @@ pub(crate) fn dropped_ports(netfilter: &Netlink) -> Result<DroppedPorts, KernelE
         (DropReason::ForgedArp, DynamicSet::Claims6),
     ] {
         for (port, rest) in set.read(netfilter)? {
+            // Only the keys of claims have an address after the port.
             dropped.entry(reason).or_default().insert(port, address_from(&rest));
         }
     }

@@ -8,8 +8,8 @@
 //! For iptables, the agent can add rules that accept the packets (`accept_rules`). For other firewalls it
 //! only warns ([`super::advice`]).
 
-use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::{fmt, io};
 
 use weave_kernel::{KernelError, Netlink, attribute, nftables};
 use weave_nftables::uapi::{
@@ -36,7 +36,8 @@ pub struct ForeignChain {
     pub(crate) hook: FilterHook,
     manager: Option<Manager>,
     drops_by_policy: bool,
-    /// The number of its rules (their bytes with `iptables-legacy`). `None` if unknown.
+    /// Shows only whether the chain is empty, and whether it has changed. The unit depends on the backend:
+    /// nftables counts rules, and `iptables-legacy` their bytes. `None` if unknown.
     size: Option<u32>,
 }
 
@@ -102,9 +103,17 @@ impl ForeignChain {
         Self::read_legacy(IpFamily::V4, FilterHook::Input)
     }
 
-    /// Returns `None` if the table cannot be read, which is normal for a long one.
+    /// Returns `None` if the table cannot be read.
     fn read_legacy(family: IpFamily, hook: FilterHook) -> Option<Self> {
-        let found = iptables_legacy::chain(family, hook.number() as usize).ok()?;
+        let found = match iptables_legacy::chain(family, hook.number() as usize) {
+            Ok(found) => found,
+            // Long tables are skipped on purpose, because reading them is slow.
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return None,
+            Err(error) => {
+                tracing::debug!(%error, "cannot read the filter table of iptables-legacy");
+                return None;
+            }
+        };
         let has_ufw = found.table.iter().any(|rule| rule.chain.as_deref() == Some(ufw_chain(family)));
         Some(Self {
             family,

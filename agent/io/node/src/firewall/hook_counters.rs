@@ -95,7 +95,7 @@ pub(crate) struct HookCounters<const TESTS: usize> {
 impl<const TESTS: usize> HookCounters<TESTS> {
     /// Creates the table. Replaces one that a killed process has left.
     pub(crate) fn new(name: &'static str, tests: [HookTest; TESTS]) -> io::Result<Self> {
-        const { assert!(TESTS <= COUNTERS.len()) };
+        const { assert!(0 < TESTS && TESTS <= COUNTERS.len()) };
 
         let mut counters = Vec::new();
         let mut chains = Vec::new();
@@ -128,7 +128,8 @@ impl<const TESTS: usize> HookCounters<TESTS> {
         count_of(&self.netfilter, self.name, counter).map_err(io::Error::other)
     }
 
-    /// Waits for a packet of the last test, and returns [`Self::verdicts`].
+    /// Waits up to [`TIMEOUT`] for a packet of the last test, and returns [`Self::verdicts`]. The caller must
+    /// have sent the packets in the order of the tests.
     pub(crate) fn wait_for_verdicts(&self) -> io::Result<[Verdict; TESTS]> {
         let early = COUNTERS[TESTS - 1].early;
         let deadline = Instant::now() + TIMEOUT;
@@ -149,15 +150,15 @@ impl<const TESTS: usize> HookCounters<TESTS> {
 
     fn verdict(&self, counters: &CounterPair) -> io::Result<Verdict> {
         let arrived = self.count(counters.early)?;
-        let passed_at_first = self.count(counters.late)?;
         if arrived == 0 {
             return Ok(Verdict::Lost);
         }
-        if passed_at_first < arrived {
+        let mut passed = self.count(counters.late)?;
+        if passed < arrived {
             // A packet may be between the two counters.
             std::thread::sleep(POLL_INTERVAL);
+            passed = self.count(counters.late)?;
         }
-        let passed = self.count(counters.late)?;
         Ok(if passed < arrived { Verdict::Dropped } else { Verdict::Passed })
     }
 }

@@ -15,6 +15,8 @@ pub(super) const IPTABLES_FORWARD: &str = "FORWARD";
 pub(super) const IPTABLES_INPUT: &str = "INPUT";
 /// Seconds that iptables waits for another iptables process.
 const LOCK_TIMEOUT: &str = "5";
+/// The exit code of `iptables -C` for a rule that does not exist.
+const NO_SUCH_RULE: i32 = 1;
 
 /// What iptables does in its filter table. A rule is the name of its chain and its options, separated by spaces.
 #[derive(Clone, Copy)]
@@ -22,7 +24,7 @@ pub(super) enum Operation<'a> {
     /// Prints the rules of all chains.
     ListAll,
     ListChain(&'a str),
-    /// Fails unless the rule exists.
+    /// Fails unless the rule exists. See [`has_rule`].
     Check(&'a str),
     /// Adds the rule at the start of its chain.
     Insert(&'a str),
@@ -57,12 +59,17 @@ pub const fn nft_program(family: IpFamily) -> &'static str {
     }
 }
 
-/// Returns whether FORWARD of `iptables-legacy` accepts all packets: by its policy, and with no rules but the
-/// agent's.
+/// Returns whether FORWARD of `iptables-legacy` is known to accept all packets: by its policy, and with no
+/// rules but the agent's. A chain that cannot be listed may drop any packet.
 pub fn legacy_accepts_all(family: IpFamily) -> bool {
     let is_harmless = |line: &str| line == "-P FORWARD ACCEPT" || has_our_comment(line);
-    run(legacy_program(family), Operation::ListChain(IPTABLES_FORWARD))
-        .is_ok_and(|rules| rules.lines().all(is_harmless))
+    match run(legacy_program(family), Operation::ListChain(IPTABLES_FORWARD)) {
+        Ok(rules) => rules.lines().all(is_harmless),
+        Err(error) => {
+            tracing::debug!(%error, "cannot list the rules of iptables-legacy");
+            false
+        }
+    }
 }
 
 /// Returns whether a line of `iptables -S` is a rule of the agent.
@@ -70,15 +77,35 @@ pub(super) fn has_our_comment(line: &str) -> bool {
     line.split_whitespace().any(|word| word == COMMENT)
 }
 
-/// Runs a command of iptables. The rules of `iptables-legacy` cannot be changed by netlink. Returns its
-/// output, or its error message.
-pub(super) fn run(program: &str, operation: Operation<'_>) -> io::Result<String> {
-    let mut process = Command::new(program);
-    process.args(["-w", LOCK_TIMEOUT]).stdin(Stdio::null());
-    operation.add_to(&mut process);
-    let Output { status, stdout, stderr } = process.output()?;
-    if !status.success() {
-        return Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&stderr).trim_end())));
+/// Returns whether a rule exists.
+pub(super) fn has_rule(program: &str, rule: &str) -> io::Result<bool> {
+    let output = command(program, Operation::Check(rule)).output()?;
+    match output.status.code() {
+        Some(0) => Ok(true),
+        Some(NO_SUCH_RULE) => Ok(false),
+        Some(_) | None => Err(failure(program, &output)),
     }
-    Ok(String::from_utf8_lossy(&stdout).trim_end().to_owned())
+}
+
+/// Runs a variant of iptables, and returns its output.
+///
+/// # Errors
+/// Returns `NotFound` if the program is not installed, and the program's own message if it fails.
+pub(super) fn run(program: &str, operation: Operation<'_>) -> io::Result<String> {
+    let output = command(program, operation).output()?;
+    if !output.status.success() {
+        return Err(failure(program, &output));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}
+
+fn command(program: &str, operation: Operation<'_>) -> Command {
+    let mut command = Command::new(program);
+    command.args(["-w", LOCK_TIMEOUT]).stdin(Stdio::null());
+    operation.add_to(&mut command);
+    command
+}
+
+fn failure(program: &str, output: &Output) -> io::Error {
+    io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim_end()))
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 
-use rustix::net::{AddressFamily, SocketType};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use weave_kernel::{read_u32, sys};
 use weave_nftables::{IpFamily, TableFamily};
 
@@ -86,7 +86,8 @@ struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Reads the entry at the start of `bytes`.
+    /// Reads the entry at the start of `bytes`. `None` unless its header, matches and target follow each
+    /// other within `bytes`. So `len` is never zero.
     fn read(family: IpFamily, bytes: &'a [u8]) -> Option<Self> {
         let (selector_len, header_len) = match family {
             IpFamily::V4 => (IPV4_SELECTOR_LEN, IPV4_ENTRY_LEN),
@@ -114,25 +115,32 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Returns whether there is a filter table. The kernel creates it when a program first uses it.
+/// Returns whether the kernel lists a filter table. It creates one when a program first uses it.
 pub(super) fn has_filter_table(family: IpFamily) -> bool {
     let list = format!("/proc/thread-self/net/{}_tables_names", TableFamily::from(family).name());
-    // The file is missing until the kernel has loaded the module for these tables.
-    let tables = std::fs::read_to_string(list).unwrap_or_default();
-    tables.lines().any(|table| table == FILTER)
+    match std::fs::read_to_string(&list) {
+        Ok(tables) => tables.lines().any(|table| table == FILTER),
+        // The file is missing until the kernel has loaded the module for these tables.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => {
+            tracing::debug!(%error, path = list, "cannot list the tables of iptables-legacy");
+            false
+        }
+    }
 }
 
 /// Reads the chain of the hook with this number (`NF_INET_…`). This creates the filter table if it does not
 /// exist.
 ///
 /// # Errors
-/// Returns an error if the kernel refuses, or if the table is longer than [`MAX_TABLE_LEN`].
+/// Returns an error if the kernel refuses, `FileTooLarge` if the table is longer than [`MAX_TABLE_LEN`], and
+/// `InvalidData` if it is malformed.
 pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     let (domain, level) = match family {
         IpFamily::V4 => (AddressFamily::INET, libc::IPPROTO_IP),
         IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
     };
-    let socket = rustix::net::socket(domain, SocketType::DGRAM, None)?;
+    let socket = rustix::net::socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
 
     let mut info = [0; INFO_LEN];
     read_filter_option(socket.as_fd(), level, IPT_SO_GET_INFO, &mut info)?;
@@ -186,9 +194,11 @@ fn rules(entries: &BTreeMap<usize, Entry<'_>>) -> Vec<LegacyRule> {
 
     let mut rules = Vec::new();
     for (&offset, entry) in entries {
-        let target = match entry.verdict().map(usize::try_from) {
-            Some(Ok(destination)) => Target::Jump(chain_at(&chain_starts, destination)),
-            Some(Err(_)) | None => Target::Other(entry.target.to_vec()),
+        let target = match entry.verdict() {
+            Some(destination @ 0..) => {
+                Target::Jump(chain_at(&chain_starts, destination.cast_unsigned() as usize))
+            }
+            Some(..0) | None => Target::Other(entry.target.to_vec()),
         };
         let conditions = [entry.selector, entry.matches].concat();
         rules.push(LegacyRule { chain: chain_at(&chain_starts, offset), conditions, target });

@@ -36,6 +36,7 @@ fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRulese
 
     if !observed.objects.is_empty() {
         for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
+            // Desired elements have no counts, so a count would make equal elements differ.
             let without_count = |element| RawElement { count: None, ..element };
             let found = elements(netfilter, set.id())?;
             observed.sets.insert(set, found.into_iter().map(without_count).collect());
@@ -49,9 +50,10 @@ pub(crate) fn counters(netfilter: &Netlink) -> Result<Counters, KernelError> {
     let mut counters = Counters::new();
     for table_family in TABLE_FAMILIES {
         for counter in list(netfilter, kind::COUNTER, table_family, &[TABLE])? {
-            if let Some(reason) = DropReason::ALL.into_iter().find(|reason| reason.name() == counter.name()) {
-                let count = Count::decode(counter.value(NFTA_OBJ_DATA).unwrap_or_default());
-                counters.insert(reason, count);
+            if let Some(reason) = DropReason::ALL.into_iter().find(|reason| reason.name() == counter.name())
+                && let Some(data) = counter.value(NFTA_OBJ_DATA)
+            {
+                counters.insert(reason, Count::decode(data));
             }
         }
     }

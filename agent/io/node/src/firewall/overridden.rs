@@ -72,15 +72,19 @@ struct ListedRule<'a> {
 }
 
 impl<'a> ListedRule<'a> {
-    /// Returns the word after an option. Skips comments, which are in quotes.
-    fn value(self, option: &str) -> Option<&'a str> {
+    /// Returns the words outside of comments, which are in quotes.
+    fn words(self) -> impl Iterator<Item = &'a str> {
         let unquoted = self.line.split('"').step_by(2);
-        let words = unquoted.flat_map(str::split_whitespace);
-        words.skip_while(|word| *word != option).nth(1)
+        unquoted.flat_map(str::split_whitespace)
+    }
+
+    /// Returns the word after an option.
+    fn value(self, option: &str) -> Option<&'a str> {
+        self.words().skip_while(|word| *word != option).nth(1)
     }
 
     fn is_negated(self, option: &str) -> bool {
-        self.line.contains(&format!("! {option} "))
+        self.words().zip(self.words().skip(1)).any(|pair| pair == ("!", option))
     }
 
     /// Returns the verdict, or the chain in which a matching packet continues.
@@ -153,6 +157,7 @@ mod tests {
     fn denials_for_pods_are_found_only_behind_the_accept_rules() {
         for rules in [
             "-A FORWARD -d 203.0.113.2/32 -j DROP",
+            "-A FORWARD -s 10.0.0.0/8 -o eth0 -m comment --comment \"not ! -s here\" -j DROP",
             "-A FORWARD -i eth0 -o veth+ -j REJECT --reject-with icmp-port-unreachable",
             "-A FORWARD -j DOCKER-USER\n-A DOCKER-USER -p tcp -m comment --comment \"no -j ACCEPT\" -j DROP",
             "-A FORWARD -s 10.0.0.0/8 -g office\n-A office -j DROP",

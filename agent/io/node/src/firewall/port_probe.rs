@@ -19,7 +19,7 @@ use super::hook_counters::{DOCTOR_TABLE, HookCounters, HookTest, PAYLOAD, Verdic
 /// The group of which each device is a member (RFC 1112).
 const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
 
-/// Lets one packet for each port arrive by `device`.
+/// Lets one packet for each port arrive by `device`. Returns [`Verdict::Dropped`] if a firewall drops any.
 ///
 /// # Errors
 /// Returns an error if CAP_NET_ADMIN is missing, or if the device cannot send.

@@ -28,6 +28,8 @@ pub(crate) struct VxlanTraffic {
 
 impl VxlanTraffic {
     /// Reads the kernel's counts, and returns the sums.
+    ///
+    /// The first call only notes where the counts stand, and returns sums of 0.
     pub(crate) fn read(
         &mut self,
         netfilter: &Netlink,
@@ -49,6 +51,7 @@ impl VxlanTraffic {
         let mut counts = ElementCounts::new();
         for (set, element) in elements {
             let Some(peer) = peer_of(&element.key) else { continue };
+            // Only the sums of peers that still have an element are carried over.
             if let Some(sum) = earlier_sums.remove(&peer) {
                 self.sums.insert(peer, sum);
             }

@@ -35,8 +35,10 @@ impl SkeletonInputs {
     pub(crate) fn tables(&self) -> [Table; 2] {
         let has_ipv6 = self.ipv6.is_some();
         let mut guard = self.table(TableFamily::Bridge, guard::chains(self.names, self.mac, has_ipv6));
-        guard.sets.extend(DynamicSet::ALL.map(DynamicSet::description));
+        guard.sets.extend(DynamicSet::UNCONDITIONAL.map(DynamicSet::description));
 
+        // The order matters: an extension puts its rules before those of earlier ones, and `old_network`
+        // changes a chain that `flow_log` adds.
         let mut routed = self.table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));

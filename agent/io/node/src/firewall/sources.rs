@@ -3,6 +3,8 @@
 //! The mesh's range is divided into 256 *blocks* of equal size: a /12 has blocks of /20. The set `blocks` has the blocks that one
 //! peer owns completely, so most packets need one lookup. The set `sources` has all addresses of each peer as networks, and
 //! needs one lookup per prefix length.
+//!
+//! Only IPv4 ranges yield elements. [`Element::ipv6_twin`] derives those for IPv6 from them.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -43,7 +45,7 @@ pub(super) fn source_elements(mac: Mac, network: Cidr) -> Vec<Element> {
 
 /// Returns the mask for the bits of an address after a prefix: 0.0.15.255 for a /20.
 pub(super) fn host_mask(prefix: u8) -> Ipv4Addr {
-    u32::MAX.checked_shr(prefix.into()).unwrap_or(0).into()
+    u32::MAX.unbounded_shr(prefix.into()).into()
 }
 
 /// Returns the netmask of a block: 255.255.240.0 if the mesh's range is a /12.
@@ -68,9 +70,9 @@ pub(super) fn merged(mut ranges: Vec<AddressRange>) -> Vec<AddressRange> {
     for range in ranges {
         if let Some(previous) = merged.last_mut()
             && position(range.first()) <= position(previous.last()).saturating_add(1)
+            && let Some(joined) = AddressRange::new(previous.first(), range.last().max(previous.last()))
         {
-            let end = range.last().max(previous.last());
-            *previous = AddressRange::new(previous.first(), end).unwrap_or(*previous);
+            *previous = joined;
         } else {
             merged.push(range);
         }

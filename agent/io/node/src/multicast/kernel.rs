@@ -69,15 +69,15 @@ fn groups_by_index(netlink: &Netlink, bridge: u32) -> Result<BTreeMap<u32, BTree
         let entries = attributes_of_type(list, MDBA_MDB)
             .flat_map(|database| attributes_of_type(database, MDBA_MDB_ENTRY))
             .flat_map(|entry| attributes_of_type(entry, MDBA_MDB_ENTRY_INFO));
-        for (port, group) in entries.filter_map(member) {
+        for (port, group) in entries.filter_map(parse_mdb_entry) {
             groups.entry(port).or_default().insert(group);
         }
     }
     Ok(groups)
 }
 
-/// Reads the port and the group of a `struct br_mdb_entry`.
-fn member(entry: &[u8]) -> Option<(u32, IpAddr)> {
+/// Reads the port and the group of a `struct br_mdb_entry`. `None` unless it has an IP multicast group.
+fn parse_mdb_entry(entry: &[u8]) -> Option<(u32, IpAddr)> {
     // The EtherType follows the address.
     let (address, protocol) = entry.get(MDB_ADDRESS_AT..)?.split_first_chunk::<16>()?;
     let group = match *protocol.first_chunk()? {
@@ -140,7 +140,7 @@ fn new_device(names: &Names) -> LinkMessage {
 fn device_settings(bridge: u32) -> Vec<LinkMessage> {
     let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
     let mut messages = vec![by_name(MULTICAST_VXLAN, into_bridge)];
-    // With an address, the device would send to the other nodes by itself.
+    // With a link-local address, the device would send its own neighbour discovery to the other nodes.
     let kernel_has_ipv6 = std::path::Path::new("/proc/net/if_inet6").exists();
     if kernel_has_ipv6 {
         messages.push(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()]));

@@ -41,13 +41,17 @@ pub(super) struct Excess {
 /// Returns the members within the limits, and notes in `excess` the ports that reach a limit. Takes the first
 /// group of every port, then the second of every port, and so on. So the pods with the most groups lose some
 /// first.
-pub(super) fn members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>, excess: &mut Excess) -> Members {
+pub(super) fn admit_members(
+    groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>,
+    excess: &mut Excess,
+) -> Members {
     let full = groups_by_port.iter().filter(|(_, groups)| groups.len() >= MAX_PER_POD);
     excess.full_ports = full.map(|(port, _)| port.clone()).collect();
     excess.unlisted_ports.clear();
 
     let mut joins = Vec::new();
     for (port, groups) in groups_by_port {
+        // Link-local groups reach all nodes anyway, so they need no room in the listing.
         let listed = groups.iter().copied().filter(|&group| !is_link_local(group)).take(MAX_PER_POD);
         joins.extend(listed.enumerate().map(|(position, group)| (position, group, port)));
     }
@@ -119,7 +123,10 @@ mod tests {
 
     fn limited(ports: impl IntoIterator<Item = (String, BTreeSet<IpAddr>)>) -> (Members, Option<String>) {
         let mut excess = Excess::default();
-        (members(&ports.into_iter().collect(), &mut excess), excess.warning(&USUAL, &[], Instant::now()))
+        (
+            admit_members(&ports.into_iter().collect(), &mut excess),
+            excess.warning(&USUAL, &[], Instant::now()),
+        )
     }
 
     #[test]

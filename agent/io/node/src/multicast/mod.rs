@@ -133,6 +133,9 @@ pub struct Multicast {
 
 impl Multicast {
     /// Runs until the channel `directory` or `remotes` closes. The kernel's state stays.
+    ///
+    /// # Errors
+    /// Returns an error if a netlink socket cannot be opened. A failed update is reported and repeated.
     pub async fn run(mut self) -> Result<(), KernelError> {
         let netlink = Netlink::open_route()?;
         let mut groups = GroupWatch::open()?;
@@ -159,8 +162,14 @@ impl Multicast {
 
     /// Sets the warnings about the limits that pods have reached, and about the error of the last update.
     async fn report(&self, excess: &Excess, error: Option<&KernelError>) {
-        // Without the list of pods, the warning names their ports.
-        let pods = if excess.has_ports() { self.node.pods().await.unwrap_or_default() } else { Vec::new() };
+        let mut pods = Vec::new();
+        if excess.has_ports() {
+            match self.node.pods().await {
+                Ok(listed) => pods = listed,
+                // The warning then names their ports.
+                Err(error) => tracing::debug!(%error, "cannot list the pods with too many multicast groups"),
+            }
+        }
         self.notes.set(ProblemKind::MulticastGroups, excess.warning(self.names, &pods, Instant::now()));
 
         let warning = error.map(|error| format!("multicast between nodes may be lost: {error}"));
@@ -182,8 +191,12 @@ impl Multicast {
             }
         }
         let groups = kernel::groups_by_port(netlink, self.names, bridge.index)?;
-        let members = limits::members(&groups, excess);
-        self.members.send_if_modified(|old| old.replace(members.clone()) != Some(members));
+        let members = Some(limits::admit_members(&groups, excess));
+        self.members.send_if_modified(|published| {
+            let is_new = *published != members;
+            *published = members;
+            is_new
+        });
         Ok(())
     }
 

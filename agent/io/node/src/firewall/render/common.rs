@@ -37,6 +37,8 @@ pub(super) const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 pub(super) const PORT: Field = Field::DESTINATION_PORT;
 
+/// The priority of the agent's nat chain before routing. It sees the original destination.
+pub(super) const BEFORE_DNAT_PRIORITY: i32 = DSTNAT - 10;
 /// The agent's only nat chain before routing. Each further one would slow down all new connections.
 pub(super) const BEFORE_DNAT: &str = "before_dnat";
 /// The chain that gives packets the node's address when they enter the overlay.
@@ -86,9 +88,16 @@ pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
         .lacks_prefix(Field::OUTPUT_NAME, names.port_prefix)
 }
 
-/// Returns a field that is zero unless the connection's destination is translated, as for a published port or
-/// a Service.
-pub(super) fn dnat_flag() -> Field {
+/// Matches connections whose destination is translated, as for a published port or a Service.
+pub(super) fn with_dnat(rule: Rule) -> Rule {
+    rule.differs(dnat_flag(), [0; 4])
+}
+
+pub(super) fn without_dnat(rule: Rule) -> Rule {
+    rule.equals(dnat_flag(), [0; 4])
+}
+
+fn dnat_flag() -> Field {
     const IPS_DST_NAT: u32 = 1 << 5;
     Field::CONNECTION_STATUS.masked(IPS_DST_NAT.to_ne_bytes())
 }

@@ -8,10 +8,11 @@
 //! One node counts a connection: that of its destination, or that of its source if the connection leaves the
 //! overlay. A node that hides the source behind its own address counts the connection, too.
 //!
-//! The kernel takes a UDP reply for a first packet if it has forgotten the request. So the nodes of both ends
-//! note the *requests* of pods for longer. A request goes from a port for clients to a lower one. Between
-//! other ports, either end may be the client. Such a *late reply* marks the flow of its request, because
-//! network policies take it for a new connection.
+//! A *late reply* is a UDP reply that arrives after connection tracking has forgotten its request. It looks
+//! like a new connection, but must not be counted as one. So the nodes of both ends remember *requests* for
+//! longer: packets from a port of at least [`FIRST_CLIENT_PORT`] to a port below it. Between other ports, either
+//! end may be the client. Flows with late replies are marked, because network policies judge such a reply as a
+//! new connection.
 //!
 //! No nat chain sees untracked packets, such as those of node-local DNS. If the node itself is the server,
 //! its answers are counted.
@@ -24,7 +25,8 @@ use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table
 use weave_proto::Names;
 
 use super::common::{
-    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, base_chain, chain, dnat_flag, not_marked_for_masquerade, rule,
+    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, base_chain, chain, not_marked_for_masquerade, rule,
+    without_dnat,
 };
 use crate::firewall::elements::device;
 
@@ -77,9 +79,9 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
         .lacks_prefix(Field::INPUT_NAME, DEVICE_PREFIX)
         .differs(Field::INPUT_GROUP, BRIDGE_GROUP.to_ne_bytes());
     rules.extend([
-        // Only the gateway knows the host. Clients of Services are left out, because they would fill the log
-        // of every node.
-        from_other_host.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).equals(dnat_flag(), [0; 4]).goto(CHAIN),
+        // This node replaces an outside host's address, so no other node sees it. Clients of Services are
+        // left out, because they would fill the log of every node.
+        without_dnat(from_other_host.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX)).goto(CHAIN),
         rule().differs(Field::INPUT_NAME, bridge).accept(),
         // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
         // opened it.
@@ -115,7 +117,7 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
         let key_of_request = [family.destination(), family.source(), SOURCE_PORT];
         let reply = with_client_port(rule(), PORT).ip(family).within(key_of_request, &name);
         rules.push(reply.clone().add_to_set(flow_of_reply(family), &CounterSet::LateReplies.name(family)));
-        // A full set ends its rule, so the verdict has its own.
+        // If the set is full, the kernel skips the rest of that rule. So the verdict needs a separate rule.
         rules.push(reply.accept());
 
         let set = Set::new(name, vec![address, address, KeyField::Port]);

@@ -1,4 +1,4 @@
-//! The guard: the rules of the table `bridge weave`.
+//! The *guard*, an anti-spoofing filter at the pods' ports: the rules of the table `bridge weave`.
 //!
 //! The guard accepts two kinds of frames from a pod:
 //!
@@ -58,7 +58,7 @@ const FRAGMENT: Field = Field::payload(Layer::Network, 6, 2);
 const FRAGMENT_BITS: [u8; 2] = [0x3f, 0xff];
 /// The type of the header that follows the IPv6 header, and the type of a fragment header.
 const NEXT_HEADER: Field = Field::payload(Layer::Network, 6, 1);
-const FRAGMENT_HEADER: [u8; 1] = [44];
+const FRAGMENT_HEADER: [u8; 1] = [libc::IPPROTO_FRAGMENT as u8];
 /// The bit of a MAC address that marks multicast and broadcast.
 pub(super) const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
 /// The sender of an ARP message.
@@ -123,7 +123,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     }
     rules.extend([
         count_and_drop(rule().outside([PORT], Set::Ports.name()), DropReason::UnknownPort),
-        // The status reports `ForgedMac` as a problem, but one announcement per pod is normal.
+        // One announcement per pod is normal. So it counts as `ForgedArp`, before the rule below can count it
+        // as `ForgedMac`, which the status reports as a problem.
         count_and_drop(note_announcement(), DropReason::ForgedArp),
         note_claim(arp_claim(), ARP_ADDRESS, DynamicSet::Claims),
         // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of

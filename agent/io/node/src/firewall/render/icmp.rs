@@ -3,7 +3,7 @@
 //! An error quotes the start of a packet (RFC 792, RFC 4443). The receiver does not check who sent the error.
 //! It ends the quoted connection, or lowers the MTU of the path to the quoted destination. So the quoted
 //! destination must be the error's source, which the guard has checked. Redirects and source quenches are
-//! always dropped.
+//! always dropped. The *guard* ([`super::guard`]) is the anti-spoofing filter at the pods' ports.
 //!
 //! The rules are in `prerouting` of the table `inet weave`. There the kernel has reassembled fragments, which
 //! the guard sees one by one. It has not yet translated the quote back to the address of a Service or a
@@ -29,13 +29,16 @@ use crate::firewall::narrow_paths::{self, ERRORS_PER_SECOND, PACKET_TOO_BIG, RAT
 
 const ICMP: [u8; 1] = [IPPROTO_ICMP];
 const ICMPV6: [u8; 1] = [IPPROTO_ICMPV6];
+const TCP: [u8; 1] = [IPPROTO_TCP];
+
+// Types of ICMP errors (RFC 792).
 const UNREACHABLE: u8 = 3;
 const SOURCE_QUENCH: u8 = 4;
 const TIME_EXCEEDED: u8 = 11;
 const PARAMETER_PROBLEM: u8 = 12;
+/// The code of [`UNREACHABLE`] for a packet that is too big.
 const FRAGMENTATION_NEEDED: u8 = 4;
-const TCP: [u8; 1] = [IPPROTO_TCP];
-/// The flag in the state of a connection for errors about it.
+/// The flag in the state of a connection for errors about it: `NF_CT_STATE_BIT(IP_CT_RELATED)`.
 const RELATED: [u8; 4] = 4_u32.to_ne_bytes();
 /// The bit that is set in all types of ICMPv6 except errors.
 const INFORMATIONAL: [u8; 1] = [0x80];
@@ -51,7 +54,7 @@ const EMBEDDED_QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, 44, 
 
 /// Matches packets whose protocol is known and is not ICMP, nor ICMPv6 if pods have IPv6. They need none of
 /// these checks.
-pub(super) fn is_other_protocol(rule: Rule, has_ipv6: bool) -> Rule {
+pub(super) fn except_icmp(rule: Rule, has_ipv6: bool) -> Rule {
     let rule = rule.differs(Field::PROTOCOL, ICMP);
     if has_ipv6 { rule.differs(Field::PROTOCOL, ICMPV6) } else { rule }
 }
@@ -98,7 +101,8 @@ pub(super) fn too_big_to_peers(family: &PodFamily) -> Rule {
     count_and_drop(to_peer.has_prefix(Field::INPUT_NAME, DEVICE_PREFIX), DropReason::ForgedIcmp)
 }
 
-/// Notes "packet too big" from other networks to pods ([`narrow_paths`]). TCP sends no fragments.
+/// Notes "packet too big" from other networks to pods ([`narrow_paths`]). Errors about TCP are left out,
+/// because it lowers its segment size and sends no fragments.
 pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
     let to_pod = equals_network(too_big(IpFamily::V6), DESTINATION6, range.cidr())
         .differs(Field::CONNECTION_STATE.masked(RELATED), [0; 4]);

@@ -3,8 +3,6 @@
 //! That includes global IPv6 addresses. A reply must return by the pod's node, and routers do not know which
 //! node has which pods.
 //!
-//! The chain comes after priority 100, so rules of the administrator or of other plugins come first.
-//!
 //! A connection keeps its source port if that is free, which NAT traversal needs. Otherwise an ephemeral port
 //! stays ephemeral, because stateless firewalls accept replies only to those ports.
 
@@ -19,9 +17,11 @@ use super::flow_log::FIRST_CLIENT_PORT;
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::Set;
 
+/// After the source NAT of the administrator and of other plugins, whose rules thus take precedence.
+const PRIORITY: i32 = SRCNAT + 10;
 const CHOOSE_PORT: &str = "choose_port";
 const INVALID_OUT: &str = "invalid_out";
-/// The kernel keeps lower ports below this one, as NFS servers require.
+/// Lower source ports get no range: the kernel maps them to privileged ports, as NFS servers require.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
@@ -41,7 +41,7 @@ pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
         }
     }
     [
-        base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, SRCNAT + 10), masquerade),
+        base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, PRIORITY), masquerade),
         chain(CHOOSE_PORT, port_rules(inputs)),
         chain(INVALID_OUT, invalid),
     ]
@@ -93,7 +93,8 @@ fn leaving_packets(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
 fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
     let choice = inputs.source_ports;
     let mut rules = Vec::new();
-    // Other rules take UDP from or to an agent's port for an agent's, and would drop the flow.
+    // A flow must not get an agent's UDP port as its source, because the rules that protect these ports would
+    // drop it. The highest range comes first, so each rule needs only a lower bound.
     for (first, last) in port_ranges(&inputs.agent_ports()) {
         let from_range = rule().udp().at_least(SOURCE_PORT, first.to_be_bytes());
         rules.push(from_range.masquerade_to_ports(choice, first, last));

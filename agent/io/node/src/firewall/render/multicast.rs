@@ -16,6 +16,7 @@
 use std::num::NonZeroU32;
 
 use weave_kernel::names::{LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
+use weave_nftables::uapi::{IPPROTO_ICMPV6, IPPROTO_UDP};
 use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, Verdict, octets};
 use weave_proto::Names;
 
@@ -29,9 +30,10 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
 use crate::firewall::elements::{Set, device};
 
-const IGMP: [u8; 1] = [2];
-const UDP: [u8; 1] = [17];
-const ICMPV6: [u8; 1] = [58];
+const IGMP: [u8; 1] = [libc::IPPROTO_IGMP as u8];
+const UDP: [u8; 1] = [IPPROTO_UDP];
+const ICMPV6: [u8; 1] = [IPPROTO_ICMPV6];
+const IGMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 /// The types of reports and leave messages of IGMP (RFC 2236, RFC 3376) and of MLD (RFC 2710, RFC 3810).
 const IGMP_REPORTS: [u8; 4] = [0x12, 0x16, 0x17, 0x22];
 const MLD_REPORTS: [u8; 3] = [131, 132, 143];
@@ -104,6 +106,7 @@ pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: Non
         base_chain("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.goto("from_node")]),
     ]);
 
+    // In a bridge table, the rules above must read the version of IP from the frame's EtherType.
     for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
         *rule = std::mem::take(rule).for_frames();
     }
@@ -166,7 +169,7 @@ fn pod_group_rules() -> Vec<Rule> {
     // Nearly all packets are UDP.
     let mut rules = vec![rule().udp().goto("pod_rate")];
     for kind in IGMP_REPORTS {
-        rules.push(igmp().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
+        rules.push(igmp().equals(IGMP_TYPE, [kind]).goto("pod_rate"));
     }
     rules.push(rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
     for message in control_messages() {
@@ -176,10 +179,12 @@ fn pod_group_rules() -> Vec<Rule> {
     rules
 }
 
+/// Returns the rules that limit each pod to `rate` packets per second. It may send those of a second at once.
 fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
+    let burst = rate.get();
     vec![
         rule()
-            .rate_above(Field::INPUT_NAME, DynamicSet::MulticastRates.name(), rate.get(), rate.get())
+            .rate_above(Field::INPUT_NAME, DynamicSet::MulticastRates.name(), rate.get(), burst)
             .goto("too_fast"),
         rule().accept(),
     ]

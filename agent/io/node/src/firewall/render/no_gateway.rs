@@ -9,22 +9,24 @@
 use weave_kernel::names::DEVICE_PREFIX;
 use weave_nftables::{BaseHook, Field, Hook, Table};
 
-use super::common::{DSTNAT, base_chain, count_and_drop, dnat_flag, rule};
+use super::common::{DSTNAT, base_chain, count_and_drop, rule, with_dnat};
 use super::inputs::SkeletonInputs;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 
 /// The direction of a server's packets, and of ICMP errors about a client's packets (IP_CT_DIR_REPLY).
 const REPLY: [u8; 1] = [1];
+const AFTER_DNAT: i32 = DSTNAT + 10;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     let mut rules = vec![
         rule().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX).accept(),
         rule().equals(Field::CONNECTION_DIRECTION, REPLY).accept(),
-        rule().differs(dnat_flag(), [0; 4]).accept(),
+        with_dnat(rule()).accept(),
     ];
 
+    // During a migration, the pods of the old network must still reach those of the mesh.
     if let Some(old) = inputs.old_network {
         for name in old.devices() {
             rules.push(rule().equals(Field::INPUT_NAME, device(name)).accept());
@@ -37,5 +39,5 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     }
 
     table.counters.push(DropReason::NoGateway.name());
-    table.chains.push(base_chain("no_gateway", BaseHook::filter(Hook::Prerouting, DSTNAT + 10), rules));
+    table.chains.push(base_chain("no_gateway", BaseHook::filter(Hook::Prerouting, AFTER_DNAT), rules));
 }

@@ -24,12 +24,13 @@ use crate::firewall::elements::device;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_range: Cidr) {
+    // Crossing packets have a source that the usual checks would take for forged on these devices.
     let to_old_range = from_devices(old).map(|rule| between(rule, mesh_range, old.range).accept());
     prepend(table, "prerouting", to_old_range);
     prepend(table, "from_tunnel", [between(rule(), old.range, mesh_range).accept()]);
 
     // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN
-    // from a peer.
+    // from a peer. This rule is prepended last, so it precedes the exceptions above.
     let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
     let to_other_network = differs_network(from_tunnel, DESTINATION, mesh_range);
     prepend(table, "prerouting", [count_and_drop(to_other_network, DropReason::OutsideRange)]);
@@ -41,6 +42,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
 
     // Old pods keep their address, so the node of the destination counts their connections.
     let to_other_node = between(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
+    // The chain exists only while the flow log is on.
     if has_chain(table, COUNT_LEAVING) {
         prepend(table, COUNT_LEAVING, [to_other_node.accept()]);
     }

@@ -19,11 +19,14 @@ mod arriving;
 mod border;
 mod closed_ports;
 
+use std::net::Ipv6Addr;
+
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, DESTINATION6, ICMP_TYPE, REDIRECT, TUNNEL_PREFIX, base_chain, chain, rule, to_vxlan,
+    DESTINATION, DESTINATION6, ICMP_TYPE, REDIRECT, TUNNEL_PREFIX, base_chain, chain, equals_prefix, rule,
+    to_vxlan,
 };
 use super::inputs::SkeletonInputs;
 use super::masquerade;
@@ -34,6 +37,9 @@ use crate::firewall::elements::{Set, device};
 const GROUPS_MASK: u32 = !3;
 /// The priority `raw`: before connection tracking.
 const RAW: i32 = -300;
+/// The multicast addresses of IPv6, ff00::/8.
+const MULTICAST6: Ipv6Addr = Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0);
+const MULTICAST6_BITS: u8 = 8;
 
 impl SkeletonInputs {
     pub(super) fn routed_chains(&self) -> Vec<Chain> {
@@ -54,7 +60,8 @@ impl SkeletonInputs {
     }
 }
 
-/// Exempts the node's own VXLAN packets from connection tracking, and drops its redirects to pods.
+/// Exempts the node's own VXLAN packets from connection tracking. Drops its redirects to pods, and its IPv6
+/// multicast into tunnels.
 fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
     // Pods of one node must send to each other through the bridge's address; see the sysctl `send_redirects`.
     let redirect = rule().ipv4().icmp().equals(ICMP_TYPE, [REDIRECT]);
@@ -67,8 +74,8 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         let redirect6 = rule().ipv6().icmpv6(Icmpv6::Redirect);
         rules.push(redirect6.equals(Field::OUTPUT_NAME, device(names.bridge)).drop());
         // The kernel reports its multicast groups on each device. No tunnel leads to a multicast address.
-        let (group, value) = DESTINATION6.leading(&[0xff], 8);
-        rules.push(rule().ipv6().equals(group, value).has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
+        let to_multicast = equals_prefix(rule().ipv6(), DESTINATION6, MULTICAST6, MULTICAST6_BITS);
+        rules.push(to_multicast.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
     // The flow log must see which packets other programs exempt from tracking, so this chain follows theirs.
     base_chain("output", BaseHook::filter(Hook::Output, RAW + 1), rules)

@@ -1,5 +1,8 @@
 //! The rules that lead a container's further addresses to its only interface.
 //!
+//! Docker cannot give a container two interfaces in one range. So each further address is translated (DNAT) to
+//! that of the interface.
+//!
 //! Network policies see the translated packets, so they apply to all addresses of the container.
 
 use weave_nftables::{BaseHook, Hook, IpFamily, Table};
@@ -7,6 +10,10 @@ use weave_nftables::{BaseHook, Hook, IpFamily, Table};
 use super::common::{BEFORE_DNAT, DSTNAT, INTO_OVERLAY, base_chain, has_chain, prepend, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
+
+/// The priority for the node's own packets: just after the chain of [`super::dns`], and before other programs
+/// translate destinations.
+const OUTPUT_PRIORITY: i32 = DSTNAT - 4;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
@@ -31,7 +38,7 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     prepend(table, BEFORE_DNAT, translations.clone());
     table.chains.push(base_chain(
         "translate_for_node",
-        BaseHook::nat(Hook::Output, DSTNAT - 4),
+        BaseHook::nat(Hook::Output, OUTPUT_PRIORITY),
         translations,
     ));
 

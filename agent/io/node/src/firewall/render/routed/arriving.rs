@@ -49,11 +49,13 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, TO_HOST);
     let from_port = rule().has_prefix(Field::INPUT_NAME, inputs.names.port_prefix);
     let tunnel_to_pods = equals_network(from_group(TUNNEL_GROUP), DESTINATION, inputs.mesh_range);
-    // Inner packets come first, because most outer ones take the flow cache's shortcut.
+    // The rules for pods' packets precede the one for VXLAN packets, most of which the eBPF fast path takes
+    // before they reach this chain.
     let mut rules = vec![
-        icmp::is_other_protocol(unicast_from_bridge, inputs.ipv6.is_some()).accept(),
-        // Sender and type are one value, as in the guard. So this accepts only IPv4.
+        icmp::except_icmp(unicast_from_bridge, inputs.ipv6.is_some()).accept(),
+        // The set's keys include the EtherType, so this accepts only IPv4.
         tunnel_to_pods.within([FRAME_SENDER, block], Set::Blocks.name()).accept(),
+        // VXLAN from a peer. With the mask, all device groups of the overlay equal `BRIDGE_GROUP`.
         to_vxlan(inputs.names, rule().differs(our_groups, BRIDGE_GROUP.to_ne_bytes()))
             .ipv4()
             .within([SOURCE], Set::Peers4.name())
@@ -136,7 +138,7 @@ fn source_checks(mesh_range: Cidr, source: &Field, set: Set) -> Vec<Rule> {
         rules.push(rule().within([FRAME_SENDER, first, last], set.name()).accept());
     }
 
-    // The lookup counts the packet for its peer.
+    // Both rules drop. The lookup in the first also counts the packet for its peer, if that is known.
     let frame = rule().equals(Field::INPUT_TYPE, ARPHRD_ETHER.to_ne_bytes());
     rules.push(count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource));
     rules.push(count_and_drop(rule(), DropReason::ForgedSource));

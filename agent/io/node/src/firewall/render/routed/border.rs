@@ -20,15 +20,18 @@ use crate::firewall::render::{icmp, masquerade};
 /// kube-proxy's MASQUERADE.
 const ENTERING_PRIORITY: i32 = SRCNAT - 10;
 
-/// Drops packets to the mesh's range that would leave by another device than the overlay's, and pods'
-/// errors about the MTU between nodes. Lowers the MSS, and keeps invalid packets, which NAT skips, from leaking a pod's address.
+/// Returns the chain for packets that leave by a device outside the overlay. It lowers their MSS, and drops:
+///
+/// - packets to the mesh's range,
+/// - pods' ICMP errors about the MTU between nodes,
+/// - invalid packets of pods, which NAT skips, so that they would leak a pod's address.
 ///
 /// The hook `output` would be too early: a local packet to a Service gets its destination and its new route only
 /// there.
 pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
     let output_group = Field::OUTPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
     let mut rules = vec![
-        // The other rules concern only packets that leave by a device outside the overlay.
+        // With the mask, the groups of the bridge, its ports and the VXLAN devices all equal `BRIDGE_GROUP`.
         rule().equals(output_group, BRIDGE_GROUP.to_ne_bytes()).accept(),
         // A container inside a pod assumes an MTU of 1,500, and many servers never get the ICMP error about their
         // large packets. So segments that leave the overlay announce no larger MSS than their pod can receive.

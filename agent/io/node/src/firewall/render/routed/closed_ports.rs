@@ -15,8 +15,8 @@ use weave_proto::Names;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    BEFORE_DNAT, DESTINATION, DSTNAT, PORT, SOURCE_PORT, SRCNAT, base_chain, chain, count_and_drop,
-    equals_prefix, leaving_overlay, rule, to_agent_port,
+    BEFORE_DNAT, BEFORE_DNAT_PRIORITY, DESTINATION, PORT, SOURCE_PORT, SRCNAT, base_chain, chain,
+    count_and_drop, equals_prefix, leaving_overlay, rule, to_agent_port,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 
@@ -34,7 +34,7 @@ pub(super) fn incoming(names: &Names) -> Chain {
     )
 }
 
-/// Drops packets from pods to the agent of this node, and to a hidden node's address.
+/// Drops packets from pods to the agent of this node, and after `weave hide` to the node's overlay address.
 ///
 /// The HTTP ports are closed on loopback addresses only. If the operator chooses another address, pods can reach it.
 pub(super) fn to_agent(inputs: &SkeletonInputs) -> Chain {
@@ -64,11 +64,11 @@ pub(super) fn to_agent(inputs: &SkeletonInputs) -> Chain {
 /// input device.
 pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
     let families = inputs.families();
-    // Matches external pods.
+    // Some local pods have an address outside the mesh's range. Only their device identifies them.
     let from_bridge = rule().equals(Field::INPUT_NAME, device(inputs.names.bridge));
     let mut rules = Vec::new();
 
-    // TCP: the addresses and ports at which agents listen. Other servers use the same port.
+    // TCP: only the addresses at which agents listen, because pods must reach other servers on the same port.
     for family in &families {
         for from_pod in [family.sent_from_range(rule()), from_bridge.clone().ip(family.ip)] {
             let to_listener = from_pod.tcp().within([family.ip.destination(), PORT], family.listeners.name());
@@ -107,5 +107,5 @@ pub(super) fn loopback() -> Chain {
     let from_outside =
         equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));
     let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
-    base_chain(BEFORE_DNAT, BaseHook::nat(Hook::Prerouting, DSTNAT - 10), rules)
+    base_chain(BEFORE_DNAT, BaseHook::nat(Hook::Prerouting, BEFORE_DNAT_PRIORITY), rules)
 }
