@@ -13,7 +13,7 @@
 //!    forges a peer's address cannot use up that peer's budget.
 //! 3. **The number of handshakes is limited.** At [`MAX_HANDSHAKES`], new attempts are dropped.
 //!
-//! Links are not counted, and none of these limits closes one.
+//! Established connections are not counted, and none of these limits closes one.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -84,18 +84,25 @@ impl Admission {
             };
         }
 
-        if self.sources.len() >= MAX_SOURCES && !self.sources.contains_key(&key) {
+        self.store_budget(key, budget, now);
+        Verdict::Admit
+    }
+
+    /// Stores a budget if there is room. Otherwise only the limits on the number of handshakes apply to its
+    /// source. Refusing it instead would let a host with many addresses lock out all peers.
+    fn store_budget(&mut self, key: (IpAddr, SourceAddress), budget: TokenBucket, now: Instant) {
+        let is_stored = self.sources.contains_key(&key);
+        if !is_stored && self.sources.len() >= MAX_SOURCES {
             // A source with a full budget needs no entry.
             self.sources.retain(|_, budget| !budget.is_full(now));
         }
-        if self.sources.len() < MAX_SOURCES || self.sources.contains_key(&key) {
+        if is_stored || self.sources.len() < MAX_SOURCES {
             self.sources.insert(key, budget);
         }
-        Verdict::Admit
     }
 }
 
-/// Returns the key of the budget that an address uses.
+/// Returns the key of the budget that an address uses: an IPv4 address itself, or the /64 of an IPv6 address.
 fn network(source: IpAddr) -> IpAddr {
     match source {
         IpAddr::V4(_) => source,

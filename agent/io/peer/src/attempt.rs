@@ -1,5 +1,8 @@
 //! The task of one connection: completes the handshake, exchanges hellos, runs the link, and reports each
 //! result.
+//!
+//! A *hello* is the first message of each side. After both, the connection is a *link*: the control
+//! connection between two peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -152,8 +155,11 @@ impl ConnectionAttempt {
     ) -> Result<EstablishedLink, Failure> {
         match timeout(HELLO_TIMEOUT, self.handshake_and_hellos(connecting, direction)).await {
             Ok(result) => result,
-            Err(_) => {
-                let text = "the other side holds the mesh secret, but sent no hello within 10 seconds";
+            Err(_elapsed) => {
+                let seconds = HELLO_TIMEOUT.as_secs();
+                let text = format!(
+                    "the other side holds the mesh secret, but sent no hello within {seconds} seconds"
+                );
                 Err(Failure::Hello(Reason::from(text)))
             }
         }
@@ -170,6 +176,7 @@ impl ConnectionAttempt {
         let hellos = link::exchange_hellos(connection, Arc::clone(&watchdog), direction, &self.shared.hello);
         let link = tokio::select! {
             link = hellos => link,
+            // The watchdog's own reason is worded for an established link.
             _ = watchdog.run() => Err(explain(&ConnectionError::TimedOut, Stage::Connecting)),
         };
         link.map_err(Failure::Hello)
@@ -183,13 +190,19 @@ impl ConnectionAttempt {
         };
         let listen = self.shared.listen;
         let addr = established.remote_addr();
-        let dialled_addr = established.dialled_ip().map(|ip| SocketAddr::new(ip, listen.port()));
+        let local = match established.dialled_ip() {
+            Some(ip) => Some(SocketAddr::new(ip, listen.port())),
+            // The address only serves to detect NAT, so the link works without it.
+            None => endpoint::source_addr(listen, addr)
+                .inspect_err(|error| tracing::debug!(%addr, %error, "cannot find a link's source address"))
+                .ok(),
+        };
         LinkUp {
             link,
             dial,
             direction,
             addr,
-            local: dialled_addr.or_else(|| endpoint::source(listen, addr)),
+            local,
             is_tcp: self.protocol == Protocol::Tcp,
             key: established.key,
             hello: established.hello.clone(),

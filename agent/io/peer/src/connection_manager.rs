@@ -106,6 +106,7 @@ impl ConnectionManager {
         }
 
         self.tcp_listener = None;
+        // Each link's task removes its entry when it ends. The other tasks end when `self` is dropped.
         while !lock(&self.shared.links).is_empty() {
             if self.tasks.next().await.is_none() {
                 break;
@@ -142,8 +143,8 @@ impl ConnectionManager {
                 let handshake = HandshakeGuard::new(&self.handshakes);
                 self.tasks.spawn(self.attempt(Protocol::Udp).accept(incoming, handshake));
             }
-            // QUIC forbids a second Retry. This verdict is given only for addresses that are not validated.
             Verdict::Retry => {
+                // This fails only for an attempt that has had its Retry, because QUIC forbids a second one.
                 if let Err(error) = incoming.retry() {
                     error.into_incoming().ignore();
                 }
@@ -152,7 +153,8 @@ impl ConnectionManager {
         }
     }
 
-    /// Gives a TCP connection the limits of a source that has proved its address. Beyond them, closes it.
+    /// Starts the handshake on a TCP connection, or closes it if its source is over the limits. TCP's own
+    /// handshake has validated the address.
     fn on_tcp_connection(&mut self, stream: TcpStream, addr: SocketAddr) {
         let handshakes = self.handshakes.load(Ordering::Relaxed);
         let verdict =
@@ -175,6 +177,7 @@ impl ConnectionManager {
     }
 
     /// Dials a connection for pods' packets with the same protocol as the link with this address and key.
+    /// Does nothing if this agent does not support such connections.
     fn on_dial_data(&mut self, addr: SocketAddr, key: PeerKey) {
         let tcp_target = self.tcp_target_of_link(addr, key);
         let protocol = if tcp_target.is_some() { Protocol::Tcp } else { Protocol::Udp };

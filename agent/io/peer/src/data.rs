@@ -1,9 +1,9 @@
 //! QUIC connections for pods' packets.
 //!
-//! The method `quic` uses such a *data connection*. It exists in addition to a link, between the same two UDP
-//! sockets and with the same certificates. If the link uses TCP, it has a second TCP connection instead. This
-//! module makes it and hands it to the data plane, which sends datagrams on it. docs/adr/0007 explains why
-//! the packets do not use the link itself.
+//! The transport `quic` uses such a *data connection*. It exists in addition to the *link*, the control
+//! connection of two peers, between the same UDP sockets and with the same certificates. If the link uses
+//! TCP, it has a second TCP connection instead. This module makes it and hands it to the data plane, which
+//! sends datagrams on it. docs/adr/0007 explains why the packets do not use the link itself.
 //!
 //! The dialer starts the connection id of its first packet with [`CID_PREFIX`]. So the listener can choose
 //! the settings before the TLS handshake. ALPN then confirms the kind of connection: the handshake fails if
@@ -30,6 +30,9 @@ const CID_PREFIX: [u8; 8] = *b"pod data";
 
 /// Number of random bytes after the prefix. RFC 9000, section 7.2, requires at least eight.
 const RANDOM_LEN: usize = 12;
+
+/// The code for closing a connection to the wrong peer. The text next to it gives the reason.
+const CLOSE_CODE: VarInt = VarInt::from_u32(0);
 
 /// Settings of connections for pods' packets.
 #[derive(Clone, Debug)]
@@ -90,12 +93,11 @@ impl DataAttempt {
             Err(error) => Err(error),
         };
         match connection {
-            Ok(connection) => {
-                // No peer has another key than Ed25519. Such a connection is dropped, which closes it.
-                if let Some((_, key)) = tls::peer_certificate(&connection) {
-                    self.report_up(key, Direction::Inbound, connection);
-                }
-            }
+            Ok(connection) => match tls::peer_certificate(&connection) {
+                Some((_, key)) => self.report_up(key, Direction::Inbound, connection),
+                // Dropping the connection closes it.
+                None => tracing::debug!(%addr, "inbound data connection has no Ed25519 key"),
+            },
             Err(error) => tracing::debug!(%addr, %error, "inbound data connection failed"),
         }
     }
@@ -107,7 +109,7 @@ impl DataAttempt {
                 self.report_up(key, Direction::Outbound, connection);
             }
             Ok(connection) => {
-                connection.close(VarInt::from_u32(0), b"another peer was expected at this address");
+                connection.close(CLOSE_CODE, b"another peer was expected at this address");
                 self.report_failure(key, Reason::from(format!("another peer answers at {addr}")));
             }
             Err(reason) => self.report_failure(key, reason),

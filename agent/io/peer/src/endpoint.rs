@@ -2,6 +2,8 @@
 //!
 //! Because the socket is shared, a peer dials from the port that it listens on. So the source address that a
 //! listener sees is one that other peers can dial.
+//!
+//! A *link* is the control connection between two peers. The *topology* decides which links to dial.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,8 +24,8 @@ use super::udp_socket::QuicSocket;
 /// two ends applies, which is 2 s with an agent of 0.2.0.
 const IDLE_TIMEOUT_MILLIS: u32 = 60_000;
 
-/// Maximum number of unacknowledged bytes per link and direction. The ring of a thousand peers has 2 MB and
-/// takes eight round trips. 200 links whose peers do not read use at most 100 MB.
+/// Maximum number of unacknowledged bytes per link and direction. The IPAM state of a thousand peers has 2 MB
+/// and takes eight round trips. 200 links whose peers do not read use at most 100 MB.
 pub(super) const WINDOW: u32 = 256 * 1024;
 
 /// Maximum number of bytes that are stored for an attempt until it is accepted. A client first sends two
@@ -66,7 +68,7 @@ pub(super) fn open(
     let mut config = quinn::EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(|| Box::new(RandomIds));
     // Peers must not clear QUIC's fixed bit (RFC 9287). By this bit, the kernel tells their packets from
-    // records on the same port.
+    // the data plane's encrypted packets on the same port.
     config.grease_quic_bit(false);
     if let Some(max) = max_udp_payload {
         config.max_udp_payload_size(max).map_err(std::io::Error::other)?;
@@ -152,13 +154,10 @@ pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
 
 /// Returns the address from which a socket at `listen` sends to `to`. Connecting a UDP socket sends no
 /// packet.
-///
-/// Returns `None` after any error, such as a missing route. The address only serves to detect NAT, so the
-/// link works without it.
-pub(super) fn source(listen: SocketAddr, to: SocketAddr) -> Option<SocketAddr> {
-    let socket = std::net::UdpSocket::bind((listen.ip(), 0)).ok()?;
-    socket.connect(dialable(listen, to).ok()?).ok()?;
-    Some(canonical((socket.local_addr().ok()?.ip(), listen.port()).into()))
+pub(super) fn source_addr(listen: SocketAddr, to: SocketAddr) -> Result<SocketAddr, DialError> {
+    let socket = std::net::UdpSocket::bind((listen.ip(), 0))?;
+    socket.connect(dialable(listen, to)?)?;
+    Ok(canonical(SocketAddr::new(socket.local_addr()?.ip(), listen.port())))
 }
 
 /// Opens the UDP socket with a large receive buffer.
@@ -170,7 +169,8 @@ pub(super) fn socket(listen: SocketAddr) -> std::io::Result<std::net::UdpSocket>
     // finds the port in use.
     sockopt::set_socket_reuseport(&fd, true)?;
     // Only CAP_NET_ADMIN allows a size above the system's limit.
-    if sockopt::set_socket_recv_buffer_size_force(&fd, SOCKET_BUFFER).is_err() {
+    if let Err(error) = sockopt::set_socket_recv_buffer_size_force(&fd, SOCKET_BUFFER) {
+        tracing::debug!(%error, "the system's limit applies to the receive buffer");
         sockopt::set_socket_recv_buffer_size(&fd, SOCKET_BUFFER)?;
     }
     Ok(std::net::UdpSocket::from(fd))

@@ -1,4 +1,4 @@
-//! Events of the links, for the event loop.
+//! Events of the *links*, the control connections with other peers, for the event loop.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use weave_topology::{DialId, LinkId, LinkUp, PortState, Reason};
 /// An event of a link, or of an attempt to make one.
 ///
 /// Each dial leads to exactly one `LinkUp` with its id or one `DialFailed`. Each `LinkUp` is followed by
-/// exactly one `LinkDown`, also if this agent closed the link.
+/// exactly one `LinkDown`, also if this agent closed the link. A shutdown may drop pending events.
 #[derive(Debug, Clone)]
 pub enum PeerEvent {
     /// A link was established.

@@ -86,7 +86,7 @@ pub struct Settings {
     pub data: Option<DataConfig>,
 }
 
-/// Why [`PeerNet::bind`] failed.
+/// Why [`PeerNet::bind`] or [`PeerNet::set_secrets`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The socket could not be opened.
@@ -161,7 +161,7 @@ struct PeerNetHandle {
 
 impl PeerNet {
     /// Opens the socket and starts to listen. Each new connection sends the current `hello` with a random
-    /// nonce. Logs a warning for each weak secret. Takes about 50 ms per secret.
+    /// nonce. Logs a warning for each weak secret. Takes about 100 ms per secret.
     ///
     /// # Errors
     /// Returns an error if the socket cannot be opened or TLS cannot be set up.
@@ -249,10 +249,10 @@ impl PeerNet {
         }
     }
 
-    /// Changes how a link is watched. Does nothing if the link is gone.
+    /// Changes how often a link is probed, or requests a test of it. Does nothing if the link is gone.
     pub fn watch_link(&self, link: LinkId, watch: Watch) {
         if let Some(link) = lock(&self.handle.shared.links).get(&link) {
-            link.watch(watch);
+            link.handle_watch(watch);
         }
     }
 
@@ -297,9 +297,13 @@ impl PeerNet {
 
         // Peers that have not acknowledged the refusal by then get the same reason from QUIC's closing
         // packet.
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.manager.finished()).await;
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.manager.finished()).await.is_err() {
+            tracing::debug!("some peers have not acknowledged the shutdown");
+        }
         endpoint.close(u32::from(goodbye.code).into(), goodbye.text.as_bytes());
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, endpoint.wait_idle()).await;
+        if tokio::time::timeout(DRAIN_TIMEOUT, endpoint.wait_idle()).await.is_err() {
+            tracing::debug!("stopping while connections are still draining");
+        }
     }
 }
 
@@ -331,7 +335,11 @@ async fn derive_trust(secrets: Secrets, identity: Identity) -> Result<Trust, Bin
         tracing::warn!("{warning}");
     }
     let derived = tokio::task::spawn_blocking(move || Trust::new(&secrets, &identity)).await;
-    Ok(derived.map_err(|_| BindError::Stopping)??)
+    match derived {
+        Ok(trust) => Ok(trust?),
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_cancelled) => Err(BindError::Stopping),
+    }
 }
 
 #[cfg(test)]

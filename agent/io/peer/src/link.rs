@@ -107,6 +107,7 @@ impl EstablishedLink {
     ) -> Reason {
         let remote = self.remote_addr();
         let test_requested = self.handle.port_test_requested.notified();
+        // The test runs at most once, next to the link. Its end must not end the link.
         let test_port = async {
             test_requested.await;
             port_test::run(link, listen, remote, events).await;
@@ -116,8 +117,9 @@ impl EstablishedLink {
             end = test_port => end,
             end = self.reader.run(link, events) => end,
             end = self.writer.run(&self.handle) => end,
+            // The watchdog has closed the connection already.
             reason = self.handle.watchdog.run() => return reason,
-            refusal = self.handle.closed() => LinkEnd::Refuse(refusal),
+            refusal = self.handle.close_requested() => LinkEnd::Refuse(refusal),
         };
 
         let skipped = self.reader.skipped();

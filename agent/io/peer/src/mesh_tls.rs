@@ -1,4 +1,4 @@
-//! TLS with a peer that has no link with this one. Other peers forward the messages.
+//! TLS with a peer that has no *link* (control connection) with this one. Other peers forward the messages.
 //!
 //! ```text
 //!   dialer (lower name)                                   other peer
@@ -16,8 +16,9 @@
 //! [`MeshTls`] does no I/O. [`MeshTls::read_flight`] processes received bytes, [`MeshTls::write_flight`]
 //! returns the bytes to send. A flight is all that one end sends before it waits for the other.
 //!
-//! An *offer* tells the other end how to send records and from which address VXLAN packets come. Both ends
-//! derive the keys of their session from the handshake (`VerifiedPeer::export`).
+//! An *offer* tells the other end how to send *records*, the data plane's encrypted packets, and from which
+//! address VXLAN packets come. Both ends derive the keys of their session from the handshake
+//! ([`VerifiedPeer::export`]).
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -164,7 +165,8 @@ impl MeshTls {
         Self { tls, own, offer_sent: false, framer }
     }
 
-    /// Processes a flight of the other end. Returns its offer once its certificate is verified.
+    /// Processes a flight of the other end. Once its certificate is verified, adds this end's offer to the
+    /// next flight. Returns the other end's offer, or `None` if a further flight is needed.
     ///
     /// # Errors
     /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight
@@ -252,10 +254,11 @@ impl MeshTls {
 }
 
 impl VerifiedPeer {
-    /// Returns a secret that only the two ends know. Each context gives another one.
+    /// Returns a secret that only the two ends know. Each context gives another one. `None` if TLS refuses,
+    /// which it does only before the handshake is complete.
     pub fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
-        // The handshake is complete and the length is small, so TLS does not refuse.
-        self.tls.export_keying_material([0; 32], EXPORT_LABEL, Some(context)).ok()
+        let exported = self.tls.export_keying_material([0; 32], EXPORT_LABEL, Some(context));
+        exported.inspect_err(|error| tracing::warn!(%error, "cannot export a secret from TLS")).ok()
     }
 }
 

@@ -73,7 +73,7 @@ pub struct ProxySettings {
     /// The hosts to dial without the proxy, separated by commas: domains, addresses, networks, or `*` for
     /// all.
     pub exceptions: String,
-    /// All users of the proxy in one agent must share this.
+    /// Delays logins after a refused password. All users of the proxy in one agent must share it.
     pub logins: ProxyLogins,
 }
 
@@ -122,7 +122,8 @@ fn is_exempt(target: &Target, exception: &str) -> bool {
     }
 
     let domain = exception.trim_start_matches('*').trim_matches('.').to_ascii_lowercase();
-    let name = target.name().unwrap_or_default().trim_end_matches('.');
+    let Some(name) = target.name() else { return false };
+    let name = name.trim_end_matches('.');
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
@@ -142,7 +143,8 @@ impl Proxy {
         if url.scheme() != "http" {
             return Err(ProxyUrlError::Scheme);
         }
-        // A slash or a hash in the password ends the host, which would then be a part of the credentials.
+        // An unescaped `/`, `?` or `#` in the password ends the URL's authority early. The user and the start
+        // of the password would then pass for the host and the port, which errors show.
         if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
             return Err(ProxyUrlError::Path);
         }
@@ -197,8 +199,10 @@ async fn read_status(stream: &mut TcpStream) -> Result<u16, TunnelError> {
         match (response.parse(&header), response.code) {
             (Ok(httparse::Status::Complete(_)), Some(status)) => return Ok(status),
             (Ok(_), _) => {}
-            // Whatever the flaw is, no HTTP proxy has answered.
-            (Err(_), _) => break,
+            (Err(error), _) => {
+                tracing::debug!(%error, "the proxy's response is not HTTP");
+                break;
+            }
         }
     }
     Err(TunnelError::NoResponse)

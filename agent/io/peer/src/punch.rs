@@ -1,7 +1,7 @@
 //! Sends the empty UDP datagrams that open this node's NAT or firewall (docs/adr/0028).
 //!
-//! Their source ports belong to the sockets of QUIC and of `sleeve`. A raw socket can use these ports with
-//! its own time to live, and without waiting for the tasks that own them.
+//! Their source ports belong to the sockets of QUIC and of the data plane. A raw socket can use these ports
+//! with its own time to live, and without waiting for the tasks that own them.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -16,14 +16,16 @@ const CHECKSUM_INDEX: usize = 3;
 /// Only IPv4 allows a datagram without a checksum (RFC 768).
 const NO_CHECKSUM: u16 = 0;
 
-/// Sends a punch. `host` is the address that the agent listens on.
+/// Sends one empty datagram. `host` is the address that the agent listens on.
 pub(super) fn send(host: IpAddr, Punch { from_port, to, ttl }: Punch) -> io::Result<()> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = rustix::net::socket_with(family, SocketType::RAW, flags, Some(ipproto::UDP))?;
+    // An agent that listens on `::` also sends IPv4. The kernel then chooses the source address.
     if host.is_ipv4() == to.is_ipv4() {
         rustix::net::bind(&socket, &SocketAddr::new(host, 0))?;
     }
+    // Connecting fixes the source address, which the checksum covers. A raw socket has no ports.
     rustix::net::connect(&socket, &SocketAddr::new(to.ip(), 0))?;
     let from = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?;
 
@@ -45,7 +47,8 @@ fn checksum(from: Ipv6Addr, to: Ipv6Addr, header: [u16; 4]) -> u16 {
     let pseudo_header =
         from.segments().into_iter().chain(to.segments()).chain([UDP_HEADER_LEN, UDP_PROTOCOL]);
     let sum: u32 = pseudo_header.chain(header).map(u32::from).sum();
-    // The remainder folds the carries, as a one's complement sum does.
+    // The remainder folds the carries, as a one's complement sum does. It is below 0xffff, so it fits, and
+    // its complement is not 0.
     !((sum % 0xffff) as u16)
 }
 

@@ -45,6 +45,8 @@ pub(super) fn refused(refusal: &Refusal) -> Reason {
 /// Explains a refusal that this peer sent.
 pub(super) fn closed_locally(refusal: &Refusal) -> Reason {
     let text = if refusal.text.is_empty() { title(refusal.code) } else { &refusal.text };
+    // The kind `Refused` normally means that the other peer has refused. But the data plane must retire the
+    // keys from a withdrawn secret whichever side has closed the link, and it needs the code for that.
     let kind = if refusal.code == RefusalCode::SecretWithdrawn {
         ReasonKind::Refused(refusal.code)
     } else {
@@ -123,6 +125,7 @@ pub(super) fn explain(error: &ConnectionError, stage: Stage) -> Reason {
             "the other side has found this peer silent: packets to it were lost or late",
         ),
         ConnectionError::ApplicationClosed(close) => {
+            // No agent sends a code above 32 bits. Such a code becomes an unknown one.
             let code = u32::try_from(close.error_code.into_inner()).unwrap_or(u32::MAX);
             let text = String::from_utf8_lossy(&close.reason).into_owned();
             refused(&Refusal { code: RefusalCode::from(code), text })

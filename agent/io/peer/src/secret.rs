@@ -16,7 +16,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use weave_os::random::random_bytes;
-use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim};
+use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim as trim_blanks_and_marks};
 use weave_proto::name::bytes_to_hex;
 use zeroize::Zeroizing;
 
@@ -104,7 +104,7 @@ impl Secrets {
     /// blanks around a secret.
     ///
     /// # Errors
-    /// Returns an error if the file cannot be read or has no usable secret.
+    /// Returns an error if the file cannot be read, or if [`Self::from_lines`] refuses its text.
     pub fn from_file(path: &Path) -> Result<Self, SecretError> {
         let text = text::read_file(path, MAX_SETTINGS_MIB)
             .map_err(|error| SecretError::Unreadable { path: path.to_owned(), error })?;
@@ -114,13 +114,13 @@ impl Secrets {
     /// Reads the secrets from a text in the same format. `origin` names its source in errors and warnings.
     ///
     /// # Errors
-    /// Returns an error if there is no usable secret.
+    /// Returns an error if there is no secret, if there are too many, or if one is too long.
     pub fn from_lines(text: &str, origin: &str) -> Result<Self, SecretError> {
         let mut texts = Zeroizing::new(Vec::new());
         let mut seen = BTreeSet::new();
         let mut has_marked_comment = false;
         for (number, line) in (1..).zip(text.lines()) {
-            // Trimming removes blanks, but keeps a byte order mark.
+            // Unlike `text::trim`, this keeps a byte order mark, on which the derived key depends.
             let line = line.trim();
             if is_comment(line) {
                 has_marked_comment |= line.starts_with(BOM);
@@ -156,8 +156,8 @@ impl Secrets {
         }
     }
 
-    /// Keeps the derived keys in this file. Encrypted packets wait for a restarting agent, and Argon2id would
-    /// double that time.
+    /// Caches the derived keys in this file. Encrypted traffic pauses while an agent restarts, and deriving
+    /// the keys again would double that pause.
     #[must_use]
     pub fn cached_in(self, file: PathBuf) -> Self {
         Self { seed_file: Some(file), ..self }
@@ -174,7 +174,7 @@ impl Secrets {
     }
 
     fn contains(&self, secret: &str) -> bool {
-        self.texts.iter().any(|own| trim(own) == trim(secret))
+        self.texts.iter().any(|own| trim_blanks_and_marks(own) == trim_blanks_and_marks(secret))
     }
 
     /// Returns the secrets in the format of the file.
@@ -200,7 +200,7 @@ impl Secrets {
 
         let mut warnings = Vec::new();
         for (number, text) in (1..).zip(self.texts.iter()) {
-            if let Some(weakness) = Weakness::find(trim(text)) {
+            if let Some(weakness) = Weakness::find(trim_blanks_and_marks(text)) {
                 warnings.push(format!(
                     "secret {number} of {origin} {weakness}: a host that can reach this port can guess it; use the \
                      output of `openssl rand -base64 32`"
@@ -235,12 +235,12 @@ impl fmt::Debug for Secrets {
 
 /// Returns whether a line has no secret, because it is empty or begins with `#`.
 fn is_comment(line: &str) -> bool {
-    let line = trim(line);
+    let line = trim_blanks_and_marks(line);
     line.is_empty() || line.starts_with('#')
 }
 
 fn has_blanks_after_mark(secret: &str) -> bool {
-    secret.strip_prefix(BOM).unwrap_or(secret) != trim(secret)
+    secret.strip_prefix(BOM).unwrap_or(secret) != trim_blanks_and_marks(secret)
 }
 
 /// Returns a new random secret in the format of the file.

@@ -20,9 +20,10 @@
 //! | `Directory`, `Labels`, `Settings` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
-//! They are sent in this order: first member lists, then requests that a pod may wait for, the ring, new
-//! pods, the topology, the directories, and queries of the operator. `Directed` messages cannot block the
-//! others for long, because each is a reply or is repeated only after seconds.
+//! [`SendQueue::pop_next`] has the exact order of sending. Member lists come first, then requests that a pod
+//! may wait for, the IPAM state, new pods, the topology, the directories, and queries of the operator.
+//! `Directed` messages cannot block the others for long, because each is a reply or is repeated only after
+//! seconds.
 //!
 //! A *listing* is one peer's part of the directory. Donations, and the version numbers of advertisements and
 //! listings, are *news*. A link can hold news back for a moment, so that one message carries more of them.
@@ -105,10 +106,12 @@ struct VersionQueue {
 }
 
 impl VersionQueue {
+    /// Adds as many names as there is room for, so the set never exceeds [`MAX_PEERS`].
     fn push_request(&mut self, names: Vec<PeerName>) {
         self.requested.extend(names.into_iter().take(MAX_PEERS - self.requested.len()));
     }
 
+    /// Adds as many stamps as there is room for, so the map never exceeds [`MAX_PEERS`].
     fn push_news(&mut self, stamps: Vec<VersionStamp>) {
         let fitting = stamps.into_iter().take(MAX_PEERS - self.news.len());
         self.news.extend(fitting.map(|stamp| (stamp.name, stamp)));
@@ -140,10 +143,12 @@ struct DirectoryQueue<C> {
 impl<C> DirectoryQueue<C> {
     fn push(&mut self, message: DirectoryMessage<C>) {
         match message {
-            DirectoryMessage::Listing(listing) if self.listings.len() < MAX_PEERS => {
-                self.listings.insert(listing.owner, listing);
+            DirectoryMessage::Listing(listing) => {
+                let replaces_older = self.listings.contains_key(&listing.owner);
+                if replaces_older || self.listings.len() < MAX_PEERS {
+                    self.listings.insert(listing.owner, listing);
+                }
             }
-            DirectoryMessage::Listing(_) => {}
             DirectoryMessage::Request(names) => self.versions.push_request(names),
             DirectoryMessage::News(stamps) => self.versions.push_news(stamps),
             DirectoryMessage::Summary(hash) => self.summary = Some(hash),
@@ -186,6 +191,7 @@ impl SendQueue {
             Message::Ipv6Range(range) => self.ipv6_range = Some(range),
             Message::Offer(offer) => self.offer = Some(offer),
             Message::Ipam(state) => {
+                // The complete state includes all earlier donations.
                 self.ipam = Some(state);
                 self.donations.clear();
             }
@@ -209,7 +215,7 @@ impl SendQueue {
         }
     }
 
-    /// Removes and returns the next message.
+    /// Removes and returns the next message, which may be news.
     pub fn pop(&mut self) -> Option<Message> {
         self.pop_next(News::Send)
     }
@@ -222,7 +228,7 @@ impl SendQueue {
             || !self.settings.versions.news.is_empty()
     }
 
-    /// Removes and returns the next message.
+    /// Removes and returns the most urgent message, skipping news that are held back.
     pub(super) fn pop_next(&mut self, news: News) -> Option<Message> {
         let members = self.members.pop_front().map(Message::Members);
         members
@@ -246,7 +252,8 @@ impl SendQueue {
             .or_else(|| self.pop_query().map(Message::Query))
     }
 
-    /// Returns the number of messages that a full queue has dropped.
+    /// Returns how many waiting messages were dropped to make room. Entries beyond [`MAX_PEERS`] are never
+    /// queued, and do not count.
     pub(super) const fn dropped(&self) -> u64 {
         self.dropped
     }
@@ -273,7 +280,8 @@ impl SendQueue {
     fn push_query(&mut self, query: QueryUnicast) {
         self.query_bytes += query_len(&query);
         self.queries.push_back(query);
-        while self.query_bytes > MAX_QUERY_BYTES && self.pop_query().is_some() {
+        while self.query_bytes > MAX_QUERY_BYTES {
+            let Some(_oldest) = self.pop_query() else { break };
             self.dropped += 1;
         }
     }

@@ -1,4 +1,4 @@
-//! The tables of the links, and what all their tasks need.
+//! The state that the tasks of all *links*, the control connections with other peers, share.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,8 +18,10 @@ use super::link::LinkHandle;
 pub(super) struct Shared {
     pub(super) links: Mutex<BTreeMap<LinkId, Arc<LinkHandle>>>,
     pub(super) tcp_links: Mutex<BTreeMap<LinkId, TcpLink>>,
+    /// The message with which this peer introduces itself on a new link.
     pub(super) hello: watch::Receiver<Hello>,
     pub(super) events: mpsc::Sender<PeerEvent>,
+    /// `None` if this agent does not support connections for pods' packets.
     pub(super) data: Option<DataConfig>,
     /// The address of the endpoint.
     pub(super) listen: SocketAddr,
@@ -29,11 +31,13 @@ pub(super) struct Shared {
 #[derive(Debug, Clone)]
 pub(super) struct TcpLink {
     pub(super) target: Target,
+    /// The other end of the TCP connection, which may be a proxy.
     pub(super) addr: SocketAddr,
     pub(super) key: PeerKey,
 }
 
 impl Shared {
+    /// Passes an event to the event loop, and waits while its queue is full.
     pub(super) async fn send(&self, event: PeerEvent) {
         // Fails only if the event loop has ended.
         let _ = self.events.send(event).await;

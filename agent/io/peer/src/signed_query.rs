@@ -19,7 +19,7 @@ use weave_proto::peer::query::SignedQuery;
 use weave_proto::{PeerKey, PeerName};
 use weave_state_files::identity::{Identity, name_of};
 
-/// Each key encrypts only one message.
+/// A fixed nonce is safe, because each key encrypts only one message.
 const NONCE: [u8; 12] = [0; 12];
 
 /// One side's key pair for one answer.
@@ -43,7 +43,7 @@ impl AnswerKey {
     }
 
     /// Returns the answer to `query`. `None` unless the peer with the key `from` has sealed it for this
-    /// query.
+    /// query. `identity` only provides the check of signatures.
     pub fn open(
         self,
         identity: &Identity,
@@ -81,7 +81,7 @@ pub fn verify(identity: &Identity, from: PeerName, query: &SignedQuery) -> bool 
     identity.verify(from, &query_text(identity.name(), &query.answer_key, &query.text), &query.signature)
 }
 
-/// Returns the encrypted answer in Base64. `None` if the query's key is invalid.
+/// Returns the encrypted answer in Base64. `None` if the query's key is invalid, or the library fails.
 pub fn seal(identity: &Identity, query: &SignedQuery, answer: String) -> Option<String> {
     let key = AnswerKey::generate()?;
     let signed = answer_text(query, &key.public);
@@ -90,6 +90,7 @@ pub fn seal(identity: &Identity, query: &SignedQuery, answer: String) -> Option<
     cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes).ok()?;
 
     let Signature { r, s, .. } = identity.sign(&signed);
+    // Prepend the header that `AnswerKey::open` splits off.
     bytes.splice(..0, [key.public, r, s].concat());
     Some(STANDARD.encode(bytes))
 }

@@ -50,7 +50,7 @@ pub(super) async fn dial(
 ) -> Result<SecuredStream, Reason> {
     match timeout(DIAL_TIMEOUT, connect(target, proxy, trust)).await {
         Ok(result) => result,
-        Err(_) => {
+        Err(_elapsed) => {
             Err("no answer: does that agent have this --tcp-port, and does this node need HTTPS_PROXY?"
                 .into())
         }
@@ -60,14 +60,16 @@ pub(super) async fn dial(
 async fn connect(target: &Target, proxy: &ProxySettings, trust: &Trust) -> Result<SecuredStream, Reason> {
     let stream = proxy.connect(target).await.map_err(|error| error.to_string())?;
 
-    // Proxies and firewalls compare the server name with their lists of allowed hosts.
+    // Proxies and firewalls compare the server name with their lists of allowed hosts. The certificate's
+    // check does not depend on it, so the fixed name serves for a target without a valid DNS name.
     let name = match target.name().map(|host| ServerName::try_from(host.to_owned())) {
         Some(Ok(host)) => host,
         Some(Err(_)) | None => ServerName::try_from(SERVER_NAME).map_err(|error| error.to_string())?,
     };
     let connector = TlsConnector::from(Arc::clone(&trust.tcp_client));
     let stream = connector.connect(name, stream).await.map_err(|error| explain_tls(&error))?;
-    SecuredStream::new(stream.into()).map_err(|error| explain_tls(&error))
+    SecuredStream::new(stream.into())
+        .map_err(|error| format!("cannot use the TCP connection: {error}").into())
 }
 
 /// Does the TLS handshake with a host that has connected. A client that does not ask for weave's protocol

@@ -61,6 +61,7 @@ const ED25519_SPKI_PREFIX: [u8; 12] =
 /// The TLS settings that follow from the secrets.
 #[derive(Clone)]
 pub(super) struct Trust {
+    /// For links, the control connections between peers.
     pub(super) client: Arc<QuicClientConfig>,
     pub(super) server: Arc<QuicServerConfig>,
     /// For connections for pods' packets.
@@ -206,11 +207,13 @@ fn provider() -> CryptoProvider {
 /// already encrypted what it sends on these connections.
 fn prefer_fast_ciphers() -> CryptoProvider {
     let mut provider = provider();
+    // `false` sorts first, and the other suites keep their order.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     provider
 }
 
-/// Returns the verified certificate of the peer at the other end, and its key.
+/// Returns the verified certificate of the peer at the other end, and its key. `None` before the handshake
+/// is complete, or if [`key_of`] finds no key.
 pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<(CertificateDer<'static>, PeerKey)> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     let certificate = chain.into_iter().next()?;
@@ -218,7 +221,7 @@ pub(super) fn peer_certificate(connection: &quinn::Connection) -> Option<(Certif
     Some((certificate, key))
 }
 
-/// Returns the raw key in a certificate. `None` if it is not an Ed25519 key.
+/// Returns the raw key in a certificate. `None` if the certificate is malformed or has no Ed25519 key.
 pub(super) fn key_of(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     let info = parsed.subject_public_key_info();

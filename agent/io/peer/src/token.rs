@@ -8,11 +8,12 @@
 //! ```
 //!
 //! The last four lines are comments among the secrets, so an agent skips those that it does not know.
-//! An *invitation* to a locked mesh begins with `weave-invite-`, so that an agent without member lists
-//! refuses it.
 //!
-//! A node that already belongs to a mesh compares its *universe*, which identifies the first split of the
-//! range, with the token's.
+//! A *locked* mesh admits only the nodes on its signed member list. Its token is an *invitation*, and begins
+//! with `weave-invite-`, so that an agent without member lists refuses it.
+//!
+//! The *universe* identifies a mesh by the initial allocation of its pod CIDR. A node that already belongs to
+//! a mesh compares its own with the token's.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -55,7 +56,7 @@ const USUAL_TEXT_LEN: usize = 2048;
 /// What a node must know to join a mesh. Its `Debug` form does not show the secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The mesh's first split of its range.
+    /// Identifies the mesh.
     pub universe: UniverseId,
     /// Addresses of nodes of the mesh.
     pub peers: Vec<Target>,
@@ -153,7 +154,8 @@ const fn is_base64url(letter: char) -> bool {
 }
 
 /// Parses a token. Accepts line breaks in it, the whole command that `weave token` prints, and punctuation
-/// around it, such as quotes or the fence of a Markdown block.
+/// around it, such as quotes or the fence of a Markdown block. The options of such a command are appended to
+/// the token's own.
 impl FromStr for JoinToken {
     type Err = TokenError;
 
@@ -222,6 +224,7 @@ fn decode(base64: &str) -> Option<JoinToken> {
     if *expected == checksum(content) { parse(content) } else { None }
 }
 
+/// Parses the text of the module's diagram. `None` if any part is invalid: the cause could quote a secret.
 fn parse(text: &[u8]) -> Option<JoinToken> {
     let mut lines = std::str::from_utf8(text).ok()?.splitn(3, '\n');
     let universe = lines.next()?;

@@ -7,7 +7,7 @@
 //! | connection | is probed | is closed without a reply after |
 //! |---|---|---|
 //! | watched closely | at each [`TICK`] | 2 s |
-//! | quiet | after 25 s without a packet, after unacknowledged data, and on request | 3 s |
+//! | quiet | after about 25 s without a packet, after unacknowledged data, and on request | 3 s |
 //! | either, over TCP | as above | 15 s |
 //!
 //! Only the dialer probes a link that is watched closely. Its probes are datagrams, so the other end knows
@@ -17,7 +17,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use quinn::{Connecting, Connection, ConnectionError, FrameStats, VarInt};
+use quinn::{Connecting, Connection, ConnectionError, FrameStats, SendDatagramError, VarInt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use weave_os::tick::{TICK, align};
@@ -27,7 +27,7 @@ use super::endpoint::{Protocol, WINDOW};
 use super::reason::{SILENT_CODE, Stage, explain};
 
 /// How late the dialer's probe may be before the other end sends its own. With [`TICK`] and
-/// [`PROBE_TIMEOUT`], it is below 3 s.
+/// [`PROBE_TIMEOUT`], the time to detect a dead dialer stays below 3 s.
 const PROBE_LATENESS: Duration = Duration::from_millis(50);
 /// Time for the reply to a probe. On a local network, QUIC repeats the probe six times meanwhile.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,7 +74,8 @@ pub struct Watchdog {
     purpose: Purpose,
     is_quiet: AtomicBool,
     probe_requested: Notify,
-    probes: AtomicU32,
+    /// How often [`Self::send_max_data`] has enlarged the receive window.
+    window_increases: AtomicU32,
 }
 
 impl Watchdog {
@@ -86,7 +87,7 @@ impl Watchdog {
             purpose,
             is_quiet: AtomicBool::new(purpose == Purpose::Packets),
             probe_requested: Notify::new(),
-            probes: AtomicU32::new(0),
+            window_increases: AtomicU32::new(0),
         }
     }
 
@@ -140,20 +141,31 @@ impl Watchdog {
         }
     }
 
-    /// Sends a datagram or a `MAX_DATA` frame, which every peer acknowledges even if it reads nothing. quinn
-    /// has no call for a `PING`. The larger window takes no memory, because the only stream has its own
-    /// limit.
+    /// Sends a frame that the other end must acknowledge. quinn has no call for a `PING`.
     fn probe(&self) {
-        let is_regular = self.connection.side().is_client() && !self.is_quiet.load(Ordering::Relaxed);
-        if is_regular {
-            // This fails if the other end accepts no datagrams.
-            let sent = self.connection.send_datagram(vec![0_u8].into());
-            if sent.is_ok() {
-                return;
+        let probes_each_tick = self.connection.side().is_client() && !self.is_quiet.load(Ordering::Relaxed);
+        if !probes_each_tick {
+            return self.send_max_data();
+        }
+        match self.connection.send_datagram(vec![0_u8].into()) {
+            // On a lost connection, the probe's deadline ends the watchdog.
+            Ok(()) | Err(SendDatagramError::ConnectionLost(_)) => {}
+            Err(
+                SendDatagramError::UnsupportedByPeer
+                | SendDatagramError::Disabled
+                | SendDatagramError::TooLarge,
+            ) => {
+                self.send_max_data();
             }
         }
-        let probes = self.probes.fetch_add(1, Ordering::Relaxed);
-        self.connection.set_receive_window(VarInt::from_u32((WINDOW + 1).saturating_add(probes)));
+    }
+
+    /// Enlarges the receive window by one byte, so that quinn sends `MAX_DATA`. Every peer acknowledges that,
+    /// even if it reads nothing. The larger window takes no memory, because the only stream has its own
+    /// limit.
+    fn send_max_data(&self) {
+        let increases = self.window_increases.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+        self.connection.set_receive_window(VarInt::from_u32(WINDOW.saturating_add(increases)));
     }
 
     fn allowed_silence(&self) -> Duration {

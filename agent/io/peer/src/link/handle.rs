@@ -56,7 +56,8 @@ impl LinkHandle {
         }
     }
 
-    pub(crate) fn watch(&self, watch: Watch) {
+    /// Changes how often the link is probed, or requests one probe or the test of the peer's port.
+    pub(crate) fn handle_watch(&self, watch: Watch) {
         match watch {
             Watch::Closely => self.watchdog.set_quiet(false),
             Watch::Quietly => self.watchdog.set_quiet(true),
@@ -87,6 +88,7 @@ impl LinkHandle {
     }
 
     /// Returns a secret that only the two ends of this connection know. Each context gives another one.
+    /// `None` if TLS refuses, for which quinn gives no cause.
     pub(crate) fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
         let mut secret = [0; 32];
         // TLS refuses only lengths far above this one.
@@ -133,7 +135,7 @@ impl LinkHandle {
     }
 
     /// Waits until [`close`](Self::close) is called.
-    pub(super) async fn closed(&self) -> Refusal {
+    pub(super) async fn close_requested(&self) -> Refusal {
         loop {
             if let Some(refusal) = lock(&self.refusal).clone() {
                 return refusal;

@@ -1,5 +1,8 @@
-//! Reads and writes the messages on a link's QUIC stream.
+//! Reads and writes the messages on the QUIC stream of a *link*, the control connection between two peers.
+//!
+//! A *hello* is the first message of each side. A *refusal* is the last, and gives the reason for closing.
 
+use std::io;
 use std::time::Duration;
 
 use quinn::{Connection, ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -102,7 +105,10 @@ impl MessageReader {
                     return Err(LinkEnd::Lost(explain(&error, self.stage)));
                 }
                 // The peer has finished or reset its stream. Only its closing packet says why.
-                Ok(None) | Err(_) => return Err(LinkEnd::Lost(self.await_close().await)),
+                Ok(None) | Err(ReadError::Reset(_)) => return Err(LinkEnd::Lost(self.await_close().await)),
+                Err(error) => {
+                    return Err(LinkEnd::Lost(format!("cannot read from the link: {error}").into()));
+                }
             }
         }
     }
@@ -111,7 +117,7 @@ impl MessageReader {
     async fn await_close(&self) -> Reason {
         match tokio::time::timeout(CLOSE_TIMEOUT, self.connection.closed()).await {
             Ok(error) => explain(&error, self.stage),
-            Err(_) => Reason::from("the other side stopped sending without a reason"),
+            Err(_elapsed) => Reason::from("the other side stopped sending without a reason"),
         }
     }
 }
@@ -165,13 +171,16 @@ impl MessageWriter {
     pub(super) async fn finish(&mut self, end: LinkEnd) -> Reason {
         match end {
             LinkEnd::Lost(reason) => {
-                self.connection.close(VarInt::from_u32(0), b"");
+                self.connection.close(VarInt::from_u32(RefusalCode::Goodbye.into()), b"");
                 reason
             }
             LinkEnd::Refuse(refusal) => {
                 if !self.is_mid_frame {
-                    // If the time runs out, the closing packet still has the reason.
-                    let _ = tokio::time::timeout(REFUSAL_TIMEOUT, self.send_refusal(&refusal)).await;
+                    let sent = self.send_refusal(&refusal).await;
+                    // After a failure, the closing packet still has the reason.
+                    if let Err(error) = sent {
+                        tracing::debug!(%error, "refusal was not acknowledged");
+                    }
                 }
                 self.connection.close(VarInt::from_u32(refusal.code.into()), refusal.text.as_bytes());
                 closed_locally(&refusal)
@@ -179,14 +188,16 @@ impl MessageWriter {
         }
     }
 
-    /// Sends a refusal and waits until the peer has acknowledged it. Gives up at the first error, because the
-    /// closing packet has the reason too.
-    async fn send_refusal(&mut self, refusal: &Refusal) {
-        let Ok(frame) = self.encoder.encode(&Message::Refusal(refusal.clone())) else { return };
-        let Ok(()) = self.write(Kind::Refusal, &frame).await else { return };
-        let Ok(()) = self.stream.finish() else { return };
-        // Fails only if the connection is closed.
-        let _ = self.stream.stopped().await;
+    /// Sends a refusal and waits until the peer has acknowledged it, within [`REFUSAL_TIMEOUT`].
+    async fn send_refusal(&mut self, refusal: &Refusal) -> io::Result<()> {
+        let frame = self.encoder.encode(&Message::Refusal(refusal.clone())).map_err(io::Error::other)?;
+        let deliver = async {
+            self.write(Kind::Refusal, &frame).await?;
+            self.stream.finish()?;
+            self.stream.stopped().await?;
+            Ok(())
+        };
+        tokio::time::timeout(REFUSAL_TIMEOUT, deliver).await?
     }
 }
 

@@ -47,7 +47,7 @@ enum LastLogin {
 struct RefusedLogin {
     at: Instant,
     status: u16,
-    /// The index of its delay in [`DELAYS`].
+    /// The index of its delay in [`DELAYS`]. [`Self::next_step`] keeps it in bounds.
     step: usize,
 }
 
@@ -67,7 +67,8 @@ impl RefusedLogin {
     }
 }
 
-/// The results are no part of the settings that contain them.
+/// All values are equal, so that [`ProxySettings`](super::ProxySettings) can derive a comparison of what the
+/// operator has configured. The results of logins are state, and must not make two settings differ.
 impl PartialEq for ProxyLogins {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -98,8 +99,12 @@ impl ProxyLogins {
         });
 
         // While the password is in doubt, keep the turn until the proxy has answered, or for `TURN_TIMEOUT`.
-        if !is_accepted && let Ok(result) = timeout(TURN_TIMEOUT, &mut login).await {
-            return result;
+        if !is_accepted {
+            match timeout(TURN_TIMEOUT, &mut login).await {
+                Ok(result) => return result,
+                // The same login continues below, without the turn.
+                Err(_elapsed) => {}
+            }
         }
         drop(turn);
         login.await

@@ -18,6 +18,7 @@
 //! **Attacks from inside.** A host that has the secret can sign a certificate for any key. But TLS makes it
 //! prove that it holds the private key, so it cannot use the certificate of another peer.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
@@ -73,14 +74,23 @@ impl Secrets {
         let seeds = self.run_argon2()?;
         let content = Zeroizing::new([self.seed_tag(&seeds).as_ref(), seeds.as_flattened()].concat());
         // Without the file, the next agent derives the seeds again.
-        let _ = weave_files::replace_without_sync(file, &content, SEED_FILE_MODE);
+        if let Err(error) = weave_files::replace_without_sync(file, &content, SEED_FILE_MODE) {
+            tracing::debug!(path = %file.display(), %error, "cannot cache the derived keys");
+        }
         Ok(seeds)
     }
 
     /// Reads a file that has a tag and then the seeds. Returns `None` if it is unreadable or damaged, or
     /// belongs to other secrets. The file is only a cache, so the caller then derives the seeds again.
     pub(super) fn read_seeds(&self, file: &Path) -> Option<Seeds> {
-        let content = Zeroizing::new(std::fs::read(file).ok()?);
+        let content = match std::fs::read(file) {
+            Ok(content) => Zeroizing::new(content),
+            Err(error) if error.kind() == ErrorKind::NotFound => return None,
+            Err(error) => {
+                tracing::debug!(path = %file.display(), %error, "cannot read the cached keys");
+                return None;
+            }
+        };
         // The tag is as long as a seed.
         let (chunks, _) = content.as_chunks::<SEED_LEN>();
         let (tag, seeds) = chunks.split_first()?;
@@ -90,7 +100,8 @@ impl Secrets {
         Some(Zeroizing::new(seeds.to_vec()))
     }
 
-    /// Returns the HMAC that binds the seeds to these secrets.
+    /// Returns the HMAC that binds the seeds to these secrets. It detects a stale or damaged cache. Only the
+    /// file's mode protects against forgery.
     fn seed_tag(&self, seeds: &[[u8; SEED_LEN]]) -> hmac::Tag {
         let key = hmac::Key::new(hmac::HMAC_SHA256, seeds.as_flattened());
         hmac::sign(&key, self.to_lines().as_bytes())
@@ -113,6 +124,10 @@ impl Secrets {
     }
 
     /// Returns each secret as it is written, and then each one with its byte order mark added or removed.
+    ///
+    /// Some editors put this invisible mark at the start of a file, so one secret may have it on only some
+    /// nodes. It cannot simply be stripped, because existing meshes have derived their keys with it. Trusting
+    /// both forms lets such nodes connect, and each form still requires the secret.
     fn trusted_texts(&self) -> Zeroizing<Vec<String>> {
         let mut texts = self.texts.clone();
         for text in self.texts.iter() {

@@ -12,6 +12,7 @@ const STRONG_BITS: f64 = 64.0;
 /// hexadecimal digits have more.
 const MIN_DISTINCT: usize = 8;
 
+/// These only choose the wording for a secret that is weak anyway. A long random one may contain them.
 const COMMON_WORDS: [&str; 8] =
     ["password", "passwort", "weave", "secret", "qwerty", "letmein", "changeme", "12345"];
 
@@ -25,7 +26,7 @@ const MIN_WORD_LEN: usize = 4;
 /// The letters of one case.
 const LETTERS: u32 = 26;
 const DIGITS: u32 = 10;
-/// The other printable ASCII characters, with the space.
+/// The other printable ASCII characters, with the space. Characters beyond ASCII count as these, too.
 const SYMBOLS: u32 = 33;
 /// Keeps the logarithm of an empty alphabet finite.
 const MIN_ALPHABET: u32 = 2;

@@ -62,8 +62,12 @@ impl Carrier {
     pub(crate) async fn run_beside(self, work: impl Future<Output = ()>) {
         let Self { endpoint, stream, to_write, received } = self;
         let (tcp, _) = stream.get_ref();
-        // This copy only speeds up acknowledgements. If no descriptor is left, the connection works without.
-        let socket = tcp.as_fd().try_clone_to_owned().ok();
+        // This copy only speeds up acknowledgements. The connection works without it.
+        let socket = tcp
+            .as_fd()
+            .try_clone_to_owned()
+            .inspect_err(|error| tracing::debug!(%error, "cannot duplicate a TCP socket"))
+            .ok();
         let (reader, writer) = tokio::io::split(stream);
 
         let mut work = pin!(async {
@@ -100,11 +104,16 @@ async fn read_datagrams(
 
         let len = stream.read_u16().await?;
         if len > MAX_DATAGRAM {
-            return Err(io::ErrorKind::InvalidData.into());
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("a datagram of {len} bytes is too long"),
+            ));
         }
         let mut datagram = vec![0; len.into()];
         stream.read_exact(&mut datagram).await?;
-        if received.send(datagram).await.is_err() {
+        let sent = received.send(datagram).await;
+        if sent.is_err() {
+            // The endpoint has dropped its socket.
             return Ok(());
         }
     }
@@ -152,16 +161,19 @@ impl AsyncUdpSocket for QueueSocket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut datagrams = Vec::new();
-        if ready!(lock(&self.incoming).poll_recv_many(context, &mut datagrams, buffers.len())) == 0 {
-            // The TCP connection has ended, and its carrier closes the endpoint.
+        let count = ready!(lock(&self.incoming).poll_recv_many(context, &mut datagrams, buffers.len()));
+        if count == 0 {
+            // The TCP connection has ended, so no wake-up is needed. An error would stop quinn's driver,
+            // while the carrier closes the endpoint in an orderly way.
             return Poll::Pending;
         }
         for ((datagram, buffer), meta) in datagrams.iter().zip(buffers).zip(metas) {
+            // quinn's buffers hold `MAX_DATAGRAM` bytes, so nothing is cut off.
             let len = datagram.len().min(buffer.len());
             buffer[..len].copy_from_slice(&datagram[..len]);
             *meta = RecvMeta { addr: self.remote, len, stride: len, ..RecvMeta::default() };
         }
-        Poll::Ready(Ok(datagrams.len()))
+        Poll::Ready(Ok(count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

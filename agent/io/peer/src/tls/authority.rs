@@ -19,7 +19,7 @@ pub(crate) const SERVER_NAME: &str = "weave";
 const ED25519_PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// Returns the certificates of all authorities, and the authority that signs.
+/// Returns the certificates of all authorities, and the authority that signs, which is the first secret's.
 pub(super) fn derive_authorities(secrets: &Secrets) -> Result<(RootCertStore, ClusterCa), TrustError> {
     let mut roots = RootCertStore::empty();
     let mut signer = None;
@@ -48,6 +48,7 @@ impl ClusterCa {
         let public_key = public_key.map_err(|_| TrustError::KeyLength)?;
         let fingerprint = weave_state_files::identity::name_of(&PeerKey(public_key));
         params.distinguished_name = common_name(&format!("weave cluster {fingerprint}"));
+        // A path length of 0 allows no intermediate authorities.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         Ok(Self { issuer: Issuer::new(params.clone(), key), params })
@@ -57,6 +58,7 @@ impl ClusterCa {
         Ok(self.params.self_signed(self.issuer.key())?.der().clone())
     }
 
+    /// Signs a certificate for a peer's key, which the peer uses both as a client and as a server.
     pub(super) fn certify(&self, identity: &Identity) -> Result<CertificateDer<'static>, TrustError> {
         let mut params = certificate_params();
         params.subject_alt_names = CertificateParams::new([SERVER_NAME.to_owned()])?.subject_alt_names;
@@ -72,6 +74,8 @@ impl ClusterCa {
 /// same bytes.
 fn certificate_params() -> CertificateParams {
     let mut params = CertificateParams::default();
+    // A node without a battery starts in 1970, and needs the mesh before NTP can correct its clock. Trust
+    // ends when a secret is replaced, so certificates need not expire.
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(4096, 1, 1);
     params.serial_number = Some(SerialNumber::from(1_u64));

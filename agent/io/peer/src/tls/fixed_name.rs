@@ -1,4 +1,8 @@
 //! Verifies a server's certificate for one fixed name, whichever name the client has sent.
+//!
+//! Over TCP, the client sends the target's host name, because proxies and firewalls filter by it. But all
+//! peers' certificates have the same name. The issuer proves membership of the mesh, and the key identifies
+//! the peer.
 
 use std::sync::Arc;
 
