@@ -200,7 +200,7 @@ fn ensure_writable(dir: &Path) -> CommandResult {
 }
 
 fn remove_legacy_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
-    for old in weave_net::programs(bin_dir) {
+    for old in weave_net::programs(bin_dir).map_err(failed_to("look for Weave Net's plugins in", bin_dir))? {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
         writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
     }

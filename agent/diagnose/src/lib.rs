@@ -4,5 +4,6 @@
 
 pub mod check;
 pub mod doctor;
+mod optional_files;
 pub mod trace;
 pub mod weave_net;

@@ -48,16 +48,17 @@ impl fmt::Display for Leftover {
 /// Returns all leftovers in the order in which they must be removed.
 ///
 /// # Errors
-/// Returns an error if the kernel or a program does not answer, because the list would be incomplete.
+/// Returns an error if the devices, rules, ipsets or files cannot be read, because the list would be
+/// incomplete.
 pub fn find(paths: &WeaveNetPaths) -> io::Result<Vec<Leftover>> {
     let mut found: Vec<Leftover> = kernel::devices()?.into_iter().map(Leftover::Device).collect();
-    for &variant in IptablesVariant::in_use() {
+    for &variant in IptablesVariant::in_use()? {
         for table in iptables::find(&variant.save()?) {
             found.push(Leftover::Rules { variant, table });
         }
     }
     found.extend(kernel::sets()?.into_iter().map(Leftover::Set));
-    found.extend(files::find(paths).into_iter().map(Leftover::File));
+    found.extend(files::find(paths)?.into_iter().map(Leftover::File));
     Ok(found)
 }
 

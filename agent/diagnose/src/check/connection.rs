@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use weave_os::random::random_bytes;
 
@@ -19,7 +20,7 @@ const TOKEN_LEN: usize = 32;
 /// frames.
 pub(super) const DATA_LEN: usize = 32 * 1024;
 
-/// The random word with which one test connection begins. It has nothing to do with a join token.
+/// The random text with which a test connection begins. The listener recognises its client by it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ProbeToken(String);
 
@@ -28,8 +29,8 @@ impl ProbeToken {
         Self(format!("{:0TOKEN_LEN$x}", u128::from_ne_bytes(random_bytes())))
     }
 
-    /// Returns `None` unless the text has the form that agents use. Another node must not choose what this
-    /// one sends.
+    /// Returns `None` unless the text is [`TOKEN_LEN`] hexadecimal digits. The text comes from a peer, which
+    /// must not be able to make this node send arbitrary bytes.
     pub(super) fn parse(text: &str) -> Option<Self> {
         if text.len() != TOKEN_LEN || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
@@ -62,7 +63,10 @@ pub(super) async fn test(from: Ipv4Addr, to: SocketAddr, token: &ProbeToken) -> 
 async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     match timeout(CONNECTION_TIMEOUT, step).await {
         Ok(result) => result,
-        Err(_) => Err(io::Error::other(format!("no answer within {} s", CONNECTION_TIMEOUT.as_secs()))),
+        Err(Elapsed { .. }) => {
+            let message = format!("no answer within {} s", CONNECTION_TIMEOUT.as_secs());
+            Err(io::Error::new(io::ErrorKind::TimedOut, message))
+        }
     }
 }
 

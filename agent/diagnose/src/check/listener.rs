@@ -47,6 +47,8 @@ pub(super) struct OpenPort {
 
 impl ProbePorts {
     /// Opens a port on `address` for one connection from `client`.
+    ///
+    /// The operator reads an error on another node, so its text calls this agent "its agent".
     pub(super) fn open(&self, address: Ipv4Addr, client: Ipv4Addr) -> Result<OpenPort, Failure> {
         let mut tasks = lock(&self.tasks);
         tasks.retain(|task| !task.is_finished());
@@ -61,8 +63,12 @@ impl ProbePorts {
         let token = ProbeToken::random();
         let expected = token.clone();
         tasks.push(task::spawn("test port", async move {
-            // If this fails, the other node reports it.
-            let _ = timeout(PORT_TIMEOUT, serve(listener, client, &expected)).await;
+            // The client reports the result of the test to the operator.
+            match timeout(PORT_TIMEOUT, serve(listener, client, &expected)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::debug!(%error, %client, "a test connection failed"),
+                Err(_elapsed) => tracing::debug!(%client, "a test port timed out"),
+            }
         }));
         Ok(OpenPort { port, token })
     }
@@ -82,8 +88,12 @@ async fn serve(listener: TcpListener, client: Ipv4Addr, token: &ProbeToken) -> i
     let mut stream = loop {
         let (mut stream, source) = listener.accept().await?;
         // Other hosts do not get a byte, and cannot delay the test.
-        if source.ip() == client && begins_with_token(&mut stream, token).await {
-            break stream;
+        if source.ip() != client {
+            continue;
+        }
+        match read_token(&mut stream, token).await {
+            Ok(()) => break stream,
+            Err(error) => tracing::debug!(%error, %client, "refused a test connection"),
         }
     };
     drop(listener);
@@ -94,11 +104,12 @@ async fn serve(listener: TcpListener, client: Ipv4Addr, token: &ProbeToken) -> i
     stream.shutdown().await
 }
 
-/// Returns whether the client sends the token in time.
-async fn begins_with_token(stream: &mut TcpStream, token: &ProbeToken) -> bool {
-    let mut received = vec![0; token.as_bytes().len()];
-    match timeout(CONNECTION_TIMEOUT, stream.read_exact(&mut received)).await {
-        Ok(Ok(_)) => received == token.as_bytes(),
-        Ok(Err(_)) | Err(_) => false,
+/// Reads the client's token. Returns an error if it is late, or differs from `expected`.
+async fn read_token(stream: &mut TcpStream, expected: &ProbeToken) -> io::Result<()> {
+    let mut received = vec![0; expected.as_bytes().len()];
+    timeout(CONNECTION_TIMEOUT, stream.read_exact(&mut received)).await??;
+    if received != expected.as_bytes() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the token is wrong"));
     }
+    Ok(())
 }

@@ -32,7 +32,7 @@ mod wire;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -77,6 +77,15 @@ pub struct Checker {
     next_test: Mutex<Instant>,
 }
 
+/// The results of all tests of a check. A test's *number* is the index of its target.
+#[derive(Default)]
+struct TestResults {
+    /// One per test, by number.
+    outcomes: Vec<Outcome>,
+    /// The numbers of the tests whose packets were seen unencrypted.
+    readable: BTreeSet<usize>,
+}
+
 impl Checker {
     pub fn new(names: &'static Names, status: StatusReceiver, ask: AskPeer, node: NodeNetwork) -> Self {
         Self {
@@ -112,10 +121,6 @@ impl Checker {
         Ok(ProbePort { port, token: token.into(), mtu: status.node.mtu })
     }
 
-    fn next_test(&self) -> MutexGuard<'_, Instant> {
-        lock(&self.next_test)
-    }
-
     /// Tests the paths to `peers`. If `only` is not empty, a path is tested only if this node or the peer is
     /// in it.
     pub async fn check(
@@ -149,8 +154,8 @@ impl Checker {
 
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
         let watch = if encrypted > 0 { Some(self.watch_wire(source.packet)?) } else { None };
-        let (outcomes, readable) = self.test_all(&source, &targets, delays, watch.as_ref()).await;
-        let findings = self.findings(&source, &targets, &outcomes, &readable);
+        let results = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        let findings = self.findings(&source, &targets, &results);
         let limited = limited_paths(&targets, &findings);
 
         let firewall = match firewall {
@@ -171,15 +176,9 @@ impl Checker {
         })
     }
 
-    /// Returns the problems of all paths. `readable` has the numbers of the tests whose packets were seen
-    /// unencrypted.
-    fn findings(
-        &self,
-        source: &Source,
-        targets: &[Target],
-        outcomes: &[Outcome],
-        readable: &BTreeSet<usize>,
-    ) -> Vec<Finding> {
+    /// Returns the problems of all paths.
+    fn findings(&self, source: &Source, targets: &[Target], results: &TestResults) -> Vec<Finding> {
+        let TestResults { outcomes, readable } = results;
         let mut findings = Vec::new();
         for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
             if target.must_encrypt() && readable.contains(&number) {
@@ -191,33 +190,31 @@ impl Checker {
         findings
     }
 
-    /// Tests each path after its delay. Returns the outcomes in order, and the numbers of the tests whose
-    /// packets were readable.
+    /// Tests each path after its delay, and meanwhile collects the unencrypted packets that `watch` sees.
     async fn test_all(
         &self,
         source: &Source,
         targets: &[Target],
         delays: Vec<Duration>,
         watch: Option<&WireWatch>,
-    ) -> (Vec<Outcome>, BTreeSet<usize>) {
-        let begun = Instant::now().max(*self.next_test());
+    ) -> TestResults {
+        let begun = Instant::now().max(*lock(&self.next_test));
         let tests = targets.iter().zip(delays).enumerate().map(|(number, (target, delay))| async move {
             tokio::time::sleep_until(begun + delay).await;
-            *self.next_test() = Instant::now() + schedule::INTERVAL;
+            *lock(&self.next_test) = Instant::now() + schedule::INTERVAL;
             self.test_path(source, target, number).await
         });
         let mut tests: FuturesOrdered<_> = tests.collect();
 
-        let mut outcomes = Vec::new();
-        let mut readable = BTreeSet::new();
+        let mut results = TestResults::default();
         loop {
             tokio::select! {
                 outcome = tests.next() => match outcome {
-                    Some(outcome) => outcomes.push(outcome),
-                    None => return (outcomes, readable),
+                    Some(outcome) => results.outcomes.push(outcome),
+                    None => return results,
                 },
                 number = wire::next(watch) => {
-                    readable.insert(number);
+                    results.readable.insert(number);
                 }
             }
         }
@@ -226,7 +223,7 @@ impl Checker {
     /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to
     /// its test.
     async fn test_path(&self, from: &Source, target: &Target, number: usize) -> Outcome {
-        let Some(address) = target.address else { return Outcome::Unknown };
+        let Some(address) = target.address else { return Outcome::NoAddress };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
         let (pings, ipv6_loss, connection) = tokio::join!(
             from.ping(from.address.into(), address.into(), number, size),
@@ -271,7 +268,7 @@ fn send_arrival_probe(status: &Status, from: Ipv4Addr, to: Ipv4Addr) {
     }
 }
 
-/// Describes the paths that NAT or a network without UDP limits. A path with a finding is reported by that.
+/// Describes the paths that NAT or a network without UDP limits. Omits those that have a finding.
 fn limited_paths(targets: &[Target], findings: &[Finding]) -> Vec<LimitedPath> {
     let faultless =
         targets.iter().filter(|target| findings.iter().all(|finding| finding.peer != target.peer));

@@ -1,5 +1,7 @@
 //! Turns the results of the pings and the TCP connection to one peer into the findings that `weave check`
 //! shows.
+//!
+//! A *method* is a transport between two nodes, such as `fastdp` (in the kernel) or `sleeve` (in the agent).
 
 use weave_proto::Names;
 use weave_proto::local::status::{MethodName, MethodStatus};
@@ -19,7 +21,7 @@ const MAX_REASON: usize = 150;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// This node does not know the peer's address.
-    Unknown,
+    NoAddress,
     /// The test cannot run on this node.
     Failed(String),
     Tested {
@@ -77,7 +79,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
     let found = |problem, reason: &str| vec![finding(target, problem, reason)];
     let (pings, size, connection, ipv6_loss) = match outcome {
         // This is no failure, because the other node's pods may well be connected.
-        Outcome::Unknown => {
+        Outcome::NoAddress => {
             let reason = "one node does not know the other's address in the overlay";
             return found(PathProblem::NotTested, reason);
         }
@@ -112,6 +114,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
     }
 
     findings.extend(slow_method(names, target));
+    // Small packets are the least important finding, and are reported only for a path without another.
     if findings.is_empty()
         && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
     {
@@ -157,15 +160,20 @@ fn path_reason(target: &Target) -> String {
 /// Returns a warning if a better method than the selected one gets no reply.
 fn slow_method(names: &Names, target: &Target) -> Option<Finding> {
     let path = target.path.as_ref()?;
+    // `methods` lists the best method first.
     let better = methods(names).into_iter().take_while(|(name, _)| *name != path.name);
     let silent: Vec<String> = better
         .filter(|(name, _)| is_silent(path, *name))
         .map(|(name, port)| format!("{name} (UDP {port})"))
         .collect();
+    if silent.is_empty() {
+        return None;
+    }
     let reason = format!("packets take {}; no reply by {}", path.name, silent.join(" and "));
-    if silent.is_empty() { None } else { Some(finding(target, PathProblem::SlowMethod, reason)) }
+    Some(finding(target, PathProblem::SlowMethod, reason))
 }
 
+/// Returns whether `method` gets no reply on this path, although it should.
 fn is_silent(path: &MethodStatus, method: MethodName) -> bool {
     path.rejected.iter().any(|rejected| rejected.name == method.as_str() && rejected.is_silent)
         && !path.is_silence_expected(method)

@@ -122,6 +122,8 @@ impl Pinger {
     }
 
     /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
+    ///
+    /// A packet that the kernel refuses, for example without a route, is logged and counts as lost.
     pub async fn ping(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
         let payload = packet.payload(number, size, if self.is_ipv6 { HEADERS6 } else { HEADERS });
         let begun = Instant::now();
@@ -135,10 +137,11 @@ impl Pinger {
             };
             let request = [&header[..], &payload].concat();
 
-            // If the kernel refuses the packet, no reply comes.
-            let _ = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT);
+            if let Err(error) = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT) {
+                tracing::debug!(%error, size, "cannot send a ping");
+            }
             let deadline = begun + REPLY_TIMEOUT / u32::from(ATTEMPTS) * u32::from(attempt);
-            if timeout_at(deadline.into(), self.reply(packet.id(), &payload)).await.is_ok() {
+            if timeout_at(deadline.into(), self.wait_for_reply(packet.id(), &payload)).await.is_ok() {
                 return true;
             }
         }
@@ -146,19 +149,18 @@ impl Pinger {
     }
 
     /// Waits for the echo reply with this identifier and payload.
-    async fn reply(&self, id: u16, payload: &[u8]) {
+    async fn wait_for_reply(&self, id: u16, payload: &[u8]) {
         let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
-        // The buffer also has room for options in the IP header.
-        let mut packet = vec![0; payload.len() + 2 * HEADERS];
+        let mut packet = vec![0; Ipv4Header::MAX_LEN + Icmpv4Header::MIN_LEN + payload.len()];
         loop {
             let read = self.socket.async_io(Interest::READABLE, |socket| {
                 Ok(rustix::net::recv(socket, packet.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
             });
-            // An error is an ICMP error about an earlier packet.
-            if let Ok(len) = read.await
-                && is_reply(packet.get(..len).unwrap_or_default(), id, payload)
-            {
-                return;
+            match read.await {
+                Ok(len) if is_reply(&packet[..len], id, payload) => return,
+                Ok(_) => {}
+                // The socket also reports ICMP errors about earlier packets, so the reply may still come.
+                Err(error) => tracing::debug!(%error, "cannot receive the reply to a ping"),
             }
         }
     }

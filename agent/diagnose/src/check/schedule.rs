@@ -17,14 +17,15 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time until a peer has opened a port.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The longest time to connect to that port, and to exchange the data.
+/// The longest time to connect to a peer's test port. The exchange of data then has the same time again.
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest time for all replies to packets of one size.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest test of one peer: the connection, or packets of both sizes.
-const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest test of one peer: open the port, connect, and exchange the data. The pings run meanwhile, and
+/// take less time.
+const TEST_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_add(CONNECTION_TIMEOUT.saturating_mul(2));
 
 /// Returns the peers except `own`, in the order in which this peer tests them.
 fn order(own: PeerName, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = PeerName> {

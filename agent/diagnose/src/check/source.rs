@@ -21,7 +21,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Sends a small packet, and then one of `size` bytes.
+    /// Sends a small packet, and after its reply one of `size` bytes. `number` identifies the test in both.
     pub(super) async fn ping(
         &self,
         from: IpAddr,
@@ -36,9 +36,14 @@ impl Source {
         Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
     }
 
-    /// Pings with IPv6, if pods have it. Returns which packets are lost.
+    /// Pings the IPv6 address that corresponds to `to`, and describes a failure for the operator. The text
+    /// applies only if the IPv4 pings are answered.
+    ///
+    /// Returns `None` if there is nothing to report: all pings are answered, or either end has no IPv6
+    /// address.
     pub(super) async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
         let range = self.ipv6?;
+        // Every IPv6 link must carry packets of this size (RFC 8200, section 5).
         let size = size.max(IPV6_MIN_MTU);
         let from = range.address(self.address)?;
         let to = range.address(to)?;

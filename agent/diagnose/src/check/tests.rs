@@ -78,7 +78,7 @@ fn each_result_has_its_problem() {
     let outcome = |pings, connection| Outcome::Tested { pings, size: 1450, connection, ipv6_loss: None };
 
     assert_eq!(problems(&target, &tested(1450, 1450, Ok(()))), []);
-    assert_eq!(problems(&target, &Outcome::Unknown), [PathProblem::NotTested]);
+    assert_eq!(problems(&target, &Outcome::NoAddress), [PathProblem::NotTested]);
     assert_eq!(problems(&target, &Outcome::Failed("no route".to_owned())), [PathProblem::NotTested]);
     assert_eq!(problems(&target, &outcome(Pings::AllLost, not_tried())), [PathProblem::NoReply]);
     // This node ignores pings.
@@ -91,7 +91,8 @@ fn each_result_has_its_problem() {
     );
     assert_eq!(problems(&target, &tested(1450, 1450, refused)), [PathProblem::NodeFirewall]);
     assert_eq!(problems(&target, &tested(1450, 1450, stalled)), [PathProblem::NoData]);
-    // The network between the nodes carries less than their devices, unlike that of a node with a smaller device.
+    // The network between the nodes carries less than their devices, unlike that of a node with a smaller
+    // device.
     assert_eq!(problems(&target, &tested(1340, 1450, Ok(()))), [PathProblem::SmallPackets]);
     assert_eq!(problems(&target, &tested(1340, 1340, Ok(()))), []);
 }
@@ -114,7 +115,8 @@ fn method_is_slow_only_if_a_better_one_gets_no_reply() {
     assert_eq!(reasons(&target_by(MethodName::FastDp, &["sleeve", "quic"])), [""; 0]);
 }
 
-/// Returns the status of a node with 10.32.0.0 to 10.39.255.255. Its peer has the rest of 10.32.0.0/12, and this address.
+/// Returns the status of a node with 10.32.0.0 to 10.39.255.255. Its peer has the rest of 10.32.0.0/12, and
+/// this address.
 fn status_with_peer_at(overlay: &str) -> Status {
     let mut status = sample();
     status.router.peers[1].overlay = Some(overlay.parse().unwrap());

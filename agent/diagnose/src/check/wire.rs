@@ -7,6 +7,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -35,12 +36,8 @@ impl WireWatch {
     /// Starts to look for packets with this content. Needs a tokio runtime.
     pub(super) fn open(names: &Names, packet: TestPacket) -> io::Result<Self> {
         let socket = sys::packet_socket(ALL_DEVICES, ETH_P_ALL)?;
-        // Packets are readable on these devices in any case, because they are inside the overlay.
-        let mut inner_devices = vec!["lo"];
-        inner_devices.extend(routed_devices(names));
-        let inner: Vec<u32> =
-            inner_devices.into_iter().filter_map(|name| sys::device_index(name).ok()).collect();
-        sys::accept_packets_with(socket.get_ref().as_fd(), packet.last_word(), &inner)?;
+        let ignored = inner_devices(names)?;
+        sys::accept_packets_with(socket.get_ref().as_fd(), packet.last_word(), &ignored)?;
         Ok(Self { socket, packet })
     }
 
@@ -50,13 +47,29 @@ impl WireWatch {
             let received = self.socket.async_io(Interest::READABLE, |socket| {
                 let mut frame = [0; READ_LEN];
                 let (len, _) = rustix::net::recv(socket, &mut frame[..], RecvFlags::DONTWAIT)?;
-                Ok(self.packet.find_number(frame.get(..len).unwrap_or(&frame)))
+                Ok(self.packet.find_number(&frame[..len]))
             });
-            if let Ok(Some(number)) = received.await {
-                return number;
+            match received.await {
+                Ok(Some(number)) => return number,
+                // Another packet has the same last word.
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%error, "cannot receive from the network devices"),
             }
         }
     }
+}
+
+/// Returns the indexes of the existing devices inside the overlay, where packets are always unencrypted.
+fn inner_devices(names: &Names) -> io::Result<Vec<u32>> {
+    let mut indexes = Vec::new();
+    for name in std::iter::once("lo").chain(routed_devices(names)) {
+        match sys::device_index(name) {
+            Ok(index) => indexes.push(index),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(indexes)
 }
 
 /// Returns the number of the next test whose packet was readable. Without a watch, it never returns.

@@ -1,7 +1,7 @@
 //! The checks of `weave doctor` that read files: the TUN device, the CNI plugin, the table of tracked
 //! connections, and the disk.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 
 use rustix::fs::StatVfsMountFlags;
@@ -9,6 +9,7 @@ use weave_cni_server::conflist;
 use weave_settings::advice;
 
 use super::{Finding, Fix, Node, or_ok};
+use crate::optional_files::read_number;
 
 pub(super) fn tun(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "tun";
@@ -44,7 +45,8 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
 
     let mut found = Vec::new();
     let network = conflist::path(node.names, conf_dir);
-    if !network.is_file() && std::env::var_os("WEAVE_MIGRATE_FROM").is_some() {
+    let is_migrating = std::env::var_os("WEAVE_MIGRATE_FROM").is_some();
+    if !network.is_file() && is_migrating {
         let text = "containers get the old network until this node is switched: see `weave migrate`";
         found.push(Finding::ok(CHECK, text));
     } else if !network.is_file() {
@@ -58,6 +60,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
         found.push(Finding::bare_problem(CHECK, hidden.to_string()));
     }
     if !has_only_docker(&node.root) {
+        // A container does not see the targets of links that lead to other directories of the host.
         if !node.is_container() {
             found.extend(conflist::broken_links(bin_dir).map(|link| Finding::bare_problem(CHECK, link)));
         }
@@ -77,16 +80,18 @@ pub fn has_only_docker(root: &Path) -> bool {
 }
 
 /// Share of the connection table above which new connections will soon fail, in percent.
-const FULL_TABLE_PERCENT: u64 = 90;
+const FULL_TABLE_PERCENT: i64 = 90;
 
 pub(super) fn connections(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "connections";
     let directory = node.proc_sys.join("net/netfilter");
     let max_path = directory.join("nf_conntrack_max");
-    let (Some(used), Some(max)) =
-        (read_number(&directory.join("nf_conntrack_count")), read_number(&max_path))
-    else {
-        return vec![Finding::ok(CHECK, "the kernel does not track connections")];
+    let (used, max) = match (read_number(&directory.join("nf_conntrack_count")), read_number(&max_path)) {
+        (Ok(Some(used)), Ok(Some(max))) => (used, max),
+        (Err(error), _) | (_, Err(error)) => return vec![Finding::from_error(CHECK, error.to_string())],
+        (Ok(None), _) | (_, Ok(None)) => {
+            return vec![Finding::ok(CHECK, "the kernel does not track connections")];
+        }
     };
     let text = format!("the kernel tracks {used} connections, at most {max}");
     // 0 means no limit.
@@ -138,13 +143,4 @@ pub(super) fn disk(node: &Node) -> Vec<Finding> {
         return vec![Finding::problem(CHECK, text, "delete files that are not needed")];
     }
     vec![Finding::ok(CHECK, text)]
-}
-
-fn read_number(path: &Path) -> Option<u64> {
-    read(path)?.parse().ok()
-}
-
-/// Returns the text of a file without white space at its end. `None` if it cannot be read.
-pub(super) fn read(path: &Path) -> Option<String> {
-    Some(fs::read_to_string(path).ok()?.trim_end().to_owned())
 }

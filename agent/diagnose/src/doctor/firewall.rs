@@ -53,7 +53,13 @@ fn uplink(node: &Node) -> Option<String> {
     if let Some(status) = node.agent.status() {
         peers.extend(status.router.connections.iter().map(|link| link.address.ip()));
     }
-    mtu::underlay(node.names, &peers).ok()?.device
+    match mtu::underlay(node.names, &peers) {
+        Ok(underlay) => underlay.device,
+        Err(error) => {
+            tracing::debug!(%error, "cannot find the device that leads to other nodes");
+            None
+        }
+    }
 }
 
 /// Describes a node whose ports seem open. `suspects` are the chains that can drop any packets.
@@ -114,11 +120,14 @@ fn dropping_chains<'a>(
     let by_default: Vec<_> = suspects.iter().copied().filter(|chain| chain.drops_by_default()).collect();
     // Without a verdict, also after a failed probe, the chains that drop by default are the best guess.
     let verdict = match uplink {
-        Some(device) if !suspects.is_empty() => probe_ports(device, node.ports().into_iter().flatten()).ok(),
+        Some(device) if !suspects.is_empty() => probe_ports(device, node.ports().into_iter().flatten())
+            .inspect_err(|error| tracing::debug!(%error, device, "cannot probe the agent's ports"))
+            .ok(),
         _ => None,
     };
     match verdict {
         Some(Verdict::Passed) => Vec::new(),
+        // No chain's policy explains the drop, so a rule in any of the suspects has caused it.
         Some(Verdict::Dropped) if by_default.is_empty() => suspects.to_vec(),
         Some(Verdict::Dropped | Verdict::Lost) | None => by_default,
     }
@@ -148,7 +157,8 @@ fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String
     format!("accept the agent's ports{saving}: {}", commands.join(", "))
 }
 
-/// Returns whether the fastest method works with any neighbour. The last probe of another peer may be old.
+/// Returns whether any peer is reached directly, with no blocked transport. Only peers with a control
+/// connection count, because the last probes of the others may be old.
 fn has_unblocked_path(status: &Status) -> bool {
     let is_linked = |name| status.router.connections.iter().any(|link| link.peer == Some(name));
     let peers = status.router.peers.iter().filter(|peer| peer.reachable && is_linked(peer.name));

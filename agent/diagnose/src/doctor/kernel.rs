@@ -14,10 +14,12 @@ use weave_nftables::{
 };
 use weave_node::net;
 
-use super::files::read;
 use super::{Finding, Node, Severity, or_ok};
+use crate::optional_files::read;
 
 const CHECK: &str = "kernel";
+/// The name of the chains, sets and counters in the requests. The kernel never commits them.
+const PROBE_NAME: &str = "probe";
 
 pub(super) fn features(node: &Node) -> Vec<Finding> {
     let devices = match net::missing_devices() {
@@ -29,18 +31,26 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         .map(|kind| missing(kind, format!("there are no {kind} devices, so no pod gets a network")))
         .collect();
     for Feature { modules, text, probe } in required_features(node) {
-        if probe.is_err() {
-            found.push(missing(modules, format!("nftables cannot {text}, so no pod gets a network")));
+        if let Err(error) = probe {
+            found.push(missing(
+                modules,
+                format!("nftables cannot {text}, so no pod gets a network ({error})"),
+            ));
         }
     }
     for Feature { modules, text, probe } in optional_features() {
-        if probe.is_err() {
-            found.push(Finding { severity: Severity::Warning, ..missing(modules, text.to_owned()) });
+        if let Err(error) = probe {
+            let finding = missing(modules, format!("{text} ({error})"));
+            found.push(Finding { severity: Severity::Warning, ..finding });
         }
     }
     found.extend(missing_recent_features(check_batch));
 
-    let release = read(&node.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
+    let release = read(&node.root.join("proc/sys/kernel/osrelease"));
+    let release = match release {
+        Ok(release) => release.unwrap_or_default(),
+        Err(error) => format!("of unknown version: {error}"),
+    };
     let text = format!("it has the devices and firewall features that the agent uses (Linux {release})");
     or_ok(found, CHECK, text)
 }
@@ -83,7 +93,7 @@ fn required_features(node: &Node) -> Vec<Feature> {
         Feature::new(
             "nft_objref",
             "count dropped packets by reason",
-            try_with_counter(Rule::new().count(CHECK)),
+            try_with_counter(Rule::new().count(PROBE_NAME)),
         ),
         Feature::new("nft_ct", "track connections", try_field(Field::CONNECTION_STATE)),
         Feature::new("nft_chain_nat", "translate addresses", try_hook(Inet, nat)),
@@ -102,7 +112,7 @@ pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -
     }
     let mut found = Vec::new();
 
-    let set = Set { has_ranges: true, ..Set::new(CHECK, vec![KeyField::Ipv4, KeyField::Port]) };
+    let set = Set { has_ranges: true, ..Set::new(PROBE_NAME, vec![KeyField::Ipv4, KeyField::Port]) };
     if check(batch_for(&Table { sets: vec![set], ..empty() })).is_err() {
         let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
         found.push(Finding::problem(CHECK, text, REMEDY));
@@ -128,7 +138,7 @@ fn optional_features() -> Vec<Feature> {
         Feature::new(
             "nft_compat xt_comment",
             "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
-            try_rule(TableFamily::Ipv4, Rule::new().iptables_accept(CHECK)),
+            try_rule(TableFamily::Ipv4, Rule::new().iptables_accept(PROBE_NAME)),
         ),
         Feature::new(
             "nft_limit",
@@ -159,7 +169,7 @@ fn try_field(field: Field) -> io::Result<()> {
 }
 
 fn try_with_counter(rule: Rule) -> io::Result<()> {
-    try_table(TableFamily::Inet, None, rule, vec![CHECK])
+    try_table(TableFamily::Inet, None, rule, vec![PROBE_NAME])
 }
 
 /// Lets the kernel check a chain with one rule, in a table with these counters, as `nft --check` does.
@@ -169,7 +179,7 @@ fn try_table(
     rule: Rule,
     counters: Vec<&'static str>,
 ) -> io::Result<()> {
-    let chains = vec![Chain { name: "probe".into(), hook, rules: vec![rule] }];
+    let chains = vec![Chain { name: PROBE_NAME.into(), hook, rules: vec![rule] }];
     check_batch(batch_for(&Table { counters, chains, ..empty_table(table_family) }))
 }
 

@@ -1,7 +1,8 @@
 //! The check of `weave doctor` for settings of kube-proxy that do not suit weave.
 //!
-//! kube-proxy masquerades a connection to a Service unless it recognises the client as a pod. The server and its
-//! network policies then see a node in place of the client. The agent also reports such settings, by [`watch`].
+//! kube-proxy masquerades a connection to a Service unless it recognises the client as a pod. The server and
+//! its network policies then see a node in place of the client. The agent also reports such settings, by
+//! [`watch`].
 
 mod configz;
 mod settings;
@@ -43,7 +44,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     }
 }
 
-/// Reports and clears the problems that kube-proxy causes. `range` has the IPv4 addresses of pods. Never returns.
+/// Reports and clears the problems that kube-proxy causes. `range` has the IPv4 addresses of pods. Never
+/// returns.
 pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
         // Many clusters have no kube-proxy. An empty configuration causes no problem, and clears earlier
@@ -55,7 +57,7 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
         let error = pod_cidrs.into_iter().find_map(|range| pod_cidr_error(&configuration, range));
         notes.set(ProblemKind::HiddenClients, error);
 
-        // The operator may have chosen the other settings, and they do little harm without policies.
+        // `masqueradeAll` and `detectLocalMode` may be deliberate, and do little harm without policies.
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
         let warning = if has_policies { policy_warning(&configuration, range) } else { None };
         notes.set(ProblemKind::KubeProxy, warning);
@@ -64,7 +66,7 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
     }
 }
 
-/// Returns an error if kube-proxy does not recognise the addresses of pods.
+/// Returns the text of the problem if kube-proxy's clusterCIDR does not contain the pod CIDR `range`.
 fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
     let settings = ProxySettings::new(configuration);
     if settings.local_mode != LocalMode::ClusterCidr {
@@ -82,7 +84,7 @@ fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
     ))
 }
 
-/// Returns a warning if another setting makes kube-proxy masquerade connections of pods to Services.
+/// Returns a warning if `masqueradeAll` or `detectLocalMode` hides the addresses of pods from Services.
 fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
     let findings = judge(configuration, &[range]);
     let problem = findings.into_iter().find(|finding| finding.severity == Severity::Problem)?;
@@ -96,7 +98,7 @@ fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
 pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     let ProxySettings { masquerades_all, uses_ipvs, local_mode, cluster_cidrs: cidrs } =
         ProxySettings::new(configuration);
-    let range = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
+    let pod_cidrs = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
     let mut found = Vec::new();
     if masquerades_all {
         let text =
@@ -109,7 +111,7 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     }
     if local_mode == LocalMode::NodeCidr {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
-        let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {range}");
+        let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {pod_cidrs}");
         found.push(Finding::problem(CHECK, text, remedy));
     }
 
@@ -117,8 +119,8 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
     if local_mode == LocalMode::ClusterCidr && !ranges.iter().all(is_listed) {
         let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
-        let text = format!("clusterCIDR is {shown}, but pods have addresses of {range}");
-        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {range}")));
+        let text = format!("clusterCIDR is {shown}, but pods have addresses of {pod_cidrs}");
+        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {pod_cidrs}")));
     }
     or_ok(found, CHECK, "its settings suit the range of pods")
 }

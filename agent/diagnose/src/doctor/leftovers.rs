@@ -20,11 +20,17 @@ const OTHER_NETWORKS: [(&str, &[&str]); 6] = [
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut found = Vec::from_iter(weave_net_leftovers(node));
 
-    // The search for Weave Net also lists the devices, and has reported a failure to do so.
-    let all_devices = net::device_names().unwrap_or_default();
+    let all_devices = match net::device_names() {
+        Ok(devices) => devices,
+        Err(error) => {
+            found.push(Finding::from_error(CHECK, error.to_string()));
+            return found;
+        }
+    };
     for (network, patterns) in OTHER_NETWORKS {
-        let is_its = |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));
-        let devices: Vec<_> = all_devices.iter().filter(is_its).collect();
+        let is_of_network =
+            |device: &&String| patterns.iter().any(|pattern| matches_pattern(device, pattern));
+        let devices: Vec<_> = all_devices.iter().filter(is_of_network).collect();
         let Some(first) = devices.first() else { continue };
         let text = format!("{network} has {} devices on this node, such as {first}", devices.len());
         let commands: Vec<_> = devices.iter().map(|device| format!("`ip link delete {device}`")).collect();

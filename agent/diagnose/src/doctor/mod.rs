@@ -100,12 +100,14 @@ impl AgentState {
 impl Node {
     /// Returns whether this program runs in the agent's image, which sees only a few directories of the host.
     fn is_container(&self) -> bool {
+        // Every distribution has this file, and the image does not.
         !self.root.join("etc/os-release").exists()
     }
 
     /// Returns the range of pods, and their IPv6 range if the running agent has one.
+    ///
+    /// Empty while the agent waits for its cluster, which may give it any pod CIDR.
     fn ranges(&self) -> Vec<Cidr> {
-        // An agent that waits for its cluster may get any pod CIDR. Its status names an overlap.
         if self.agent.status().is_some_and(|status| status.ipam.is_none()) {
             return Vec::new();
         }
@@ -263,7 +265,7 @@ fn matches_pattern(name: &str, pattern: &str) -> bool {
     pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
 }
 
-/// Runs all checks. A fault that two of them find is listed once.
+/// Runs all checks. Omits a problem of the agent's status if a check reports the same text.
 pub fn examine(node: &Node) -> Vec<Finding> {
     let checks = [
         kernel::features,

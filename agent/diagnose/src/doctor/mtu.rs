@@ -11,8 +11,7 @@ const CHECK: &str = "mtu";
 /// Looks for nodes to which large packets are lost. The agent sends smaller ones there, but only after a
 /// delay.
 pub(super) fn check(node: &Node) -> Vec<Finding> {
-    let mtu = node.agent.status().and_then(|status| status.node.mtu);
-    let (Some(status), Some(mtu)) = (node.agent.status(), mtu) else {
+    let Some((status, Some(mtu))) = node.agent.status().map(|status| (status, status.node.mtu)) else {
         return vec![Finding::skipped(CHECK, "only a running agent knows what the network carries")];
     };
 
@@ -46,12 +45,14 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     );
 
     let remedy = if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {
-        // A new MTU restarts the agents, which could not connect again.
+        // Changing weave's MTU would restart the agents, which could not connect again: QUIC's handshake
+        // needs 1200 bytes, and 28 for the headers of UDP and IPv4.
         "raise the MTU of the network between the nodes to at least 1280 bytes, and do not restart agents before: they \
          cannot connect over less than 1228"
             .to_owned()
     } else {
-        let set_mtu = MTU.advice_for_all(&smallest.to_string(), locked_membership(status).is_some());
+        let is_mesh_locked = locked_membership(status).is_some();
+        let set_mtu = MTU.advice_for_all(&smallest.to_string(), is_mesh_locked);
         format!("raise the MTU of the network between the nodes, or {set_mtu}")
     };
     vec![Finding::warning(CHECK, text, remedy)]

@@ -30,23 +30,30 @@ pub(super) fn ports(node: &Node) -> Vec<Finding> {
     for port in node.ports().into_iter().flatten() {
         // The agent's own VXLAN device stays when the agent stops, and keeps its port.
         let is_own = has_own_vxlan && port == node.names.vxlan_port;
-        if is_own || !is_taken(port) {
+        if is_own {
             continue;
         }
-        let text = format!("another program uses UDP port {port}, which the agent needs");
-        let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
-        let remedy = format!(
-            "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and \
-             `ip -d link show type vxlan` a device of the kernel. Stop it{other_port}"
-        );
-        found.push(Finding::problem(CHECK, text, remedy));
+        match UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                found.push(taken_port_finding(CHECK, node, port))
+            }
+            Err(error) => {
+                found.push(Finding::from_error(CHECK, format!("cannot test UDP port {port}: {error}")))
+            }
+        }
     }
     or_ok(found, CHECK, format!("UDP {} are free", node.port_list()))
 }
 
-fn is_taken(udp_port: u16) -> bool {
-    let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, udp_port));
-    bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+fn taken_port_finding(check: &'static str, node: &Node, port: u16) -> Finding {
+    let text = format!("another program uses UDP port {port}, which the agent needs");
+    let other_port = if port == node.control_port { ", or choose another port with --port" } else { "" };
+    let remedy = format!(
+        "`ss --udp --listening --processes 'sport = :{port}'` shows the program, and \
+         `ip -d link show type vxlan` a device of the kernel. Stop it{other_port}"
+    );
+    Finding::problem(check, text, remedy)
 }
 
 pub(super) fn range(node: &Node) -> Vec<Finding> {

@@ -1,14 +1,14 @@
 //! Reads the `.network` and `.link` files of systemd, and finds those that apply to the agent's devices.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use weave_kernel::names::{TUN, VXLAN};
 use weave_proto::Names;
 
-use super::files::read;
 use super::{Node, matches_pattern};
+use crate::optional_files::{entries, read};
 
 /// Where systemd and NetworkManager look for files, the most important directory first.
 pub(super) const CONFIGURATION_DIRS: [&str; 3] = ["etc", "run", "usr/lib"];
@@ -52,26 +52,30 @@ const TRUE_WORDS: [&str; 6] = ["1", "yes", "y", "true", "t", "on"];
 impl SystemdFile {
     /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
     /// A file that applies to several devices is returned for each.
-    pub(super) fn find_applied(node: &Node, extension: &str) -> Vec<Self> {
-        let paths = systemd_files(&node.root, Path::new(NETWORK_DIR), extension);
-        let files: Vec<_> = paths.into_iter().filter_map(|path| Self::load(&node.root, path)).collect();
+    pub(super) fn find_applied(node: &Node, extension: &str) -> io::Result<Vec<Self>> {
+        let mut files = Vec::new();
+        for path in systemd_files(&node.root, Path::new(NETWORK_DIR), extension)? {
+            files.push(Self::load(&node.root, path)?);
+        }
 
         let mut applied = Vec::new();
         for device in samples(node.names) {
             applied.extend(files.iter().find(|file| file.matches(&device)).cloned());
         }
-        applied
+        Ok(applied)
     }
 
-    fn load(root: &Path, path: PathBuf) -> Option<Self> {
-        let drop_in_dir = Path::new(NETWORK_DIR).join(format!("{}.d", path.file_name()?.display()));
-        let mut texts = Vec::new();
-        texts.extend(read(&path));
-        for drop_in in systemd_files(root, &drop_in_dir, "conf") {
-            texts.extend(read(&drop_in));
+    /// Reads a file, and its drop-in files `NAME.d/*.conf`.
+    fn load(root: &Path, path: PathBuf) -> io::Result<Self> {
+        let mut texts = Vec::from_iter(read(&path)?);
+        if let Some(name) = path.file_name() {
+            let drop_in_dir = Path::new(NETWORK_DIR).join(format!("{}.d", name.display()));
+            for drop_in in systemd_files(root, &drop_in_dir, "conf")? {
+                texts.extend(read(&drop_in)?);
+            }
         }
         let text = texts.join("\n");
-        Some(Self { path, conditions: parse_section(&text, "[Match]"), link: parse_section(&text, "[Link]") })
+        Ok(Self { path, conditions: parse_section(&text, "[Match]"), link: parse_section(&text, "[Link]") })
     }
 
     /// Returns whether a `.network` file makes systemd-networkd leave its devices alone.
@@ -98,7 +102,8 @@ impl SystemdFile {
         changes
     }
 
-    /// Returns whether systemd ignores the fixed value of a key, because a policy in the file takes precedence.
+    /// Returns whether systemd ignores the fixed value of a key, because a policy in the file takes
+    /// precedence.
     fn is_overridden_by_policy(&self, key: &str) -> bool {
         match key {
             "MACAddress" => self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none"),
@@ -109,6 +114,7 @@ impl SystemdFile {
 
     /// Returns whether the device meets all conditions of the section `[Match]`.
     fn matches(&self, device: &Device) -> bool {
+        // systemd ignores a file without conditions.
         if self.conditions.is_empty() {
             return false;
         }
@@ -160,22 +166,23 @@ fn is_selected(value: &str, lists: &[String]) -> bool {
 
 /// Returns the files in a subdirectory of all [`CONFIGURATION_DIRS`], sorted by name. A file hides those with
 /// the same name in later directories.
-fn systemd_files(root: &Path, subdirectory: &Path, extension: &str) -> Vec<PathBuf> {
+fn systemd_files(root: &Path, subdirectory: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for directory in CONFIGURATION_DIRS {
         let directory = root.join(directory).join(subdirectory);
-        files.extend(files_in(&directory, extension));
+        files.extend(files_in(&directory, extension)?);
     }
+    // The sort is stable, so the file of the most important directory remains.
     files.sort_by_key(|file| file.file_name().map(ToOwned::to_owned));
     files.dedup_by_key(|file| file.file_name().map(ToOwned::to_owned));
-    files
+    Ok(files)
 }
 
-pub(super) fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    // Most nodes have only some of the directories, and systemd also skips one that it cannot read.
-    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
-    let paths = entries.flatten().map(|entry| entry.path());
-    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+/// Returns the files with this extension. A missing directory has none.
+pub(super) fn files_in(directory: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+    let mut paths = entries(directory)?;
+    paths.retain(|path| path.extension().is_some_and(|found| found == extension));
+    Ok(paths)
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ fn write(root: &Path, path: &str, text: &str) {
     fs::write(path, text).unwrap();
 }
 
-/// Expects one finding with this severity and this word. Applies its fix, and expects that nothing is found then.
+/// Expects one finding with this severity and this word. Applies its fix, and expects that nothing is found
+/// then.
 #[track_caller]
 fn assert_fixed(node: &Node, check: fn(&Node) -> Vec<Finding>, severity: Severity, word: &str) {
     let found = check(node);
@@ -104,7 +105,7 @@ fn agents_ports_are_reserved_in_addition_to_others() {
     let (_dir, node) = node(&files);
     assert_fixed(
         &node,
-        |node| settings::ports(node).into_iter().collect(),
+        |node| settings::ports(node).unwrap().into_iter().collect(),
         Severity::Warning,
         "1024 to 65000",
     );
@@ -112,7 +113,7 @@ fn agents_ports_are_reserved_in_addition_to_others() {
     assert_eq!(reserved, "6783-6784,8080,6783-6785");
     write(&node.root, files[0].0, "32768\t60999\n");
     write(&node.root, files[1].0, "\n");
-    assert_eq!(settings::ports(&node), None);
+    assert_eq!(settings::ports(&node).unwrap(), None);
 }
 
 #[test]

@@ -79,7 +79,9 @@ fn receive(reports: &Socket, observer: &mut Observer) -> io::Result<()> {
                     observer.handle_event(event);
                 }
             }),
+            // The timeout or a signal has ended the wait.
             Err(Errno::AGAIN | Errno::INTR) => {}
+            // The socket's queue has overflowed.
             Err(Errno::NOBUFS) => is_complete = false,
             Err(error) => return Err(error.into()),
         }

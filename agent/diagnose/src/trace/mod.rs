@@ -20,6 +20,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etherparse::IpNumber;
 use futures_util::future::{Either, select, select_all};
 use tokio::sync::Mutex;
 use tokio::task::{block_in_place, spawn_blocking};
@@ -35,7 +36,7 @@ use weave_status::{StatusReceiver, complete_status};
 
 use self::packet::TestPacket;
 use self::sender::{Sender, sender};
-use self::sockets::{Receiver, protocol, send_from_node};
+use self::sockets::{Receiver, send_from_node};
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: usize = 3;
@@ -95,7 +96,7 @@ impl Tracer {
     /// Sends the test packet that `asker` has requested, until it is answered or counts as lost.
     pub async fn send(&self, asker: PeerName, mut request: TracePacket) -> Result<TraceReport, Failure> {
         let status = complete_status(&self.status).await;
-        // A container sends only from the address of its interface.
+        // If the node translates the requested source, use the address that the container's interface has.
         request.from =
             request.from.map(|from| self.node.translation(status.node.to_ipv4(from)).unwrap_or(from));
         let sender = sender(&status, asker, &request)?;
@@ -107,19 +108,19 @@ impl Tracer {
             Failure::new(FailureCode::Internal, format!("its agent cannot send a test packet: {error}"))
         };
         let receivers = match &sender {
-            Sender::Pod(_, port) => Receiver::for_pod(port, &packet),
+            Sender::Pod { interface, .. } => Receiver::for_pod(interface, &packet),
             Sender::Node(_) => Receiver::for_node(&packet),
         };
         let receivers = receivers.map_err(failed)?;
         let answered = self.exchange_until_answered(&sender, &packet, &receivers).await.map_err(failed)?;
-        // The report waits for the kernel's answers.
+        // `report` makes blocking netlink requests.
         Ok(block_in_place(|| report(&packet, answered)))
     }
 
     /// Returns the sender's address in the family of the destination, and a port. Packets of one `flow` have
     /// the same port.
     fn source(&self, status: &Status, sender: &Sender, request: &TracePacket) -> Result<SocketAddr, Failure> {
-        let (Sender::Node(ipv4) | Sender::Pod(ipv4, _)) = *sender;
+        let (Sender::Node(ipv4) | Sender::Pod { address: ipv4, .. }) = *sender;
         let address = if request.to.is_ipv6() { status.node.ipv6_twin(ipv4) } else { Some(ipv4) };
         let address = address.ok_or_else(|| Failure::new(FailureCode::NotFound, NO_IPV6))?;
         let flow = request.flow.unwrap_or_else(|| u64::from_ne_bytes(random_bytes()));
@@ -144,17 +145,19 @@ impl Tracer {
     }
 
     /// Sends the packet once, and waits for the answer. `None` if there was none in time.
+    /// `receivers` must not be empty.
     async fn exchange_once(
         &self,
         sender: &Sender,
         packet: &TestPacket,
         receivers: &[Receiver],
     ) -> io::Result<Option<Answered>> {
+        // The lock is held until the end, so that only one test packet is under way at a time.
         let mut next_send = self.next_send.lock().await;
         let answers = receivers.iter().map(|receiver| Box::pin(receiver.answer_to(packet)));
         let receiving = pin!(async { (select_all(answers).await.0, Instant::now()) });
         let sending = pin!(async {
-            let Sender::Pod(address, _) = sender else { return send_from_node(packet) };
+            let Sender::Pod { address, .. } = sender else { return send_from_node(packet) };
             sleep_until(*next_send).await;
             let sent = self.node.send_as_pod(*address, packet.encode()).await;
             *next_send = Instant::now() + POD_INTERVAL;
@@ -174,18 +177,27 @@ impl Tracer {
     }
 }
 
+/// Returns the destination that NAT has given to a TCP or UDP packet. A failed lookup is only logged, because
+/// the rest of the report is still useful.
+fn translated_destination(packet: &TestPacket) -> Option<SocketAddr> {
+    let IpNumber(protocol) = match packet.content {
+        PacketContent::Ping => return None,
+        PacketContent::Tcp(_) => IpNumber::TCP,
+        PacketContent::Udp(_) => IpNumber::UDP,
+    };
+    match conntrack::translated_destination(protocol, packet.source, packet.destination()) {
+        Ok(translated) => translated,
+        Err(error) => {
+            tracing::debug!(%error, "cannot look up the connection of a test packet");
+            None
+        }
+    }
+}
+
 /// Returns the report about a packet: its answer and round-trip time, its translated destination, and the
 /// device by which it left.
 fn report(packet: &TestPacket, answered: Option<Answered>) -> TraceReport {
-    let translated = protocol(packet.content).and_then(|protocol| {
-        let number = u8::try_from(protocol.as_raw().get()).ok()?;
-        conntrack::translated_destination(number, packet.source, packet.destination()).unwrap_or_else(
-            |error| {
-                tracing::debug!(%error, "cannot look up the connection of a test packet");
-                None
-            },
-        )
-    });
+    let translated = translated_destination(packet);
     TraceReport {
         answer: answered.map_or(TraceAnswer::Missing, |answered| answered.answer),
         round_trip_us: answered.and_then(|answered| u64::try_from(answered.round_trip.as_micros()).ok()),

@@ -10,7 +10,6 @@ use etherparse::{
     Ipv6FlowLabel, Ipv6Header, Ipv6HeaderSlice, NetSlice, PacketBuilder, SlicedPacket, TransportSlice,
 };
 use weave_nftables::flow_counters::TEST_TTL;
-use weave_proto::addr::position;
 use weave_proto::peer::trace::{PacketContent, TraceAnswer};
 
 /// The usual size of a TCP receive window.
@@ -25,6 +24,7 @@ const ECHO_IDENTIFIER_OFFSET: usize = 4;
 pub(super) struct TestPacket {
     /// The source. For pings, the port is their identifier.
     pub(super) source: SocketAddr,
+    /// The destination, which must be in the address family of `source`.
     pub(super) to: IpAddr,
     pub(super) content: PacketContent,
 }
@@ -44,6 +44,7 @@ impl TestPacket {
             };
             return IpHeaders::Ipv4(header, Ipv4Extensions::default());
         }
+        // A port has 16 bits, so it always fits into the 20 bits of the label.
         let flow_label = Ipv6FlowLabel::try_new(port.into()).unwrap_or_default();
         let header = Ipv6Header { flow_label, ..ipv6_header(self.source.ip(), self.to) };
         IpHeaders::Ipv6(header, Ipv6Extensions::default())
@@ -60,7 +61,11 @@ impl TestPacket {
             PacketContent::Ping => {
                 header.icmpv4_echo_request(port, PING_SEQUENCE).write(&mut packet, PING_PAYLOAD)
             }
-            PacketContent::Tcp(to) => header.tcp(port, to, port.into(), WINDOW).syn().write(&mut packet, &[]),
+            PacketContent::Tcp(to) => {
+                // Like the identification, the sequence number identifies the packet after NAT.
+                let sequence = u32::from(port);
+                header.tcp(port, to, sequence, WINDOW).syn().write(&mut packet, &[])
+            }
             PacketContent::Udp(to) => header.udp(port, to).write(&mut packet, &[]),
         };
         debug_assert!(written.is_ok(), "small packets can always be written to memory");
@@ -113,7 +118,8 @@ impl TestPacket {
         }
     }
 
-    /// Returns whether a segment or datagram comes from this packet's destination, and goes to its source port.
+    /// Returns whether a segment or datagram comes from this packet's destination, and goes to its source
+    /// port.
     fn is_reply(&self, from: SocketAddr, to_port: u16) -> bool {
         from == self.destination() && to_port == self.source.port()
     }
@@ -199,9 +205,16 @@ impl IcmpMessage {
 }
 
 fn ipv6_header(source: IpAddr, destination: IpAddr) -> Ipv6Header {
-    let source = position(source).to_be_bytes();
-    let destination = position(destination).to_be_bytes();
-    Ipv6Header { source, destination, hop_limit: TEST_TTL, ..Ipv6Header::default() }
+    let octets = |address: IpAddr| match address {
+        IpAddr::V4(address) => address.to_ipv6_compatible().octets(),
+        IpAddr::V6(address) => address.octets(),
+    };
+    Ipv6Header {
+        source: octets(source),
+        destination: octets(destination),
+        hop_limit: TEST_TTL,
+        ..Ipv6Header::default()
+    }
 }
 
 #[cfg(test)]

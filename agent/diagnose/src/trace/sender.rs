@@ -15,7 +15,7 @@ pub(super) enum Sender {
     /// The node itself, with this IPv4 address in the overlay.
     Node(IpAddr),
     /// A pod with this IPv4 address and host interface.
-    Pod(IpAddr, String),
+    Pod { address: IpAddr, interface: String },
 }
 
 /// Returns the sender of the packet that `asker` has requested.
@@ -30,15 +30,15 @@ pub(super) fn sender(status: &Status, asker: PeerName, request: &TracePacket) ->
 
     let address = status.node.to_ipv4(from);
     match allocation_at(status, address).and_then(|pod| pod.host_interface.clone()) {
-        Some(port) => Ok(Sender::Pod(address, port)),
+        Some(interface) => Ok(Sender::Pod { address, interface }),
         None => {
             Err(Failure::new(FailureCode::NotFound, format!("its node has no pod with address {address}")))
         }
     }
 }
 
-/// Refuses a destination outside the overlay, because another member must not reach it through this node. From
-/// the node's own address, it allows only pings.
+/// Refuses a destination outside the overlay, because another member must not reach it through this node.
+/// From the node's own address, it allows only pings.
 fn ensure_allowed_for_others(status: &Status, request: &TracePacket) -> Result<(), Failure> {
     if !is_in_overlay(status, status.node.to_ipv4(request.to)) {
         let message = "for other nodes, its agent sends packets only to pods: run `weave trace` on that node";

@@ -22,7 +22,7 @@ const ETH_P_ALL: u16 = 3;
 const RECEIVE_BUFFER: usize = 2048;
 
 /// Returns the protocol of packets with ports.
-pub(super) const fn protocol(content: PacketContent) -> Option<Protocol> {
+const fn protocol(content: PacketContent) -> Option<Protocol> {
     match content {
         PacketContent::Ping => None,
         PacketContent::Tcp(_) => Some(ipproto::TCP),
@@ -50,16 +50,23 @@ fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {
 /// A socket on which an answer may arrive.
 pub(super) struct Receiver {
     socket: AsyncFd<OwnedFd>,
-    /// The protocol of a raw socket. `None` for a packet socket, which receives whole frames.
-    protocol: Option<Protocol>,
+    kind: SocketKind,
+}
+
+#[derive(Clone, Copy)]
+enum SocketKind {
+    /// Receives whole Ethernet frames.
+    Packet,
+    /// Receives the packets of one IP protocol.
+    Raw(Protocol),
 }
 
 impl Receiver {
     /// Opens the socket for answers to the pod with this host interface.
-    pub(super) fn for_pod(port: &str, packet: &TestPacket) -> io::Result<Vec<Self>> {
-        let socket = sys::packet_socket(sys::device_index(port)?, ETH_P_ALL)?;
+    pub(super) fn for_pod(interface: &str, packet: &TestPacket) -> io::Result<Vec<Self>> {
+        let socket = sys::packet_socket(sys::device_index(interface)?, ETH_P_ALL)?;
         sys::accept_packets_from(socket.get_ref().as_fd(), packet.to)?;
-        Ok(vec![Self { socket, protocol: None }])
+        Ok(vec![Self { socket, kind: SocketKind::Packet }])
     }
 
     /// Opens the sockets for answers to the node. They get only packets that the node's firewall has
@@ -75,30 +82,36 @@ impl Receiver {
 
     fn raw(packet: &TestPacket, protocol: Protocol) -> io::Result<Self> {
         let socket = sys::register_for_reading(raw_socket(packet, protocol)?)?;
-        Ok(Self { socket, protocol: Some(protocol) })
+        Ok(Self { socket, kind: SocketKind::Raw(protocol) })
     }
 
     /// Returns what the received bytes say about a packet.
     fn interpret(&self, sent: &TestPacket, received: &[u8], from: Option<SocketAddr>) -> Option<TraceAnswer> {
-        match self.protocol {
-            None => sent.answer(received.get(ETHERNET_HEADER..)?),
+        match self.kind {
+            SocketKind::Packet => sent.answer(received.get(ETHERNET_HEADER..)?),
             // A raw socket receives the IP header only for IPv4.
-            Some(_) if sent.to.is_ipv4() => sent.answer(received),
-            Some(protocol) => {
+            SocketKind::Raw(_) if sent.to.is_ipv4() => sent.answer(received),
+            SocketKind::Raw(protocol) => {
                 sent.answer_without_header(from?.ip(), protocol.as_raw().get().try_into().ok()?, received)
             }
         }
     }
 
+    /// Waits for the answer to a packet, and skips all other packets. The caller must limit the time.
     pub(super) async fn answer_to(&self, sent: &TestPacket) -> TraceAnswer {
         let mut packet = [0; RECEIVE_BUFFER];
         loop {
             let received = self.socket.async_io(Interest::READABLE, |socket| {
                 let (len, _, from) = rustix::net::recvfrom(socket, &mut packet[..], RecvFlags::DONTWAIT)?;
-                Ok(self.interpret(sent, &packet[..len], from.and_then(|from| from.try_into().ok())))
+                // A packet socket reports a link-layer address, which is not needed.
+                let from = from.and_then(|from| SocketAddr::try_from(from).ok());
+                Ok(self.interpret(sent, &packet[..len], from))
             });
-            if let Ok(Some(answer)) = received.await {
-                return answer;
+            match received.await {
+                Ok(Some(answer)) => return answer,
+                Ok(None) => {}
+                // Reading clears the socket's pending error, so the answer may still come.
+                Err(error) => tracing::debug!(%error, "cannot receive the answer to a test packet"),
             }
         }
     }

@@ -23,7 +23,7 @@ fn other_members_can_test_only_the_way_to_pods() {
     let sender_for = |asker, from, to, content| {
         sender(&status, asker, &TracePacket { from, to, content, flow: None }).map_err(|failure| failure.code)
     };
-    let pod = Ok(Sender::Pod(POD, "vethwe1".to_owned()));
+    let pod = Ok(Sender::Pod { address: POD, interface: "vethwe1".to_owned() });
     let node = Ok(Sender::Node(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 1))));
     let (tcp, ping) = (PacketContent::Tcp(80), PacketContent::Ping);
     assert_eq!(sender_for(own, Some(POD), OUTSIDE, tcp), pod);
@@ -54,6 +54,6 @@ fn other_members_reach_only_pods_by_ipv6_too() {
         };
         sender(&status, peer(2), &request).map_err(|failure| failure.code)
     };
-    assert_eq!(sender_for("fd00::a28:9"), Ok(Sender::Pod(POD, "vethwe1".to_owned())));
+    assert_eq!(sender_for("fd00::a28:9"), Ok(Sender::Pod { address: POD, interface: "vethwe1".to_owned() }));
     assert_eq!(sender_for("2001:db8::a28:9"), Err(FailureCode::Refused));
 }

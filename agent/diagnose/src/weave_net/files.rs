@@ -1,10 +1,12 @@
 //! Finds the files of Weave Net: its network configuration, its CNI plugins and its database.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::{Value, json};
 use weave_cni_server::conflist;
+
+use crate::optional_files::{entries, if_exists};
 
 /// The database of addresses, in the directory that Weave Net's DaemonSet mounts.
 pub(super) const DATABASE: &str = "weave-netdata.db";
@@ -31,58 +33,53 @@ pub struct WeaveNetPaths {
 }
 
 /// Returns the files in the order in which they must be removed.
-pub(super) fn find(paths: &WeaveNetPaths) -> Vec<PathBuf> {
+pub(super) fn find(paths: &WeaveNetPaths) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for name in NETWORKS {
         let network = paths.conf_dir.join(name);
-        if is_network(&network) {
+        if is_weave_net_network(&network)? {
             found.push(network);
         }
     }
     for name in PLUGIN_LINKS {
         let link = paths.bin_dir.join(name);
-        if is_plugin_symlink(&link) {
+        if link.is_symlink() && is_program(&fs::read_link(&link)?) {
             found.push(link);
         }
     }
-    found.extend(programs(&paths.bin_dir));
+    found.extend(programs(&paths.bin_dir)?);
 
     let database = paths.data_dir.join(DATABASE);
     if database.is_file() {
         found.push(database);
     }
-    found
+    Ok(found)
 }
 
 /// Returns the programs of all installed versions of Weave Net's plugins, sorted by name.
-pub fn programs(bin_dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(bin_dir) else { return Vec::new() };
-    let mut found: Vec<_> =
-        entries.flatten().map(|entry| entry.path()).filter(|path| is_program(path)).collect();
+pub fn programs(bin_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = entries(bin_dir)?;
+    found.retain(|path| is_program(path));
     found.sort();
-    found
+    Ok(found)
 }
 
 fn is_program(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PROGRAM_PREFIX))
 }
 
-fn is_plugin_symlink(path: &Path) -> bool {
-    fs::read_link(path).is_ok_and(|target| is_program(&target))
-}
-
 /// Returns whether a file is a network configuration with Weave Net's plugin that this agent has not written.
-fn is_network(path: &Path) -> bool {
-    let Ok(bytes) = fs::read(path) else { return false };
-    // The operator may have edited the file, so it can have any shape.
-    let Ok(network) = serde_json::from_slice::<Value>(&bytes) else { return false };
+fn is_weave_net_network(path: &Path) -> io::Result<bool> {
+    let Some(bytes) = if_exists(path, fs::read(path))? else { return Ok(false) };
+    // Nothing shows who has written a file that is not JSON, so it must not be removed.
+    let Ok(network) = serde_json::from_slice::<Value>(&bytes) else { return Ok(false) };
     if network.get(OWN_KEY).is_some() {
-        return false;
+        return Ok(false);
     }
 
     // The file has either one plugin, or a list of them.
-    is_weave_plugin(&network)
-        || network["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(is_weave_plugin))
+    let is_listed = network["plugins"].as_array().is_some_and(|plugins| plugins.iter().any(is_weave_plugin));
+    Ok(is_weave_plugin(&network) || is_listed)
 }
 
 fn is_weave_plugin(plugin: &Value) -> bool {
@@ -141,13 +138,14 @@ mod tests {
         let network = |ours: &str| format!(r#"{{{ours}"plugins":[{{"type":"weave-net"}}]}}"#);
         write(paths.conf_dir.join("10-weave.conflist"), &network(r#""cniVersions":["1.0.0"],"#));
         write(paths.conf_dir.join("20-other.conflist"), "{}");
-        assert_eq!(find(&paths), Vec::<PathBuf>::new());
+        assert_eq!(find(&paths).unwrap(), Vec::<PathBuf>::new());
 
         write(paths.data_dir.join("weave-netdata.db"), "");
         write(paths.bin_dir.join("weave-plugin-2.8.1"), "");
         std::os::unix::fs::symlink("weave-plugin-2.8.1", paths.bin_dir.join("weave-ipam")).unwrap();
         write(paths.conf_dir.join("10-weave.conflist"), &network(""));
         let found: Vec<_> = find(&paths)
+            .unwrap()
             .iter()
             .map(|path| path.file_name().unwrap().to_string_lossy().into_owned())
             .collect();

@@ -53,16 +53,17 @@ pub(super) fn find(saved: &str) -> Vec<Table> {
         }
         let Some(table) = tables.last_mut() else { continue };
         if let Some(chain) = line.strip_prefix(':').map(first_word)
-            && is_legacy_chain(chain)
+            && is_weave_net_chain(chain)
         {
             table.chains.push(chain.to_owned());
         } else if let Some(rule) = line.strip_prefix("-A ")
-            && (is_legacy_rule(rule) || DNS_RULES.contains(&rule))
+            && (is_weave_net_rule(rule) || DNS_RULES.contains(&rule))
         {
             table.rules.push(rule.to_owned());
         }
     }
-    tables.retain(|table| table.rules.iter().any(|rule| is_legacy_rule(rule)) || !table.chains.is_empty());
+    // This also drops a table that has only `DNS_RULES`.
+    tables.retain(|table| table.rules.iter().any(|rule| is_weave_net_rule(rule)) || !table.chains.is_empty());
     tables
 }
 
@@ -70,18 +71,18 @@ fn first_word(text: &str) -> &str {
     text.split(' ').next().unwrap_or_default()
 }
 
-fn is_legacy_chain(name: &str) -> bool {
+fn is_weave_net_chain(name: &str) -> bool {
     name == "WEAVE" || name.starts_with("WEAVE-")
 }
 
 /// Returns whether a rule belongs to Weave Net and is in another program's chain. Its form is `CHAIN WORDS`.
-fn is_legacy_rule(rule: &str) -> bool {
+fn is_weave_net_rule(rule: &str) -> bool {
     let Some((chain, words)) = rule.split_once(' ') else { return false };
     let words = without_comment(words);
     let jump = words.split_once("-j ").or_else(|| words.split_once("-g "));
-    let jumps_to_legacy_chain = jump.is_some_and(|(_, target)| is_legacy_chain(first_word(target)));
-    !is_legacy_chain(chain)
-        && (jumps_to_legacy_chain || RULES.contains(&(chain, without_docker_address(&words))))
+    let jumps_to_weave_net_chain = jump.is_some_and(|(_, target)| is_weave_net_chain(first_word(target)));
+    !is_weave_net_chain(chain)
+        && (jumps_to_weave_net_chain || RULES.contains(&(chain, without_docker_address(&words))))
 }
 
 /// Removes `-d ADDRESS/32` from the beginning of a rule for Docker's bridge. The address varies, so [`RULES`]
@@ -110,7 +111,9 @@ fn after_quote(quoted: &str) -> &str {
     while let Some(letter) = letters.next() {
         match letter {
             '"' => break,
-            '\\' => drop(letters.next()),
+            '\\' => {
+                let _escaped = letters.next();
+            }
             _ => {}
         }
     }

@@ -17,10 +17,16 @@ pub enum IptablesVariant {
 impl IptablesVariant {
     /// Returns the variants that may have rules. `iptables-legacy` must not run unless it has tables already,
     /// because it would create them.
-    pub(super) fn in_use() -> &'static [Self] {
-        let legacy_tables =
-            std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-        if legacy_tables.trim().is_empty() { &[Self::Nft] } else { &[Self::Nft, Self::Legacy] }
+    pub(super) fn in_use() -> io::Result<&'static [Self]> {
+        match std::fs::read_to_string("/proc/thread-self/net/ip_tables_names") {
+            Ok(legacy_tables) if legacy_tables.trim().is_empty() => Ok(&[Self::Nft]),
+            Ok(_) => Ok(&[Self::Nft, Self::Legacy]),
+            // The module ip_tables is not loaded.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(&[Self::Nft]),
+            // `iptables-legacy-save` reads the same file, so it could list no rules either.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(&[Self::Nft]),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the output of `iptables-save`. Empty if the program does not exist, because then it has left
@@ -45,12 +51,14 @@ impl IptablesVariant {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        if let Some(mut input) = child.stdin.take() {
-            input.write_all(script.as_bytes())?;
-        }
+        let written = match child.stdin.take() {
+            Some(mut input) => input.write_all(script.as_bytes()),
+            None => Err(io::ErrorKind::BrokenPipe.into()),
+        };
 
+        // The write fails if the program ends early. Its own message then says why.
         let output = child.wait_with_output()?;
-        if output.status.success() { Ok(()) } else { Err(self.error(&output.stderr)) }
+        if output.status.success() { written } else { Err(self.error(&output.stderr)) }
     }
 
     fn error(self, stderr: &[u8]) -> io::Error {

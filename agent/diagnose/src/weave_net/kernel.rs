@@ -24,7 +24,7 @@ pub(super) use self::ipset::{remove_set, sets};
 /// Devices with unique names: the pairs between bridge and datapath, the tunnel, and the one that set the
 /// bridge's MTU.
 const DEVICES: [&str; 5] = [ROUTER_DEVICE, "vethwe-datapath", "vethwe-pcap", "vxlan-6784", "vethwedu"];
-/// The bridge. This agent uses the name, too, unless it has second names.
+/// The bridge. This agent uses the name, too, unless it runs with `--second-names`.
 const BRIDGE: &str = weave_proto::names::USUAL.bridge;
 /// The port of the bridge that leads to the router.
 const ROUTER_DEVICE: &str = "vethwe-bridge";
@@ -51,18 +51,23 @@ fn all_devices() -> io::Result<BTreeMap<String, ObservedDevice>> {
     observe::devices(&Netlink::open(NETLINK_ROUTE)?).map_err(io::Error::other)
 }
 
-/// Returns whether the device between bridge and router exists. False if the devices cannot be listed,
-/// because nothing then shows that Weave Net is there.
-pub(super) fn has_router_port() -> bool {
-    all_devices().is_ok_and(|devices| devices.contains_key(ROUTER_DEVICE))
+/// Returns whether the device between bridge and router exists.
+pub(super) fn has_router_device() -> io::Result<bool> {
+    Ok(all_devices()?.contains_key(ROUTER_DEVICE))
 }
 
 /// Returns whether the node has the bridge of an agent with `--second-names`, which lets it run next to Weave
 /// Net. False if the devices cannot be listed, so that commands fall back to the usual names.
 pub fn has_second_bridge() -> bool {
-    all_devices().is_ok_and(|devices| {
-        devices.get(weave_proto::names::SECOND.bridge).is_some_and(|bridge| bridge.group == BRIDGE_GROUP)
-    })
+    match all_devices() {
+        Ok(devices) => {
+            devices.get(weave_proto::names::SECOND.bridge).is_some_and(|bridge| bridge.group == BRIDGE_GROUP)
+        }
+        Err(error) => {
+            tracing::debug!(%error, "cannot look for the agent's bridge");
+            false
+        }
+    }
 }
 
 /// Returns the index of Weave Net's bridge. `None` if the node has none.
@@ -71,8 +76,8 @@ pub fn bridge_index() -> io::Result<Option<u32>> {
     let (Some(bridge), Some(router)) = (devices.get(BRIDGE), devices.get(ROUTER_DEVICE)) else {
         return Ok(None);
     };
-    let is_legacy = bridge.group != BRIDGE_GROUP && router.master == Some(bridge.index);
-    Ok(if is_legacy { Some(bridge.index) } else { None })
+    let belongs_to_weave_net = bridge.group != BRIDGE_GROUP && router.master == Some(bridge.index);
+    Ok(if belongs_to_weave_net { Some(bridge.index) } else { None })
 }
 
 /// Removes the bridge of Weave Net, with its addresses, routes and offload settings. Returns whether there
@@ -95,7 +100,7 @@ pub fn detached_ports() -> io::Result<usize> {
 fn select(devices: &BTreeMap<String, ObservedDevice>) -> Vec<Device> {
     let mut found: Vec<_> = devices
         .iter()
-        .filter(|(name, device)| is_legacy(name, device))
+        .filter(|(name, device)| belongs_to_weave_net(name, device))
         .map(|(name, device)| Device {
             name: name.clone(),
             index: device.index,
@@ -107,7 +112,7 @@ fn select(devices: &BTreeMap<String, ObservedDevice>) -> Vec<Device> {
 }
 
 /// Returns whether Weave Net has created this device.
-fn is_legacy(name: &str, device: &ObservedDevice) -> bool {
+fn belongs_to_weave_net(name: &str, device: &ObservedDevice) -> bool {
     match name {
         // This agent creates its bridge with its own group.
         BRIDGE => {

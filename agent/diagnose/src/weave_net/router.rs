@@ -1,16 +1,18 @@
 //! Finds out whether Weave Net's daemon, which it calls the *router*, still runs on this node.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::files::DATABASE;
 use super::kernel;
+use crate::optional_files::{entries, if_exists, read};
 
 /// The router's TCP port. This agent uses the same number only for UDP.
 const ROUTER_PORT: u16 = 6783;
 /// The content of /proc/PID/comm for the router.
-const ROUTER_COMM: &[u8] = b"weaver\n";
+const ROUTER_COMM: &str = "weaver";
 /// The tables of TCP sockets in this network namespace.
 const SOCKET_TABLES: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
 /// The state `TCP_LISTEN` in these tables.
@@ -37,57 +39,77 @@ enum Evidence {
 
 /// Checks that Weave Net does not run. Its router locks its database. With Docker that file is in a volume,
 /// so the router's port and its process count, too.
+///
+/// Only evidence of a running router is an error. A search that fails is logged, and the others still run.
 pub fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
-    let database = data_dir.join(DATABASE);
-    if is_locked(&database) {
-        return Err(Running(Evidence::LockedDatabase(database)));
+    ensure_no_evidence(find_locked_database(data_dir))?;
+    match kernel::has_router_device() {
+        Ok(true) => {
+            for table in SOCKET_TABLES {
+                ensure_no_evidence(find_open_port(Path::new(table)))?;
+            }
+            ensure_no_evidence(find_process())?;
+        }
+        // Without the router's device, the port and the process belong to another program.
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "cannot look for the devices of Weave Net"),
     }
+    Ok(())
+}
 
-    // Without the router's device, the port and the process belong to another program.
-    if !kernel::has_router_port() {
-        return Ok(());
+fn ensure_no_evidence(search: io::Result<Option<Evidence>>) -> Result<(), Running> {
+    match search {
+        Ok(Some(evidence)) => return Err(Running(evidence)),
+        Ok(None) => {}
+        Err(error) => tracing::warn!(%error, "cannot find out whether Weave Net runs"),
     }
-    if SOCKET_TABLES.iter().any(|table| has_listener(table, ROUTER_PORT)) {
-        return Err(Running(Evidence::OpenPort));
-    }
-    match router_process() {
-        Some(process) => Err(Running(Evidence::Process(process))),
-        None => Ok(()),
+    Ok(())
+}
+
+fn find_locked_database(data_dir: &Path) -> io::Result<Option<Evidence>> {
+    let path = data_dir.join(DATABASE);
+    let Some(file) = if_exists(&path, File::open(&path))? else { return Ok(None) };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(None),
+        Err(TryLockError::WouldBlock) => Ok(Some(Evidence::LockedDatabase(path))),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-fn is_locked(path: &Path) -> bool {
-    let Ok(file) = File::open(path) else { return false };
-    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
-}
-
-/// Returns whether one of the [`SOCKET_TABLES`] has a listening socket with this port.
-fn has_listener(table: &str, port: u16) -> bool {
-    let Ok(sockets) = fs::read_to_string(table) else { return false };
-    let ending = format!(":{port:04X}");
-    sockets.lines().any(|line| {
+/// Looks in one of the [`SOCKET_TABLES`] for a socket that listens on the router's port.
+fn find_open_port(table: &Path) -> io::Result<Option<Evidence>> {
+    // A kernel without IPv6 lacks that table.
+    let Some(sockets) = read(table)? else { return Ok(None) };
+    let ending = format!(":{ROUTER_PORT:04X}");
+    let is_open = sockets.lines().any(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         matches!(columns[..], [_slot, local, _remote, TCP_LISTEN, ..] if local.ends_with(&ending))
-    })
+    });
+    Ok(is_open.then_some(Evidence::OpenPort))
 }
 
-/// Returns the directory in /proc of a router that runs in this network namespace, whatever its port is.
-fn router_process() -> Option<PathBuf> {
+/// Looks for a router that runs in this network namespace, whatever its port is.
+fn find_process() -> io::Result<Option<Evidence>> {
     let own_namespace = network_namespace(Path::new("/proc/thread-self"))?;
-    for entry in fs::read_dir("/proc").ok()?.flatten() {
-        let process = entry.path();
-        let is_router = fs::read(process.join("comm")).is_ok_and(|name| name == ROUTER_COMM);
-        if is_router && network_namespace(&process) == Some(own_namespace) {
-            return Some(process);
+    for process in entries(Path::new("/proc"))? {
+        match is_router_in(&process, own_namespace) {
+            Ok(true) => return Ok(Some(Evidence::Process(process))),
+            Ok(false) => {}
+            // A process may end during the search, which must not hide the others.
+            Err(error) => tracing::debug!(%error, process = %process.display(), "cannot examine a process"),
         }
     }
-    None
+    Ok(None)
+}
+
+fn is_router_in(process: &Path, namespace: u64) -> io::Result<bool> {
+    let name = read(&process.join("comm"))?;
+    Ok(name.as_deref() == Some(ROUTER_COMM) && network_namespace(process)? == namespace)
 }
 
 /// Returns a number that identifies the network namespace of a process.
-fn network_namespace(process: &Path) -> Option<u64> {
+fn network_namespace(process: &Path) -> io::Result<u64> {
     // The files in `net` have one inode per namespace. To read `ns/net` of a privileged process, the agent
     // would need CAP_SYS_PTRACE.
-    let file = process.join("net/dev").metadata().ok()?;
-    Some(file.ino())
+    Ok(process.join("net/dev").metadata()?.ino())
 }

@@ -4,22 +4,49 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
 use axum::body::{Body, Bytes};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use http::{Request, StatusCode, header};
+pub use http::StatusCode;
+use http::{Request, header};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::UnixStream;
+use tokio::time::error::Elapsed;
 use tokio_util::io::StreamReader;
 use weave_os::task;
 
 /// How long Docker or podman may take for one answer.
 pub const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limits their response, in bytes. The list of a thousand containers has a tenth of it.
+/// The most bytes that [`get_json`] accepts. A list of a thousand containers has a tenth of this.
 const MAX_ANSWER: u64 = 32 << 20;
+
+/// Why a request has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// The connection cannot be opened, or has failed during the body.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The path is not valid in a URI.
+    #[error(transparent)]
+    Path(#[from] http::Error),
+    /// No valid response header has arrived.
+    #[error(transparent)]
+    Protocol(#[from] hyper::Error),
+    /// The response is incomplete after [`API_TIMEOUT`].
+    #[error(transparent)]
+    Timeout(#[from] Elapsed),
+    /// The status is neither 200 nor 404.
+    #[error("the answer has the status {}", .0.as_u16())]
+    Status(StatusCode),
+    /// The body exceeds the size limit.
+    #[error("the answer has more than {MAX_ANSWER} bytes")]
+    TooLarge,
+    /// The body is not JSON.
+    #[error("the answer is invalid")]
+    Json(#[from] serde_json::Error),
+}
 
 /// Reads the body of a response while it arrives. Dropping it closes the connection.
 pub type BodyReader = StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>;
@@ -29,7 +56,7 @@ pub type BodyReader = StreamReader<BoxStream<'static, io::Result<Bytes>>, Bytes>
 pub async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     path: &str,
-) -> anyhow::Result<(StatusCode, BodyReader)> {
+) -> Result<(StatusCode, BodyReader), HttpError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // An error of the connection also ends the response or its body, so it is reported there.
     let connection_task = task::spawn("HTTP client", connection.map(drop));
@@ -46,18 +73,25 @@ pub async fn get(
 }
 
 /// Returns the JSON at a path of the API of Docker or podman. `Null` if the object is gone.
-pub async fn get_json(socket: &Path, path: &str) -> anyhow::Result<Value> {
-    let mut answer = Vec::new();
-    let exchange = async {
-        let (status, body) = get(UnixStream::connect(socket).await?, path).await?;
-        body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
-        anyhow::Ok(status)
-    };
-    match tokio::time::timeout(API_TIMEOUT, exchange).await?? {
-        StatusCode::OK => serde_json::from_slice(&answer).context("the answer is invalid"),
+pub async fn get_json(socket: &Path, path: &str) -> Result<Value, HttpError> {
+    let (status, answer) = tokio::time::timeout(API_TIMEOUT, get_bytes(socket, path)).await??;
+    match status {
+        StatusCode::OK => Ok(serde_json::from_slice(&answer)?),
         StatusCode::NOT_FOUND => Ok(Value::Null),
-        other => bail!("the answer has the status {}", other.as_u16()),
+        other => Err(HttpError::Status(other)),
     }
+}
+
+async fn get_bytes(socket: &Path, path: &str) -> Result<(StatusCode, Vec<u8>), HttpError> {
+    let (status, body) = get(UnixStream::connect(socket).await?, path).await?;
+    // One more byte shows whether the body exceeds the limit.
+    let mut body = body.take(MAX_ANSWER + 1);
+    let mut answer = Vec::new();
+    body.read_to_end(&mut answer).await?;
+    if body.limit() == 0 {
+        return Err(HttpError::TooLarge);
+    }
+    Ok((status, answer))
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
 //! Requests the configuration that a running kube-proxy serves as JSON at `/configz`.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
+use tokio::time::error::Elapsed;
+use weave_http_client::{HttpError, StatusCode};
 
 /// The default port of kube-proxy's metrics and configuration.
 pub(super) const PORT: u16 = 10249;
@@ -15,22 +17,46 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest answer in bytes: some hundred times the usual length.
 const MAX_ANSWER: u64 = 1 << 20;
 
-/// Returns the configuration of this node's kube-proxy. `None` if it does not answer, or if the cluster has
-/// none.
+/// Why kube-proxy's configuration cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConfigzError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(transparent)]
+    Timeout(#[from] Elapsed),
+    #[error("it answers with the status {0}")]
+    Status(StatusCode),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// Returns the configuration of this node's kube-proxy. `None` if the node has no kube-proxy, or after an
+/// error, which is logged. The agent works without this configuration.
 pub async fn running_configuration() -> Option<Value> {
-    request((Ipv4Addr::LOCALHOST, PORT).into()).await.ok()
+    match request((Ipv4Addr::LOCALHOST, PORT).into()).await {
+        Ok(configuration) => Some(configuration),
+        Err(ConfigzError::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => None,
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the configuration of kube-proxy");
+            None
+        }
+    }
 }
 
 /// Like [`request`], for a caller without a runtime.
-pub(super) fn request_blocking(address: SocketAddr) -> Result<Value> {
+pub(super) fn request_blocking(address: SocketAddr) -> Result<Value, ConfigzError> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
 }
 
 /// Requests the configuration from the kube-proxy at this address.
-async fn request(address: SocketAddr) -> Result<Value> {
+async fn request(address: SocketAddr) -> Result<Value, ConfigzError> {
     let exchange = async {
         let (status, body) = weave_http_client::get(TcpStream::connect(address).await?, "/configz").await?;
-        ensure!(status.is_success(), "it answers with the status {status}");
+        if !status.is_success() {
+            return Err(ConfigzError::Status(status));
+        }
         let mut answer = Vec::new();
         body.take(MAX_ANSWER).read_to_end(&mut answer).await?;
         Ok(serde_json::from_slice(&answer)?)

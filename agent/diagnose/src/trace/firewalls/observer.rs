@@ -33,12 +33,12 @@ const MAX_TRACED_RATE: u64 = 10;
 
 /// The position of four bytes that identify a test packet: the total length and the identification of IPv4,
 /// or the end of the flow label and the payload length of IPv6.
-const IDENTITY: u8 = 2;
+const IDENTITY_OFFSET: u8 = 2;
 const IDENTITY_LEN: usize = 4;
 /// Positions behind the IP header.
-const DESTINATION_PORT: u8 = 2;
-const TCP_SEQUENCE: u8 = 4;
-const ECHO_IDENTIFIER: u8 = 4;
+const DESTINATION_PORT_OFFSET: u8 = 2;
+const TCP_SEQUENCE_OFFSET: u8 = 4;
+const ECHO_IDENTIFIER_OFFSET: u8 = 4;
 
 /// Positions in an IP header without options. The destination is its last field.
 #[derive(Clone, Copy)]
@@ -75,7 +75,8 @@ impl Pattern {
     fn marking_rule(&self) -> Rule {
         let mut rule = Rule::new();
         for FieldValue { offset, bytes } in &self.0 {
-            let length = u32::try_from(bytes.len()).unwrap_or_default();
+            // The longest field is an IPv6 address, so the cast is lossless.
+            let length = bytes.len() as u32;
             rule = rule.equals(Field::payload(Layer::Network, (*offset).into(), length), bytes);
         }
         rule.trace(MAX_TRACED_RATE)
@@ -104,17 +105,17 @@ impl Observer {
         // the destination, so any will do here.
         let sent = TestPacket { source, to: source.ip(), content }.encode();
         let mut packet = vec![
-            FieldValue::copy_from(&sent, IDENTITY, IDENTITY_LEN),
+            FieldValue::copy_from(&sent, IDENTITY_OFFSET, IDENTITY_LEN),
             FieldValue::copy_from(&sent, ip.protocol, size_of::<u8>()),
         ];
         if matches!(content, PacketContent::Tcp(_)) {
-            packet.push(FieldValue::copy_from(&sent, ip.end + TCP_SEQUENCE, size_of::<u32>()));
+            packet.push(FieldValue::copy_from(&sent, ip.end + TCP_SEQUENCE_OFFSET, size_of::<u32>()));
         }
 
         // The reply is recognised by its destination: the packet's source address, and its source port or
         // ping identifier.
         let has_ports = content != PacketContent::Ping;
-        let port_position = ip.end + if has_ports { DESTINATION_PORT } else { ECHO_IDENTIFIER };
+        let port_position = ip.end + if has_ports { DESTINATION_PORT_OFFSET } else { ECHO_IDENTIFIER_OFFSET };
         let reply = vec![
             FieldValue { offset: ip.destination, bytes: octets(source.ip()) },
             FieldValue::copy_from(&sent, ip.protocol, size_of::<u8>()),
@@ -166,8 +167,12 @@ impl Observer {
         // `PacketOutcome`.
         let is_reply = !self.packet.matches(headers);
         if is_reply {
-            self.report.reply = outcome.max(std::mem::take(&mut self.report.reply));
+            if outcome > self.report.reply {
+                self.report.reply = outcome;
+            }
         } else if outcome >= self.report.packet {
+            // An equal outcome counts too, because a later event has the destination after address
+            // translation.
             self.report.destination = self.destination(headers);
             self.report.packet = outcome;
         }
@@ -187,10 +192,12 @@ impl Observer {
         }
     }
 
+    /// Returns the destination in a packet's headers, with port 0 for a ping. `None` if they are too short.
     fn destination(&self, headers: &[u8]) -> Option<SocketAddr> {
         let address = address_from(headers.get(self.ip.destination.into()..self.ip.end.into())?)?;
-        let port =
-            u16::from_be_bytes(*headers.get((self.ip.end + DESTINATION_PORT).into()..)?.first_chunk()?);
+        let port = u16::from_be_bytes(
+            *headers.get((self.ip.end + DESTINATION_PORT_OFFSET).into()..)?.first_chunk()?,
+        );
         Some(SocketAddr::new(address, if self.has_ports { port } else { 0 }))
     }
 }

@@ -19,10 +19,12 @@ const IPSET_ATTR_PROTOCOL: u16 = 1;
 const IPSET_ATTR_SETNAME: u16 = 2;
 /// All kernels since 2.6.39 support this version of the protocol.
 const IPSET_PROTOCOL_MIN: u8 = 6;
+/// Selects the sets of all address families (linux/netfilter.h).
+const NFPROTO_UNSPEC: u8 = 0;
 
 /// Returns the names of the ipsets of Weave Net.
 pub(crate) fn sets() -> io::Result<Vec<String>> {
-    let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, 0);
+    let mut request = Message::new(IPSET_CMD_LIST, NLM_F_REQUEST | NLM_F_DUMP, NFPROTO_UNSPEC);
     request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
     let answers = match Netlink::open(NETLINK_NETFILTER)?.dump(&request.finish()) {
         Ok(answers) => answers,
@@ -41,7 +43,7 @@ pub(crate) fn sets() -> io::Result<Vec<String>> {
             }
             let name = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
             // A large set takes several messages, each with its name.
-            if is_legacy(&name) && !names.contains(&name) {
+            if belongs_to_weave_net(&name) && !names.contains(&name) {
                 names.push(name);
             }
         });
@@ -49,13 +51,13 @@ pub(crate) fn sets() -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-fn is_legacy(name: &str) -> bool {
+fn belongs_to_weave_net(name: &str) -> bool {
     name.starts_with("weave-") || name == "weaver-no-masq-local"
 }
 
 /// Destroys an ipset. This fails while a rule or another set uses it.
 pub(crate) fn remove_set(name: &str) -> io::Result<()> {
-    let mut request = Message::new(IPSET_CMD_DESTROY, NLM_F_REQUEST | NLM_F_ACK, 0);
+    let mut request = Message::new(IPSET_CMD_DESTROY, NLM_F_REQUEST | NLM_F_ACK, NFPROTO_UNSPEC);
     request.bytes(IPSET_ATTR_PROTOCOL, &[IPSET_PROTOCOL_MIN]);
     request.text(IPSET_ATTR_SETNAME, name);
     execute(&Netlink::open(NETLINK_NETFILTER)?, request)
