@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_policy::{
-    ClusterState, Connection, DomainName, Endpoint, Resolution, Verdict, allowing_domains, evaluate,
+    ClusterState, Connection, DomainName, Endpoint, ReportedResolution, Verdict, allowing_domains, evaluate,
 };
 use weave_proto::text::abridged;
 use weave_status::answers::policies::Resolved;
@@ -78,7 +78,7 @@ fn evaluate_with_names<'a>(
 }
 
 /// Returns a table with the addresses that a pod has got for each name.
-pub(super) fn resolutions_text(resolutions: &[Resolution]) -> String {
+pub(super) fn resolutions_text(resolutions: &[ReportedResolution]) -> String {
     let mut by_name: BTreeMap<&DomainName, Vec<IpAddr>> = BTreeMap::new();
     for resolution in resolutions {
         by_name.entry(&resolution.name).or_default().push(resolution.address);

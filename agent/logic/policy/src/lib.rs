@@ -61,7 +61,7 @@ pub use node_peers::{
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{PortRange, Ports, Protocol};
 pub use problem::Problem;
-pub use resolutions::{DnsAnswer, MAX_RESOLUTIONS, PodNetwork, Resolution, Resolutions};
+pub use resolutions::{DnsAnswer, MAX_RESOLUTIONS, PodNetwork, ReportedResolution, Resolution, Resolutions};
 pub use ruleset::{
     Chain, ChainRule, ChainVerdict, Condition, DomainPatterns, DomainSets, Elements, Ipv6Ranges, Opening,
     Packet, PodPort, Ruleset,

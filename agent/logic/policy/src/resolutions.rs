@@ -71,6 +71,30 @@ pub struct Resolution {
     pub expires: u64,
 }
 
+impl Resolution {
+    /// Converts the resolution for other programs. `clock_start` is the Unix time from which `expires` counts.
+    pub fn into_reported(self, clock_start: u64) -> ReportedResolution {
+        let Self { pod, device, name, address, expires } = self;
+        ReportedResolution { pod, device, name, address, expires: clock_start + expires }
+    }
+}
+
+/// A [`Resolution`] for other programs, which do not have this node's clock.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "Resolution")]
+pub struct ReportedResolution {
+    /// The pod's address.
+    pub pod: Ipv4Addr,
+    /// The pod's port at the bridge.
+    pub device: ArcStr,
+    /// The name that was resolved.
+    pub name: DomainName,
+    /// One of the name's addresses.
+    pub address: IpAddr,
+    /// In seconds since 1970.
+    pub expires: u64,
+}
+
 /// An allowed outside name that had the address of a pod.
 #[derive(Debug)]
 struct RefusedName {

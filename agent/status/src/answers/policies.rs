@@ -8,7 +8,9 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize, Serializer};
 use weave_flow_log::Workload;
-use weave_policy::{ClusterState, ObjectName, Pod, PodConnectivity, Protocol, Resolution, connectivity_of};
+use weave_policy::{
+    ClusterState, ObjectName, Pod, PodConnectivity, Protocol, ReportedResolution, connectivity_of,
+};
 use weave_policy_advice::ProbePorts;
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::{AllocationStatus, Status};
@@ -67,7 +69,7 @@ pub struct FoundContainer {
 
 /// The addresses that pods have got for domain names. It has only the pods of one node whose policies have
 /// such names.
-pub type Resolved = BTreeMap<ObjectName, Vec<Resolution>>;
+pub type Resolved = BTreeMap<ObjectName, Vec<ReportedResolution>>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PolicyObjects {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_policy::{ClusterState, Direction, DomainName, Labels, ObjectName, Pod, Resolution};
+use weave_policy::{ClusterState, Direction, DomainName, Labels, ObjectName, Pod, ReportedResolution};
 use weave_proto::local::status::{DeniedPackets, PolicyStatus, Status};
 use weave_status::answers::policies::Connectivity;
 
@@ -69,8 +69,8 @@ struct ResolvedName<'a> {
     name: &'a DomainName,
 }
 
-impl<'a> From<&'a Resolution> for ResolvedName<'a> {
-    fn from(resolution: &'a Resolution) -> Self {
+impl<'a> From<&'a ReportedResolution> for ResolvedName<'a> {
+    fn from(resolution: &'a ReportedResolution) -> Self {
         Self { address: resolution.address, expires: resolution.expires, name: &resolution.name }
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn pod_document<'a>(
     cluster: &ClusterState,
     pod: &'a Pod,
     connectivity: Connectivity,
-    resolutions: Option<&'a [Resolution]>,
+    resolutions: Option<&'a [ReportedResolution]>,
 ) -> PodDocument<'a> {
     let Connectivity { sources, destinations } = connectivity;
     PodDocument {

@@ -13,7 +13,7 @@ use std::time::Instant;
 use weave_kernel::KernelError;
 use weave_node::net::overlap::Overlap;
 use weave_node::net::{NodeHealth, ipv6, overlap};
-use weave_node::policy::PolicyHandle;
+use weave_node::policy::{Ipv6Transition, PolicyHandle};
 use weave_node::spec::NodeSpec;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::{Cidr, Ipv6Range, Names};
@@ -134,8 +134,10 @@ impl PolicyRange {
         if matches!(*self, Self::Replacing(accepted) | Self::Settled(accepted) if accepted == range) {
             return Ok(());
         }
-        let had_other_range = policies.set_ipv6(range).await?;
-        *self = if had_other_range { Self::Replacing(range) } else { Self::Settled(range) };
+        *self = match policies.set_ipv6(range).await? {
+            Ipv6Transition::ReplacesRange => Self::Replacing(range),
+            Ipv6Transition::Seamless => Self::Settled(range),
+        };
         Ok(())
     }
 }

@@ -146,7 +146,7 @@ impl NodeSync {
                 tracing::debug!(%error, "cannot apply the spec that ends multicast");
             }
         }
-        self.policies.list(spec.pods.clone()).await;
+        self.policies.set_pods(spec.pods.clone()).await;
         self.node.set_spec(spec);
     }
 

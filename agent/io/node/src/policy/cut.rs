@@ -1,5 +1,5 @@
-//! *Cuts* (stops) the existing connections that the policies forbid. The table itself judges only the first
-//! packet of each.
+//! *Cuts* (stops) the existing connections that the policies forbid. The policies' nftables table
+//! ([`super::table`]) judges only the first packet of each.
 
 use std::io;
 

@@ -2,7 +2,6 @@
 
 mod reason;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -18,7 +17,7 @@ use super::table::Denial;
 /// Maximum number of denied connections in the log for each reading. A pod that scans ports would fill the
 /// disk.
 const MAX_LOGGED: usize = 10;
-/// Maximum number of counters. Further packets are counted together.
+/// Maximum number of counters with a port. Further packets share one counter per direction and protocol.
 const MAX_COUNTERS: usize = 1000;
 
 /// Replaces the reason in the counters that sum up all further ones. Their port is 0.
@@ -122,8 +121,8 @@ fn log_denial(compiler: &Compiler, denial: &Denial, reason: &str) {
     tracing::info!(%source, %destination, %protocol, port, %reason, "network policies denied a connection");
 }
 
-/// Returns a warning if one of the kernel's lists is nearly full. It names the source with more than a tenth
-/// of the entries that has the most. The kernel has one list per direction and family.
+/// Returns a warning if one of the kernel's lists is nearly full. It names the busiest source, if that has
+/// more than [`MIN_ENTRIES_OF_CAUSE`] entries. The kernel has one list per direction and family.
 pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Option<String> {
     let by_source = nearly_full_list(denials)?;
     let busiest = by_source.into_iter().max_by_key(|&(_, entries)| entries);
@@ -139,11 +138,11 @@ pub(super) fn full_list_warning(denials: &[Denial], compiler: &Compiler) -> Opti
     ))
 }
 
-/// Returns the number of entries by source in the first list that is nearly full. Those of IPv6 come first.
+/// Returns the number of entries by source in the first list that is nearly full.
 fn nearly_full_list(denials: &[Denial]) -> Option<BTreeMap<IpAddr, usize>> {
-    let mut lists: BTreeMap<(Direction, Reverse<IpFamily>), BTreeMap<IpAddr, usize>> = BTreeMap::new();
+    let mut lists: BTreeMap<(Direction, IpFamily), BTreeMap<IpAddr, usize>> = BTreeMap::new();
     for Denial { direction, source, .. } in denials {
-        let list = lists.entry((*direction, Reverse(IpFamily::of(*source)))).or_default();
+        let list = lists.entry((*direction, IpFamily::of(*source))).or_default();
         *list.entry(*source).or_default() += 1;
     }
     lists.into_values().find(|list| list.values().sum::<usize>() >= NEARLY_FULL)

@@ -35,7 +35,7 @@ use weave_state_files::data_dir::{DataFile, RESOLUTIONS};
 use self::clock::uptime;
 use self::reader::{Reader, StartError};
 use self::shared::Shared;
-use super::table::PolicyTable;
+use super::table::{PolicyTable, TableUpdate};
 
 /// The longest time between two searches for expired resolutions. One that finds any makes the engine list
 /// all connections.
@@ -48,7 +48,7 @@ pub struct DomainOptions {
     pub resolvers: BTreeSet<IpAddr>,
     /// An answer with a shorter TTL counts for this many seconds.
     pub min_ttl: u32,
-    /// The addresses that no outside name opens.
+    /// The pods' own addresses. An answer for a name outside the cluster never opens one of them.
     pub network: Option<PodNetwork>,
 }
 
@@ -121,13 +121,15 @@ impl Domains {
     }
 
     /// Lets resolutions expire if that is due, or if a pod has too many. Returns true if any have.
+    ///
+    /// Each search also allows a reader that could not start another attempt.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let is_due = self.next_expiry <= now || lock(&self.shared.resolutions).needs_early_expiry(uptime());
         if !is_due {
             return false;
         }
+        // No resolution lasts less than `min_ttl`, so at this pace none stays for more than twice its time.
         self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
-        // A reader that could not start gets another attempt at the same pace.
         self.reader.allow_retry();
         lock(&self.shared.resolutions).expire(uptime())
     }
@@ -148,15 +150,15 @@ impl Domains {
         }
     }
 
-    /// Makes the kernel enforce the compiler's rules, with their openings. Returns whether anything has
-    /// changed.
-    pub(super) fn apply(&self, compiler: &mut Compiler) -> io::Result<bool> {
-        if compiler.compile().domain_sets.is_empty() {
+    /// Makes the kernel enforce the compiler's rules, with their openings.
+    pub(super) fn apply(&self, compiler: &mut Compiler) -> io::Result<TableUpdate> {
+        let compiled = compiler.compile();
+        if compiled.domain_sets.is_empty() {
             // Most nodes have no such policy, and need no copy of the ruleset.
-            lock(&self.shared.resolutions).set_rules(compiler.compile());
-            return lock(&self.shared.table).apply(compiler.compile());
+            lock(&self.shared.resolutions).set_rules(compiled);
+            return lock(&self.shared.table).apply(compiled);
         }
-        let mut ruleset = compiler.compile().clone();
+        let mut ruleset = compiled.clone();
         // Without a reader, the table gets no rule with a queue. The kernel may refuse one, and with it all
         // policies.
         if self.reader.is_running() {

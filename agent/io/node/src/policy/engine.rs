@@ -25,6 +25,7 @@ mod startup;
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -95,6 +96,8 @@ pub struct PolicyEngine {
     /// `None` if multicast is off.
     multicast_range: Option<Cidr>,
     startup: Startup,
+    /// Lets a [`PolicyHandle`] name the cause of a timeout.
+    awaits_policies: Arc<AtomicBool>,
     /// The ADDs that wait for a change of the kernel's rules.
     waiting: Vec<oneshot::Sender<Result<(), EnforceError>>>,
     /// The search for existing connections that the policies forbid.
@@ -120,7 +123,8 @@ impl PolicyEngine {
         let (sender, requests) = mpsc::channel(MAX_BATCH);
         let notes = inputs.notes.clone();
         let (saved, cluster) = SavedState::open(data_dir, &notes);
-        // Kubernetes would never replace the ranges that a run with a folder of policies has saved.
+        // Only an agent without Kubernetes sets `container_ranges`. If the node has joined a cluster since
+        // the last run, nothing would ever replace the saved ones.
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
 
@@ -133,6 +137,7 @@ impl PolicyEngine {
             requests,
             inputs,
             startup: Startup::new(last_run, now),
+            awaits_policies: Arc::new(AtomicBool::new(true)),
             compiler: Compiler::new(cluster.unwrap_or_default()).with_names(names),
             table_watch,
             domains: Domains::new(data_dir, &notes, Arc::clone(&table)),
@@ -144,8 +149,8 @@ impl PolicyEngine {
             multicast_range: None,
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
-            cut_job: PacedJob::new(CUT_PAUSE, now, now),
-            verify_job: PacedJob::new(VERIFY_PAUSE, now + VERIFY_INTERVAL, now),
+            cut_job: PacedJob::new(CUT_PAUSE, Duration::ZERO, now),
+            verify_job: PacedJob::new(VERIFY_PAUSE, VERIFY_INTERVAL, now),
             errors: 0,
             denials: DenialCounter::default(),
             denials_due: now + DENIALS_INTERVAL,
@@ -155,7 +160,8 @@ impl PolicyEngine {
         };
 
         let resolutions = Arc::clone(engine.domains.resolutions());
-        let handle = PolicyHandle::new(sender, engine.status.subscribe(), resolutions);
+        let awaits_policies = Arc::clone(&engine.awaits_policies);
+        let handle = PolicyHandle::new(sender, engine.status.subscribe(), resolutions, awaits_policies);
         Ok((engine, handle))
     }
 
@@ -175,7 +181,7 @@ impl PolicyEngine {
         self.domains.configure(options);
     }
 
-    /// Runs until the agent ends or `shutdown` is true. The kernel's rules stay.
+    /// Runs until all handles are dropped or `shutdown` is true. The kernel's rules stay.
     pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
         loop {
             let due = self.next_work();
@@ -241,7 +247,7 @@ impl PolicyEngine {
                 self.update_attached();
                 self.waiting.push(reply);
             }
-            Request::List(pods) => {
+            Request::Pods(pods) => {
                 self.startup.on_pods_listed();
                 self.pods.set_listed(&pods, Instant::now());
                 self.update_attached();
@@ -250,7 +256,9 @@ impl PolicyEngine {
             Request::Ipv6 { range, reply } => {
                 self.compiler.set_ipv6(range);
                 let result = lock(&self.table).prepare_ipv6(range);
-                let _not_awaited = reply.send(result);
+                if let Err(Err(error)) = reply.send(result) {
+                    tracing::debug!(%error, "cannot prepare network policies for IPv6");
+                }
             }
             Request::Read(read) => read(&self.compiler),
         }
@@ -308,6 +316,7 @@ impl PolicyEngine {
                 "the API server has not listed all objects yet, so the last known network policies are in force"
             );
         }
+        self.awaits_policies.store(!self.startup.may_start_pods(), Ordering::Relaxed);
 
         if self.verify_job.is_due(now) {
             self.verify(now);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// How long after an ADD `wait_for_new_pod` still returns at once. It covers the time that an agent needs to begin a list.
 const NEW_POD_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The gate that each ADD passes. Its copies are the same gate.
+/// The gate that each ADD, the CNI request for a new pod, passes. Its copies are the same gate.
 #[derive(Debug, Clone, Default)]
 pub struct AttachGate {
     last_arrival: watch::Sender<Option<Instant>>,
@@ -22,6 +22,7 @@ pub struct AttachGate {
 
 impl AttachGate {
     /// Closes the gate until the result is dropped.
+    #[must_use = "the gate opens when the result is dropped"]
     pub fn hold(&self) -> impl Send + use<> {
         self.holds.subscribe()
     }

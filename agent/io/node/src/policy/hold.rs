@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use weave_kernel::Netlink;
 use weave_kernel::queue::{HeldPacket, PacketQueue};
 use weave_nftables::{
@@ -116,15 +117,19 @@ impl Drop for PacketHold {
 fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>, notes: &Notes) {
     let mut buffer = vec![0; PacketQueue::BUFFER_LEN];
     loop {
-        // An error means that the socket was full, and that packets have gone on to the policies.
-        let packet = queue.receive(&mut buffer).unwrap_or_default();
+        let packet = match queue.receive(&mut buffer) {
+            Ok(packet) => packet,
+            // The socket was full, so some packets have gone on to the policies without waiting.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => None,
+            Err(error) => {
+                report_lost_packets(notes, &error);
+                None
+            }
+        };
         let mut slot = lock(shared);
         let Some(table) = slot.as_mut() else { return };
         if let Err(error) = table.handle(&queue, packet) {
-            let warning = format!(
-                "a new container may have lost its first packets, which the agent could not release: {error}"
-            );
-            notes.set(ProblemKind::FirstPackets, Some(warning));
+            report_lost_packets(notes, &error);
         }
 
         if table.last_used.elapsed() > IDLE_TIMEOUT {
@@ -134,6 +139,13 @@ fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>, notes: &Not
             return;
         }
     }
+}
+
+fn report_lost_packets(notes: &Notes, error: &io::Error) {
+    let warning = format!(
+        "a new container may have lost its first packets, which the agent could not release: {error}"
+    );
+    notes.set(ProblemKind::FirstPackets, Some(warning));
 }
 
 impl HoldTable {
@@ -181,11 +193,13 @@ impl HoldTable {
         if self.sources.len() == count_before {
             return Ok(());
         }
-        self.write_sets().or_else(|_| {
-            // Another program may have deleted the table. Any other error occurs again.
+        if let Err(error) = self.write_sets() {
+            // Another program may have deleted or changed the table.
+            tracing::debug!(%error, table = HOLD_TABLE, "replacing a table after a failed change");
             self.write_table()?;
-            self.write_sets()
-        })
+            self.write_sets()?;
+        }
+        Ok(())
     }
 
     /// Handles a new packet, if there is one, and releases those that are due.
@@ -210,14 +224,18 @@ impl HoldTable {
     }
 
     /// Releases the packets of the sources that are due, and removes these from the kernel's sets.
+    /// Continues after an error, and returns the first.
     fn release_due(&mut self, queue: &PacketQueue, now: Instant) -> io::Result<()> {
         let count_before = self.sources.len();
+        let mut result = Ok(());
         for (_, source) in self.sources.extract_if(.., |_, source| source.is_due(now)) {
             for id in source.packets {
-                queue.release_only(id)?;
+                let released = queue.release_only(id);
+                result = result.and(released);
             }
         }
-        if self.sources.len() < count_before { self.write_sets() } else { Ok(()) }
+        let written = if self.sources.len() < count_before { self.write_sets() } else { Ok(()) };
+        result.and(written)
     }
 
     fn write_sets(&self) -> io::Result<()> {
@@ -238,7 +256,9 @@ impl Drop for HoldTable {
         let mut batch = Batch::new();
         batch.delete_table_if_exists(TableFamily::Inet, HOLD_TABLE);
         // A table that stays has no effect, because the kernel skips a queue without a reader.
-        let _ = self.netfilter.transaction(&batch.finish());
+        if let Err(error) = self.netfilter.transaction(&batch.finish()) {
+            tracing::debug!(%error, table = HOLD_TABLE, "cannot remove a temporary table");
+        }
     }
 }
 

@@ -48,6 +48,7 @@ fn cluster_egress_rules(cluster: &ClusterState) -> Vec<EgressRule<'_>> {
 /// operator wants the gap.
 fn decides(other: &EgressRule<'_>, denial: &EgressRule<'_>, twin: Cidr) -> bool {
     let subject = &other.policy.subject;
+    // The default selector matches all pods, and a rule without ports matches all ports.
     let covers_pods = *subject == denial.policy.subject || *subject == PodSelector::default();
     let covers_ports = other.rule.ports.is_none() || other.rule.ports == denial.rule.ports;
     covers_pods
@@ -71,6 +72,7 @@ fn twin(network: Cidr, range: Ipv6Range) -> Option<Cidr> {
         return Cidr::containing(range.cidr().first(), 0);
     }
 
+    // `range.part` takes a part of the pods' range. A network around all of it has the whole range as twin.
     let has = |address| range.ipv4(address).is_some_and(|ipv4| network.contains(ipv4.into()));
     if has(range.cidr().first()) && has(range.cidr().last()) {
         Some(range.cidr())

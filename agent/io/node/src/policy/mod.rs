@@ -21,4 +21,5 @@ pub use domains::DomainOptions;
 pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use hold::PacketHold;
+pub use table::Ipv6Transition;
 pub use warnings::IPVS_PROBLEM;

@@ -95,7 +95,7 @@ impl SavedState {
         self.due
     }
 
-    /// Writes the state in another thread, because ADDs wait for the caller. Ten thousand pods take 50 ms,
+    /// Writes the state in another thread, as new pods wait for the caller. Ten thousand pods take 50 ms,
     /// and a slow disk takes longer. While a write is in progress, the next one is postponed, because each
     /// write holds a copy of the state.
     pub(super) fn write(&mut self, snapshot: impl FnOnce() -> Snapshot) {
@@ -119,7 +119,7 @@ impl SavedState {
     /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without
     /// the API server.
     pub(super) fn finish(&mut self, snapshot: impl FnOnce() -> Snapshot) {
-        // Waits for a write in another thread.
+        // Complete the last `write` first, or wait for its thread. Only then does `due` know if it failed.
         self.file.write_newest();
         if self.due().is_some() {
             *lock(&self.file.newest) = Some(snapshot());
@@ -137,8 +137,11 @@ impl SavedFile {
                 self.has_failed.store(false, Ordering::Relaxed);
                 self.len.store(len, Ordering::Relaxed);
             }
-            // `DataFile` has already reported the error in the status.
-            Err(_) => self.has_failed.store(true, Ordering::Relaxed),
+            Err(error) => {
+                // `DataFile` shows the error in the status, so the log needs no warning.
+                tracing::debug!(%error, "cannot save the network policies");
+                self.has_failed.store(true, Ordering::Relaxed);
+            }
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the compiled network policies in the kernel: the table `inet weave_policy`.
+//! Keeps the compiled network policies in the kernel: the table `inet weave_policy`. With multicast, a
+//! table of the same name in the family `bridge` belongs to it.
 //!
 //! [`nftables`] describes the table. A change of the policies becomes one transaction with only the
 //! differences. So packets meet either the old policies or the new ones.
@@ -29,6 +30,24 @@ pub struct PolicyTable {
     netfilter: Netlink,
     /// The table's content after the last change. `None` if unknown.
     applied: Option<Ruleset>,
+}
+
+/// What was needed to make the kernel's table equal to a ruleset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TableUpdate {
+    /// Nothing was written.
+    Unchanged,
+    /// The table was changed or replaced.
+    Written,
+}
+
+/// How a new IPv6 range of pods relates to the one for which the kernel's table was made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ipv6Transition {
+    /// The table has the same range, or none.
+    Seamless,
+    /// The table has another range. The next rules drop the packets of that old range.
+    ReplacesRange,
 }
 
 /// Packets that policies have dropped recently.
@@ -70,30 +89,30 @@ impl PolicyTable {
     }
 
     /// Makes the kernel enforce a ruleset, in one transaction. The first call changes nothing if the kernel
-    /// already has it. Returns whether anything has changed.
+    /// already has it.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses. Then the old rules stay in force.
-    pub fn apply(&mut self, desired: &Ruleset) -> io::Result<bool> {
+    pub fn apply(&mut self, desired: &Ruleset) -> io::Result<TableUpdate> {
         let Some(applied) = &self.applied else { return self.adopt_or_replace(desired) };
         if applied == desired {
-            return Ok(false);
+            return Ok(TableUpdate::Unchanged);
         }
         match nftables::difference(applied, desired) {
             Some(transaction) => self.change(&transaction, desired)?,
             None => self.replace(desired)?,
         }
-        Ok(true)
+        Ok(TableUpdate::Written)
     }
 
-    /// Compares the kernel's tables with `desired`, and replaces them if they differ. Returns whether it did.
-    fn adopt_or_replace(&mut self, desired: &Ruleset) -> io::Result<bool> {
+    /// Compares the kernel's tables with `desired`, and replaces them if they differ.
+    fn adopt_or_replace(&mut self, desired: &Ruleset) -> io::Result<TableUpdate> {
         if self.is_in_kernel(desired)? {
             self.applied = Some(desired.clone());
-            return Ok(false);
+            return Ok(TableUpdate::Unchanged);
         }
         self.replace(desired)?;
-        Ok(true)
+        Ok(TableUpdate::Written)
     }
 
     /// Returns the table's content. `None` if it is unknown.
@@ -101,10 +120,10 @@ impl PolicyTable {
         self.applied.as_ref()
     }
 
-    /// Adds openings to the table, whose pods have this IPv6 range. That is much cheaper than
-    /// [`Self::apply`].
+    /// Adds [`Opening`]s, which let pods connect to addresses that they have resolved. `ipv6` is the pods'
+    /// range. This is much cheaper than [`Self::apply`].
     ///
-    /// If the kernel refuses, they count as the table's content anyway, so that [`Self::verify`] adds them.
+    /// If the kernel refuses, they count as the table's content anyway, so that [`Self::restore`] adds them.
     pub(super) fn open_addresses(
         &mut self,
         mut openings: BTreeSet<Opening>,
@@ -121,13 +140,13 @@ impl PolicyTable {
         }
     }
 
-    /// Restores the table if another program has changed it. Returns true if it was restored.
+    /// Restores the table if another program has changed it. Does nothing while its content is unknown.
     ///
     /// # Errors
     /// Returns an error if the table cannot be read or replaced. Its content is unknown then, so the next
     /// [`Self::apply`] compares it again.
-    pub fn verify(&mut self) -> io::Result<bool> {
-        let Some(applied) = self.applied.take() else { return Ok(false) };
+    pub fn restore(&mut self) -> io::Result<TableUpdate> {
+        let Some(applied) = self.applied.take() else { return Ok(TableUpdate::Unchanged) };
         self.adopt_or_replace(&applied)
     }
 
@@ -160,16 +179,13 @@ impl PolicyTable {
     /// Keeps packets of the IPv6 `range` from bypassing the policies until the next [`Self::apply`]. If the
     /// kernel's table was not made for `range`, it drops these packets until then.
     ///
-    /// Returns true if the table was made for another IPv6 range. After the next `apply`, it drops the
-    /// packets of that old range.
-    ///
     /// # Errors
     /// Returns an error if the table cannot be read or changed.
-    pub fn prepare_ipv6(&mut self, range: Option<Ipv6Range>) -> io::Result<bool> {
+    pub fn prepare_ipv6(&mut self, range: Option<Ipv6Range>) -> io::Result<Ipv6Transition> {
         let found = self.elements(TableFamily::Inet, nftables::IPV6_RANGE)?;
         let desired: BTreeSet<_> = range.map(nftables::range_element).into_iter().collect();
         if found == desired {
-            return Ok(false);
+            return Ok(Ipv6Transition::Seamless);
         }
         self.applied = None;
         if let Some(range) = range
@@ -177,7 +193,7 @@ impl PolicyTable {
         {
             self.netfilter.transaction(&nftables::drop_all_ipv6(range))?;
         }
-        Ok(!found.is_empty())
+        Ok(if found.is_empty() { Ipv6Transition::Seamless } else { Ipv6Transition::ReplacesRange })
     }
 
     /// Returns a watch for changes of the table by other programs. Must be called in a tokio runtime.

@@ -169,7 +169,7 @@ async fn run_agent(data_dir: &Path, pods: u32) {
     let (engine, handle) = PolicyEngine::new(data_dir, &weave_proto::names::USUAL, inputs).unwrap();
     let (shutdown, stops) = watch::channel(false);
     let _engine = task::spawn("policy engine", engine.run(stops));
-    handle.list(local_pods(pods)).await;
+    handle.set_pods(local_pods(pods)).await;
     let first_pod = || handle.read(|compiler| compiler.cluster().pods.get(&pod_name(0)).cloned());
     let saved = first_pod().await.unwrap();
     // One more pod shows when a list has replaced the known pods.

@@ -26,6 +26,7 @@ pub fn denied_by(compiler: &Compiler, connection: &Connection<'_>) -> String {
 fn denying_direction(compiler: &Compiler, connection: &Connection<'_>) -> Direction {
     let Connection { source, destination, .. } = *connection;
     let verdict = evaluate(compiler.cluster(), connection);
+    // A new pod has a name as soon as it is attached. Its endpoint gets a `pod` only with its labels.
     let is_named =
         |address: Option<IpAddr>| address.is_some_and(|address| compiler.pod_name(address).is_some());
     let is_receiver_unknown = destination.pod.is_none() && is_named(destination.address);
@@ -49,6 +50,7 @@ pub(super) fn reason_in_direction(
         Decision::Denied(rule) => rule.to_string(),
         Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
         Decision::Isolated(policies) => abridged(policies, MAX_NAMED),
+        // The kernel restricts only pods. So an end without a known pod is one whose labels are missing.
         _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
         Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {
             EARLIER_POLICIES.to_owned()

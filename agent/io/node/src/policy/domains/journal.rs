@@ -62,15 +62,33 @@ impl Line {
 /// Returns the resolutions in a file. Skips damaged lines, such as one that a full disk has cut short.
 pub(super) fn read(file: &DataFile, boot_time: u64) -> impl Iterator<Item = Resolution> + use<> {
     let this_boot = boot_id();
-    file.load(Ok).into_iter().flat_map(lines).filter_map(move |line| {
-        let line: Line = serde_json::from_slice(&line).ok()?;
-        Some(line.into_resolution(&this_boot, boot_time))
-    })
+    let stored = file.load(Ok).into_iter().flat_map(lines).filter_map(|line| parse(&line));
+    stored.map(move |line| line.into_resolution(&this_boot, boot_time))
 }
 
-/// Returns the lines up to the first error. The addresses of the others open again with the next answer.
+/// Returns `None` for a damaged line, and for the empty one with which [`encode`] begins the file.
+fn parse(line: &[u8]) -> Option<Line> {
+    if line.is_empty() {
+        return None;
+    }
+    match serde_json::from_slice(line) {
+        Ok(line) => Some(line),
+        Err(error) => {
+            tracing::debug!(%error, "skipping a damaged line of resolved addresses");
+            None
+        }
+    }
+}
+
+/// Returns the lines up to the first error. A pod regains a lost address when it resolves the name again.
 fn lines(reader: impl BufRead) -> impl Iterator<Item = Vec<u8>> {
-    reader.split(b'\n').map_while(Result::ok)
+    reader.split(b'\n').map_while(|line| match line {
+        Ok(line) => Some(line),
+        Err(error) => {
+            tracing::warn!(%error, "cannot read all stored addresses of domain names");
+            None
+        }
+    })
 }
 
 /// Writes the file.
@@ -83,9 +101,15 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(file: &DataFile) -> Self {
-        // An unreadable file counts as empty, which only delays its rewrite.
-        let reader = file.read(Ok).ok().flatten();
-        Self { file: file.clone(), lines: reader.into_iter().flat_map(lines).count(), boot_id: boot_id() }
+        let lines = match file.read(|reader| Ok(lines(reader).count())) {
+            Ok(count) => count.unwrap_or(0),
+            Err(error) => {
+                // Too low a count only delays the next rewrite.
+                tracing::debug!(%error, "cannot count the stored addresses of domain names");
+                0
+            }
+        };
+        Self { file: file.clone(), lines, boot_id: boot_id() }
     }
 
     pub(super) fn append(&mut self, resolutions: &[Resolution]) -> io::Result<()> {

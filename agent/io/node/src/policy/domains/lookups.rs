@@ -3,6 +3,9 @@
 //!
 //! An answer by UDP counts only if it repeats the addresses, the port, the ID and the question of an earlier
 //! packet of the pod. An answer by TCP counts if it is part of a connection that is known from its beginning.
+//!
+//! Pods can send anything to a resolver. So a packet or a message that cannot be parsed is no error: it just
+//! yields no answer.
 
 mod stream;
 #[cfg(test)]
@@ -161,10 +164,10 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
     let is_success = header.message_type == MessageType::Response
         && header.op_code == OpCode::Query
         && header.response_code == ResponseCode::NoError;
-    let [query] = &message.queries[..] else { return None };
     if !is_success {
         return None;
     }
+    let [query] = &message.queries[..] else { return None };
 
     let mut owner = &query.name;
     let mut aliases = Vec::new();
@@ -177,6 +180,7 @@ fn answer(pod: IpAddr, message: &Message) -> Option<DnsAnswer> {
             None => has_unusual_alias = true,
         }
         owner = alias;
+        // One TTL stands for all aliases. With the longest, none expires while the pod may have it cached.
         alias_ttl = ttl.max(alias_ttl);
     }
 

@@ -1,5 +1,5 @@
-//! The thread that reads the DNS packets which the kernel holds for it. It releases an answer when its
-//! addresses are open.
+//! The thread that reads the DNS packets which the kernel holds for it. Before it releases an answer, it
+//! *opens* the addresses in it: the policy table then lets the pod connect to them.
 //!
 //! The kernel holds packets only while *heartbeats* arrive. The thread sends them itself, between two
 //! packets. So whatever makes it stand still also makes DNS bypass it.
@@ -82,11 +82,13 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.sockets.is_closed.store(true, Ordering::Release);
-        // If this fails, the thread ends at its next timeout.
-        let _ = self.sockets.queue.close();
-        if let Some(thread) = self.thread.take() {
-            // The panic hook has already printed a panic of the thread.
-            let _panicked = thread.join();
+        if let Err(error) = self.sockets.queue.close() {
+            // The thread still ends at its next timeout.
+            tracing::debug!(%error, "cannot close the queue of DNS packets");
+        }
+        let Some(thread) = self.thread.take() else { return };
+        if thread.join().is_err() {
+            tracing::error!("the thread that reads DNS packets has panicked");
         }
     }
 }
@@ -101,8 +103,12 @@ impl Sockets {
     }
 
     fn send_heartbeat(&self) {
-        // The table drops the packet, and that counts as an error.
-        let _ = self.heartbeats.send_to(&[], HEARTBEAT_ADDRESS);
+        match self.heartbeats.send_to(&[], HEARTBEAT_ADDRESS) {
+            Ok(_) => {}
+            // The policy table notes the heartbeat and drops it, which the kernel reports as EPERM.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            Err(error) => tracing::debug!(%error, "cannot send the heartbeat of the DNS reader"),
+        }
     }
 }
 
@@ -135,6 +141,7 @@ impl Worker {
     }
 
     fn handle(&mut self, packet: &HeldPacket) {
+        // The policy table queues questions before routing, and answers at a later hook.
         let is_from_pod = packet.hook == Hook::Prerouting as u8;
         if is_from_pod {
             self.lookups.handle_from_pod(&packet.bytes);
@@ -157,7 +164,7 @@ impl Worker {
         if let Err(error) = self.journal.append(&learned) {
             self.shared.note_error(JOURNAL_FAILED, &error);
         }
-        if let Err(error) = self.shared.open(learned) {
+        if let Err(error) = self.shared.add_openings(learned) {
             self.shared.note_error("cannot open resolved addresses", &error);
         }
     }

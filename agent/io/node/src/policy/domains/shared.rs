@@ -12,7 +12,7 @@ use weave_os::sync::lock;
 use weave_policy::{Resolution, Resolutions, Ruleset};
 
 use super::clock::uptime;
-use crate::policy::table::PolicyTable;
+use crate::policy::table::{PolicyTable, TableUpdate};
 
 /// A handle to the shared state. Its clones refer to the same.
 #[derive(Debug, Clone)]
@@ -31,8 +31,8 @@ pub(super) struct ReaderError {
 }
 
 impl Shared {
-    /// Brings the ruleset into the kernel, with the current openings. Returns whether anything has changed.
-    pub(super) fn apply(&self, mut ruleset: Ruleset) -> io::Result<bool> {
+    /// Brings the ruleset into the kernel, with the current openings.
+    pub(super) fn apply(&self, mut ruleset: Ruleset) -> io::Result<TableUpdate> {
         let mut table = lock(&self.table);
         let mut resolutions = lock(&self.resolutions);
         resolutions.set_rules(&ruleset);
@@ -54,7 +54,7 @@ impl Shared {
     }
 
     /// Adds the openings of new resolutions to the kernel.
-    pub(super) fn open(&self, learned: Vec<Resolution>) -> io::Result<()> {
+    pub(super) fn add_openings(&self, learned: Vec<Resolution>) -> io::Result<()> {
         let mut table = lock(&self.table);
         let resolutions = lock(&self.resolutions);
         let openings = resolutions.openings(learned);

@@ -1,7 +1,12 @@
-//! The engine's work on the kernel: writes the rules, restores them, and *cuts* (stops) the connections that they forbid.
+//! The engine's work on the kernel: writes the rules, restores them, and *cuts* (stops) the connections
+//! that they forbid.
+//!
+//! An *ADD* is the CNI request that attaches a pod. A *resolution* is an address that a pod has got for a
+//! domain name.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -14,17 +19,19 @@ use super::handle::EnforceError;
 use super::{PolicyEngine, VERIFY_INTERVAL};
 use crate::net::own;
 use crate::policy::cut::{CutResult, cut_forbidden};
+use crate::policy::table::TableUpdate;
 
 impl PolicyEngine {
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again
     /// and reports it.
     pub(super) fn verify(&mut self, now: Instant) {
         let start = processor_time();
-        let was_restored = lock(&self.table).verify();
-        match was_restored {
-            Ok(false) => {}
-            Ok(true) => {
+        let result = lock(&self.table).restore();
+        match result {
+            Ok(TableUpdate::Unchanged) => {}
+            Ok(TableUpdate::Written) => {
                 tracing::warn!("restored the rules for network policies, which had been changed");
+                // The status says that policies were not in force, which is true only if there are any.
                 if self.has_any_policy() {
                     self.enforcement.restored = Some(now);
                 }
@@ -36,7 +43,7 @@ impl PolicyEngine {
         self.verify_job.finish(processor_time() - start, Some(now + VERIFY_INTERVAL), Instant::now());
     }
 
-    /// Brings the rules into the kernel, and answers the ADDs that wait for them.
+    /// Brings the rules into the kernel. Answers the waiting ADDs, unless the policies may be outdated.
     pub(super) fn apply(&mut self, now: Instant) {
         let result = self.write_rules(now);
         if self.startup.may_start_pods() {
@@ -50,17 +57,16 @@ impl PolicyEngine {
 
     fn write_rules(&mut self, now: Instant) -> Result<(), EnforceError> {
         match self.domains.apply(&mut self.compiler) {
-            Ok(has_changed) => {
-                if has_changed {
-                    self.on_new_rules(now);
-                }
+            Ok(TableUpdate::Unchanged) => Ok(()),
+            Ok(TableUpdate::Written) => {
+                self.on_new_rules(now);
                 Ok(())
             }
             Err(error) => {
                 self.errors += 1;
                 // The search for forbidden connections uses the compiler's rules, so it is needed anyway.
                 self.on_new_rules(now);
-                Err(EnforceError::Refused(error.to_string()))
+                Err(EnforceError::Refused(Arc::new(error)))
             }
         }
     }
@@ -73,7 +79,7 @@ impl PolicyEngine {
     /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
     pub(super) fn cut(&mut self) {
         let start = processor_time();
-        let result = self.search_connections();
+        let result = self.cut_connections();
         self.cut_job.finish(processor_time() - start, None, Instant::now());
         match result {
             Ok(cut) => {
@@ -93,8 +99,8 @@ impl PolicyEngine {
         }
     }
 
-    /// Judges each tracked connection. Then forgets the expired resolutions that none of them needs.
-    fn search_connections(&mut self) -> io::Result<CutResult> {
+    /// Stops or resumes each tracked connection. Then forgets the expired resolutions that none of them needs.
+    fn cut_connections(&mut self) -> io::Result<CutResult> {
         let ruleset = self.compiler.compile();
         let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
@@ -116,5 +122,6 @@ impl PolicyEngine {
 /// Returns the processor time that this thread has used. Unlike the clock, it stands still while the agent is
 /// paused or throttled. So a pause does not postpone the next comparison or search.
 fn processor_time() -> Duration {
+    // The conversion fails only for a negative time, and this clock counts up from zero.
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

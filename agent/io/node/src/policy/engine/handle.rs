@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use weave_os::sync::lock;
-use weave_policy::{ClusterState, Compiler, DomainName, ObjectName, Resolution, Resolutions};
+use weave_policy::{
+    ClusterState, Compiler, DomainName, ObjectName, ReportedResolution, Resolution, Resolutions,
+};
 use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
@@ -17,12 +21,13 @@ use weave_proto::local::status::PolicyStatus;
 use crate::policy::containers::ContainerNames;
 use crate::policy::domains::clock;
 use crate::policy::gate::AttachGate;
+use crate::policy::table::Ipv6Transition;
 
-/// How long an ADD waits for the policies.
+/// How long a new pod waits for its rules in total.
 pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the kernel does not have the rules that a request has asked for.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum EnforceError {
     /// No policies are known.
     #[error("the API server has not listed the network policies yet: `weave status` shows the reason")]
@@ -35,7 +40,10 @@ pub enum EnforceError {
     PodsNotListed,
     /// The kernel has refused the rules, for this reason.
     #[error("cannot enforce network policies: {0}")]
-    Refused(String),
+    Refused(Arc<io::Error>),
+    /// The task has the policies, but has not answered in time.
+    #[error("the agent has not applied the network policies in time")]
+    TimedOut,
     /// The task has ended, which it does only with the agent.
     #[error("the agent is stopping")]
     Stopping,
@@ -54,6 +62,18 @@ struct EngineChannels {
     requests: mpsc::Sender<Request>,
     status: watch::Receiver<PolicyStatus>,
     resolutions: Arc<Mutex<Resolutions>>,
+    /// Whether the task still waits for the API server's lists of policies.
+    awaits_policies: Arc<AtomicBool>,
+}
+
+impl EngineChannels {
+    fn timeout_error(&self) -> EnforceError {
+        if self.awaits_policies.load(Ordering::Relaxed) {
+            EnforceError::PoliciesNotListed
+        } else {
+            EnforceError::TimedOut
+        }
+    }
 }
 
 pub(super) enum Request {
@@ -68,9 +88,9 @@ pub(super) enum Request {
         reply: oneshot::Sender<Result<(), EnforceError>>,
     },
     /// All pods of this node, as of some moments ago.
-    List(Vec<PodPort>),
+    Pods(Vec<PodPort>),
     /// The IPv6 addresses of pods.
-    Ipv6 { range: Option<Ipv6Range>, reply: oneshot::Sender<io::Result<bool>> },
+    Ipv6 { range: Option<Ipv6Range>, reply: oneshot::Sender<io::Result<Ipv6Transition>> },
     /// Calls the function with the known objects.
     Read(Box<dyn FnOnce(&Compiler) + Send>),
 }
@@ -80,15 +100,17 @@ impl PolicyHandle {
         requests: mpsc::Sender<Request>,
         status: watch::Receiver<PolicyStatus>,
         resolutions: Arc<Mutex<Resolutions>>,
+        awaits_policies: Arc<AtomicBool>,
     ) -> Self {
-        Self { engine: Some(EngineChannels { requests, status, resolutions }), gate: AttachGate::default() }
+        let engine = EngineChannels { requests, status, resolutions, awaits_policies };
+        Self { engine: Some(engine), gate: AttachGate::default() }
     }
 
     /// Returns when the kernel has the rules for a new pod.
     ///
     /// # Errors
-    /// Returns an error if the policies are not known or the kernel refuses them. The pod must not start
-    /// then.
+    /// Returns an error if the kernel refuses the rules, if they are not ready in time, or if the agent stops.
+    /// The pod must not start then.
     pub async fn attach(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
         if pod.pod.is_none() {
             // The policies of a cluster apply only to its pods.
@@ -99,14 +121,12 @@ impl PolicyHandle {
 
     /// Like [`Self::attach`], but also for a container that is no pod of Kubernetes.
     pub async fn attach_container(&self, pod: PodPort, uid: Option<String>) -> Result<(), EnforceError> {
-        let Some(EngineChannels { requests, .. }) = &self.engine else { return Ok(()) };
+        let Some(engine) = &self.engine else { return Ok(()) };
         let deadline = Instant::now() + ATTACH_TIMEOUT;
-        timeout_at(deadline, self.gate.pass()).await.map_err(|_| EnforceError::PodsNotListed)?;
-        let (reply, committed) = oneshot::channel();
-        requests.send(Request::Attach { pod, uid, reply }).await.map_err(|_| EnforceError::Stopping)?;
-        match timeout_at(deadline, committed).await {
-            Ok(result) => result.map_err(|_| EnforceError::Stopping)?,
-            Err(_) => Err(EnforceError::PoliciesNotListed),
+        timeout_at(deadline, self.gate.pass()).await.map_err(|Elapsed { .. }| EnforceError::PodsNotListed)?;
+        match timeout_at(deadline, self.request(|reply| Request::Attach { pod, uid, reply })).await {
+            Ok(reply) => reply.unwrap_or(Err(EnforceError::Stopping)),
+            Err(Elapsed { .. }) => Err(engine.timeout_error()),
         }
     }
 
@@ -121,9 +141,9 @@ impl PolicyHandle {
         cluster: ClusterState,
         names: ContainerNames,
     ) -> Result<(), EnforceError> {
-        let (reply, committed) = oneshot::channel();
-        self.send(Request::Containers { cluster: Box::new(cluster), names, reply }).await;
-        committed.await.map_err(|_| EnforceError::Stopping)?
+        let cluster = Box::new(cluster);
+        let reply = self.request(|reply| Request::Containers { cluster, names, reply }).await;
+        reply.unwrap_or(Err(EnforceError::Stopping))
     }
 
     /// Returns the gate at which [`Self::attach`] waits.
@@ -137,36 +157,35 @@ impl PolicyHandle {
     }
 
     /// Sets the pods of this node. This may be some moments old: it does not undo a later [`Self::attach`].
-    pub async fn list(&self, pods: Vec<PodPort>) {
-        self.send(Request::List(pods)).await;
+    pub async fn set_pods(&self, pods: Vec<PodPort>) {
+        self.send(Request::Pods(pods)).await;
     }
 
     /// Sets the IPv6 addresses of pods. When this returns, no packet with these addresses bypasses the
     /// policies.
     ///
-    /// Returns true if the kernel's rules were made for another IPv6 range. The next rules drop the packets
-    /// of that old range.
-    ///
     /// # Errors
-    /// Returns an error if the kernel refuses. The node must not forward IPv6 then.
-    pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<bool> {
+    /// Returns an error if the kernel refuses or the agent stops. The node must not forward IPv6 then.
+    pub async fn set_ipv6(&self, range: Option<Ipv6Range>) -> io::Result<Ipv6Transition> {
         if self.engine.is_none() {
-            return Ok(false);
+            return Ok(Ipv6Transition::Seamless);
         }
-        let (reply, result) = oneshot::channel();
-        self.send(Request::Ipv6 { range, reply }).await;
-        result.await.map_err(|_| io::Error::other(EnforceError::Stopping))?
+        let reply = self.request(|reply| Request::Ipv6 { range, reply }).await;
+        reply.ok_or_else(|| io::Error::other(EnforceError::Stopping))?
     }
 
-    /// Returns what the function returns for the known objects. `None` if policies are not enforced.
+    /// Returns what the function returns for the known objects. `None` if no task runs.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Compiler) -> T + Send + 'static,
     ) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
-        let read = |compiler: &Compiler| drop(reply.send(read(compiler)));
-        self.send(Request::Read(Box::new(read))).await;
-        answer.await.ok()
+        self.request(|reply| {
+            Request::Read(Box::new(|compiler: &Compiler| {
+                // Fails only if the caller has stopped waiting.
+                let _ = reply.send(read(compiler));
+            }))
+        })
+        .await
     }
 
     /// Returns the domain names for which a pod of this node has got an address. Those that its policies
@@ -176,23 +195,24 @@ impl PolicyHandle {
         lock(&engine.resolutions).names(pod, address)
     }
 
-    /// Returns the valid resolutions of each pod of this node whose policies have domain names. Times are
-    /// seconds since 1970.
-    pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<Resolution>> {
+    /// Returns the valid resolutions of each pod of this node whose policies have domain names. Empty if no
+    /// task runs.
+    pub async fn resolutions(&self) -> BTreeMap<ObjectName, Vec<ReportedResolution>> {
         let Some(engine) = &self.engine else { return BTreeMap::new() };
-        let mut by_address = lock(&engine.resolutions).valid_by_pod();
-        let boot_time = clock::boot_time();
-        for resolution in by_address.values_mut().flatten() {
-            resolution.expires += boot_time;
-        }
-
-        // The task ends only with the agent, whose pods' names then no longer matter.
-        self.read(|compiler| by_pod_name(by_address, compiler)).await.unwrap_or_default()
+        let by_address = lock(&engine.resolutions).valid_by_pod();
+        self.read(|compiler| report_by_pod_name(by_address, compiler)).await.unwrap_or_default()
     }
 
     /// Returns the status. `None` if policies are not enforced.
     pub fn status(&self) -> Option<PolicyStatus> {
         Some(self.engine.as_ref()?.status.borrow().clone())
+    }
+
+    /// Sends a request, and waits for its reply. `None` if there is no task, or if it has ended.
+    async fn request<T: Send>(&self, build: impl FnOnce(oneshot::Sender<T>) -> Request + Send) -> Option<T> {
+        let (sender, reply) = oneshot::channel();
+        self.send(build(sender)).await;
+        reply.await.ok()
     }
 
     /// Sends a request. Without a task it is dropped, which closes the channel for its reply.
@@ -204,15 +224,17 @@ impl PolicyHandle {
     }
 }
 
-/// Replaces the addresses of pods with their names. Leaves out unknown pods.
-fn by_pod_name(
+/// Converts the resolutions, and lists them by the names of their pods. Leaves out unknown pods.
+fn report_by_pod_name(
     by_address: BTreeMap<Ipv4Addr, Vec<Resolution>>,
     compiler: &Compiler,
-) -> BTreeMap<ObjectName, Vec<Resolution>> {
+) -> BTreeMap<ObjectName, Vec<ReportedResolution>> {
+    let boot_time = clock::boot_time();
     let mut by_name = BTreeMap::new();
     for (pod, resolutions) in by_address {
         if let Some(name) = compiler.pod_name(pod) {
-            by_name.insert(name.clone(), resolutions);
+            let reported = resolutions.into_iter().map(|resolution| resolution.into_reported(boot_time));
+            by_name.insert(name.clone(), reported.collect());
         }
     }
     by_name

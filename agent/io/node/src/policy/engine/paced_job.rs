@@ -20,8 +20,9 @@ pub(super) struct PacedJob {
 }
 
 impl PacedJob {
-    pub(super) const fn new(pause: Pause, first_run: Instant, now: Instant) -> Self {
-        Self { pause, paused_until: now, due: Some(first_run) }
+    /// Creates a job that first runs after `delay`, unless it is requested earlier.
+    pub(super) fn new(pause: Pause, delay: Duration, now: Instant) -> Self {
+        Self { pause, paused_until: now, due: Some(now + delay) }
     }
 
     /// Returns the time of the next run. `None` if none is requested.
@@ -52,7 +53,7 @@ mod tests {
     #[test]
     fn request_waits_longer_after_a_costly_run() {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
-        let mut job = PacedJob::new(Pause { min: second, cost_factor: 9 }, now, now);
+        let mut job = PacedJob::new(Pause { min: second, cost_factor: 9 }, Duration::ZERO, now);
         assert!(job.is_due(now));
         for (cost, pause) in [(Duration::ZERO, second), (second, 9 * second)] {
             job.finish(cost, None, now);

@@ -27,6 +27,7 @@ impl PolicyEngine {
     /// Passes the node's current pods to all parts of the engine that need them.
     pub(super) fn update_attached(&mut self) {
         let pods = self.pods.current();
+        // An incomplete list would discard the addresses that the missing pods resolved before the restart.
         if self.startup.has_pods() {
             self.domains.set_pods(&pods);
         }
@@ -63,10 +64,17 @@ impl PolicyEngine {
 
     /// Announces these pods' addresses to the other nodes. Skips those that the API server already reports.
     pub(super) fn announce(&self, pods: &[PodPort]) {
+        // Only policies use announcements. The engine announces all pods when the first policy arrives.
+        if !self.has_any_policy() {
+            return;
+        }
         let addresses: Vec<_> = pods.iter().filter_map(|pod| self.announcement(pod)).collect();
-        if self.has_any_policy() && !addresses.is_empty() {
-            // If the queue is full, the peers learn the addresses from the API server.
-            let _ = self.inputs.new_pods.try_send(addresses);
+        if addresses.is_empty() {
+            return;
+        }
+        if let Err(error) = self.inputs.new_pods.try_send(addresses) {
+            // The peers still learn the addresses from the API server.
+            tracing::debug!(%error, "cannot announce new pods");
         }
     }
 
@@ -83,7 +91,7 @@ impl PolicyEngine {
     }
 }
 
-/// Returns namespace and name of a pod. `None` if no Kubernetes pod is attached.
+/// Returns namespace and name of a pod. `None` for a container that is no pod of Kubernetes.
 fn name_of(pod: &PodPort) -> Option<ObjectName> {
     let (namespace, name) = pod.pod.as_ref()?.split_once('/')?;
     Some(ObjectName::new(namespace, name))

@@ -34,6 +34,7 @@ impl PolicyEngine {
         let notes = &self.inputs.notes;
         notes.set(ProblemKind::MissingPolicies, self.missing_policies_warning(now));
 
+        // This warning is about objects that the API server lacks.
         let is_kubernetes = self.container_names.is_none();
         if is_kubernetes {
             let warning = self.unknown_pods.update(self.compiler.unknown_pods(), now);
@@ -44,20 +45,17 @@ impl PolicyEngine {
         notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
         notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
 
-        let warning = self.ipv6_warning();
-        self.inputs.notes.set(ProblemKind::Ipv6Gaps, warning);
+        let ipv6 = self.compiler.compile().ipv6;
+        let warning = ipv6.and_then(|range| ipv6_gaps::warning(self.compiler.cluster(), range));
+        notes.set(ProblemKind::Ipv6Gaps, warning);
     }
 
+    /// Returns a warning once the policies have been missing for so long that a new pod would have given up.
     fn missing_policies_warning(&self, now: Instant) -> Option<String> {
         if !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
             return None;
         }
         Some("no pod can start, because the API server has not listed the network policies yet".to_owned())
-    }
-
-    fn ipv6_warning(&mut self) -> Option<String> {
-        let range = self.compiler.compile().ipv6?;
-        ipv6_gaps::warning(self.compiler.cluster(), range)
     }
 
     /// Publishes the status. Its receivers are notified only of a change.

@@ -1,5 +1,5 @@
 //! Decides when the engine knows enough after its start to replace the kernel's rules, to answer an ADD, and
-//! to save.
+//! to save the policies. An *ADD* is the CNI request that attaches a new pod.
 
 use std::time::Duration;
 
@@ -37,8 +37,11 @@ pub(super) struct LastRun {
 pub(super) struct Startup {
     started: Instant,
     policies: Policies,
+    /// The API server has listed the NetworkPolicies. The three lists arrive independently, in any order.
     has_network_list: bool,
+    /// It has listed the ClusterNetworkPolicies, or they are unreadable, so that no list is to be expected.
     has_cluster_network_list: bool,
+    /// The agent has listed the pods of this node.
     has_pods: bool,
 }
 

@@ -61,7 +61,7 @@ impl Task {
     /// Starts a task that isolates the pod, and waits until it has saved the policy.
     fn enforcing(data_dir: &Path) -> Self {
         let task = Self::start(data_dir);
-        task.runtime.block_on(task.handle.list(vec![port()]));
+        task.runtime.block_on(task.handle.set_pods(vec![port()]));
         task.list_policies();
         eventually("the policies are saved", || {
             SavedState::open(data_dir, &Notes::default()).1.is_some_and(|saved| !saved.policies.is_empty())
@@ -140,7 +140,7 @@ fn kernel_keeps_its_rules_until_policies_and_pods_are_known() {
     task.list_policies();
     assert_eq!(task.isolated_pods(), "");
     assert!(!task.host.run("nft list table inet weave_policy").contains("chain"), "changed without the pods");
-    task.runtime.block_on(task.handle.list(vec![port()]));
+    task.runtime.block_on(task.handle.set_pods(vec![port()]));
     assert_eq!(task.isolated_pods(), "10.32.0.7 : jump");
 }
 
@@ -150,7 +150,7 @@ fn new_pod_has_rules_when_its_add_is_answered() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::start(dir.path());
-    task.runtime.block_on(task.handle.list(Vec::new()));
+    task.runtime.block_on(task.handle.set_pods(Vec::new()));
     let early = async { timeout(Duration::from_millis(200), task.handle.attach(port(), None)).await };
     assert!(task.runtime.block_on(early).is_err(), "answered before the policies are known");
     task.list_policies();
@@ -226,7 +226,7 @@ fn saved_policies_replace_lost_rules_without_the_api_server() {
     assert!(rules.contains("10.32.0.7 : jump"), "{rules}");
     host.run("nft flush ruleset");
     let task = Task::start_on(host, dir.path());
-    task.runtime.block_on(task.handle.list(vec![port()]));
+    task.runtime.block_on(task.handle.set_pods(vec![port()]));
     task.wait_for_rules(&rules);
     let early = async { timeout(Duration::from_millis(200), task.handle.attach(port(), None)).await };
     assert!(task.runtime.block_on(early).is_err(), "an ADD does not wait for the API server");
@@ -234,7 +234,7 @@ fn saved_policies_replace_lost_rules_without_the_api_server() {
     let host = task.stop();
     host.run("nft add chain inet weave_policy newer");
     let task = Task::start_on(host, dir.path());
-    task.runtime.block_on(task.handle.list(vec![port()]));
+    task.runtime.block_on(task.handle.set_pods(vec![port()]));
     task.isolated_pods();
     assert!(task.host.shell("nft list ruleset").contains("newer"), "the rules of the last run are replaced");
     task.host.run("nft flush ruleset");
@@ -300,8 +300,8 @@ fn pause_during_a_search_does_not_postpone_the_next() {
         let before_pause = Instant::now() - PAUSE;
         engine.startup = Startup::new(LastRun { has_saved_policies: true, has_rules: false }, before_pause);
         engine.startup.on_pods_listed();
-        engine.cut_job = PacedJob::new(CUT_PAUSE, before_pause, before_pause);
-        engine.verify_job = PacedJob::new(VERIFY_PAUSE, before_pause, before_pause);
+        engine.cut_job = PacedJob::new(CUT_PAUSE, Duration::ZERO, before_pause);
+        engine.verify_job = PacedJob::new(VERIFY_PAUSE, Duration::ZERO, before_pause);
         engine.work(before_pause);
         for job in [&mut engine.cut_job, &mut engine.verify_job] {
             job.request(before_pause);

@@ -97,7 +97,11 @@ fn packets_meet_rules_only_while_a_policy_applies() {
     let mut table = network.table();
     for ruleset in [Ruleset::default(), isolated(), Ruleset::default(), isolated()] {
         table.apply(&ruleset).unwrap();
-        assert!(!table.verify().unwrap(), "the change gives another table than a replacement");
+        assert_eq!(
+            table.restore().unwrap(),
+            TableUpdate::Unchanged,
+            "the change gives another table than a replacement"
+        );
         for address in ["10.2.0.2", "10.1.0.1"] {
             assert_eq!(network.client.ping(address), !ruleset.restricts_pods());
         }
@@ -228,7 +232,7 @@ fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
     let before = network.list();
     let mut table = network.table();
     table.apply(&only_port_80()).unwrap();
-    assert!(!table.verify().unwrap());
+    assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged);
     assert_eq!(network.list(), before);
 
     for change in [
@@ -239,13 +243,13 @@ fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
         "delete table inet weave_policy",
     ] {
         network.router.run(&format!("nft {change}"));
-        assert!(table.verify().unwrap(), "{change}");
-        assert!(!table.verify().unwrap(), "{change}");
+        assert_eq!(table.restore().unwrap(), TableUpdate::Written, "{change}");
+        assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged, "{change}");
     }
     // A change that the kernel refuses leads to a new table.
     network.router.run("nft delete table inet weave_policy");
     table.apply(&isolated()).unwrap();
-    assert!(!table.verify().unwrap());
+    assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged);
 }
 
 #[test]
@@ -264,7 +268,7 @@ fn new_rules_watch_dns_before_the_first_heartbeat() {
         }
         let ports = network.router.run("nft list set inet weave_policy watched_ports");
         assert!(ports.contains("53 ") && ports.contains("expires"), "{ports}");
-        assert!(!table.verify().unwrap());
+        assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged);
     }
 }
 

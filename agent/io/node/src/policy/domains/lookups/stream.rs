@@ -25,6 +25,7 @@ impl Stream {
     }
 
     /// Returns the messages that a segment completes. Segments may arrive in any order, and may overlap.
+    /// Those after a gap are discarded once [`MAX_EARLY_SEGMENTS`] wait.
     pub(super) fn receive(&mut self, sequence: u32, payload: &[u8]) -> Vec<Vec<u8>> {
         if self.lacks_bytes_before(sequence) {
             if !payload.is_empty() && self.early.len() < MAX_EARLY_SEGMENTS {
@@ -43,7 +44,8 @@ impl Stream {
     /// Appends the new part of a segment that follows no gap.
     fn append(&mut self, sequence: u32, payload: &[u8]) {
         let repeated = self.next.wrapping_sub(sequence) as usize;
-        let new = payload.get(repeated..).unwrap_or_default();
+        // A retransmitted segment may end before `next`.
+        let Some(new) = payload.get(repeated..) else { return };
         self.bytes.extend_from_slice(new);
         self.next = self.next.wrapping_add(new.len() as u32);
     }
