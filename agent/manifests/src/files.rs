@@ -51,6 +51,7 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
     };
     for path in entries.iter().filter(|path| !path.ends_with(".git")) {
         if is_hidden(path) {
+            // A visible link can lead into a hidden folder. The copy keeps that from counting as visited.
             walk_hidden(path, &mut folders.clone(), visit);
         } else if path.is_dir() {
             walk(path, folders, visit);
@@ -121,7 +122,7 @@ fn is_among(text: Option<&OsStr>, known: &[&str]) -> bool {
     text.is_some_and(|text| known.iter().any(|known| text.eq_ignore_ascii_case(known)))
 }
 
-/// Returns the entries of a folder, or nothing if it was visited already.
+/// Records a folder as visited, and returns its entries. Returns none if it was visited already.
 fn new_entries(folder: &Path, visited: &mut BTreeSet<PathBuf>) -> io::Result<BTreeSet<PathBuf>> {
     if !visited.insert(folder.canonicalize()?) {
         return Ok(BTreeSet::new());
@@ -142,7 +143,7 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
         Ok(text) => text,
         Err(error) => return FoundFile::Unreadable(error),
     };
-    // `cat` leaves the byte order mark of each file at the beginning of a line.
+    // In files that `cat` has joined, each byte order mark is at the beginning of a line.
     let text = text.trim_start_matches(BOM).replace("\n\u{feff}", "\n");
     match parse(&text) {
         Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,

@@ -86,7 +86,7 @@ impl Manifests {
     }
 
     /// Reads a folder that other programs may be changing. Also returns the paths that have given no objects,
-    /// which is no error.
+    /// which is no error. The content of the files in `being_written` is ignored.
     pub fn read_with_gaps(
         folder: &Path,
         being_written: &BTreeSet<PathBuf>,

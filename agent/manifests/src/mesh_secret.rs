@@ -17,16 +17,17 @@ pub enum ReadError {
     Malformed(SecretError),
 }
 
-/// Returns the secrets in the object, in the form of the file. `None` if the object is empty.
+/// Returns the secrets in the object, in the form of the file. `None` if the object lacks [`KEY`].
 pub fn read(object: &Secret) -> Result<Option<String>, ReadError> {
     let origin = format!("the key {KEY} of the Secret {NAME}");
     let Some(value) = object.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(None) };
     let text = text::decode(value.0.clone()).map_err(ReadError::Encoding)?;
+    // Parsing only validates the text. Callers get it as it is written.
     Secrets::from_lines(&text, &origin).map_err(ReadError::Malformed)?;
     Ok(Some(text))
 }
 
-/// Returns the content of the object.
+/// Returns the fields that store `text` in the Secret, for a request to the API server.
 pub fn content(text: &str) -> Value {
     json!({ "stringData": { KEY: text } })
 }

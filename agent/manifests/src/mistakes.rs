@@ -20,26 +20,29 @@ pub(super) struct Mistake {
 
 /// Returns the first line that suggests a mistake. Valid manifests can have such lines in their strings.
 pub(super) fn find(text: &str) -> Option<Mistake> {
-    text.lines().zip(1..).find_map(|(line, number)| {
-        let content = line.trim_start_matches([' ', '\t']);
-        if content.starts_with('#') {
-            return None;
-        }
-        let key = content.trim_start_matches(['-', ' ', '"', '\'']);
-        let may_be_silent = has_misplaced_space(content);
-        let cause = if may_be_silent {
-            "has a no-break space, which YAML does not take for a blank: replace it with an ordinary space"
-        } else if line.starts_with("```") || line.starts_with("~~~") {
-            "is a Markdown fence: keep only the lines between the fences"
-        } else if content.contains("{{") {
-            "has `{{`, as a template of Helm does: check the output of `helm template` instead"
-        } else if PATCH_DIRECTIVES.iter().any(|directive| key.starts_with(directive)) {
-            "is a directive of a kustomize patch: check the output of `kubectl kustomize` instead"
-        } else {
-            return None;
-        };
-        Some(Mistake { message: format!("line {number} {cause}"), may_be_silent })
-    })
+    text.lines().zip(1..).find_map(|(line, number)| in_line(line, number))
+}
+
+fn in_line(line: &str, number: usize) -> Option<Mistake> {
+    let content = line.trim_start_matches([' ', '\t']);
+    if content.starts_with('#') {
+        return None;
+    }
+    let key = content.trim_start_matches(['-', ' ', '"', '\'']);
+    let has_no_break_space = has_misplaced_space(content);
+    let cause = if has_no_break_space {
+        "has a no-break space, which YAML does not take for a blank: replace it with an ordinary space"
+    } else if line.starts_with("```") || line.starts_with("~~~") {
+        "is a Markdown fence: keep only the lines between the fences"
+    } else if content.contains("{{") {
+        "has `{{`, as a template of Helm does: check the output of `helm template` instead"
+    } else if PATCH_DIRECTIVES.iter().any(|directive| key.starts_with(directive)) {
+        "is a directive of a kustomize patch: check the output of `kubectl kustomize` instead"
+    } else {
+        return None;
+    };
+    // A no-break space can become a part of a key or value, and leave the YAML valid.
+    Some(Mistake { message: format!("line {number} {cause}"), may_be_silent: has_no_break_space })
 }
 
 /// Returns whether a line has a no-break space where YAML expects a blank, and not between the words of a

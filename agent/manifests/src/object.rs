@@ -75,8 +75,10 @@ fn typed_policy<T: DeserializeOwned>(object: &Value) -> Result<T, ObjectError> {
     typed(&parts, &[], Refuse::All)
 }
 
-/// Checks the metadata, and fills in the name and the namespace as `kubectl` and the API server do.
+/// Checks the metadata, and writes the name and the namespace into it. They default to `generateName` and to
+/// `default`.
 fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
+    // All kinds have the same metadata, and a Namespace needs nothing else.
     let part = json!({ "metadata": object["metadata"] });
     let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
     let name = metadata.name.or(metadata.generate_name).filter(|name| !name.is_empty());
@@ -93,15 +95,16 @@ fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
 }
 
 /// Returns a pod of a workload, or the object that controls the workload.
-fn workload(object: &Value, kind: &str, template: &[&str]) -> Result<Object, ObjectError> {
+fn workload(object: &Value, kind: &str, template_path: &[&str]) -> Result<Object, ObjectError> {
+    // `complete_name` has refused unknown fields of the metadata already.
     let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
     let mut controllers = metadata.owner_references.into_iter().flatten();
     if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
         return Ok(Object::Controlled(WorkloadRef::new(&owner.name, &owner.kind)));
     }
 
-    refuse_other_fields(object, template, &["metadata", "spec"])?;
-    let template: Pod = typed(object, template, Refuse::Misspelt)?;
+    refuse_other_fields(object, template_path, &["metadata", "spec"])?;
+    let template: Pod = typed(object, template_path, Refuse::Misspelt)?;
     let owner = OwnerReference {
         kind: kind.to_owned(),
         name: metadata.name.clone().unwrap_or_default(),

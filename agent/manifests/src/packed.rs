@@ -32,7 +32,8 @@ enum Origin {
     InFolder,
 }
 
-/// Calls `visit` for each file of the stream at `path`.
+/// Calls `visit` for each file of the stream at `path`. A stream that is cut short lacks the line `end`, and
+/// gives an error. `visit` may have got an incomplete file before that.
 pub(super) fn unpack(path: &Path, visit: &mut impl FnMut(&Path, FoundFile)) -> io::Result<()> {
     let mut stream = BufReader::new(File::open(path)?);
     while let Some(Header { origin, size, name }) = read_header(&mut stream)? {

@@ -136,10 +136,14 @@ impl Reader {
             self.manifests.secret_files.insert(file.to_owned());
         }
 
-        let place = format!("{}: {}", file.display(), title(&object, &kind));
-        let place = place.trim_end_matches(": ");
+        let title = title(&object, &kind);
+        let place = if title.is_empty() {
+            file.display().to_string()
+        } else {
+            format!("{}: {title}", file.display())
+        };
         if let Err(error) =
-            self.add_object(file, place, object, ObjectType { kind: &kind, version: &version })
+            self.add_object(file, &place, object, ObjectType { kind: &kind, version: &version })
         {
             self.manifests.errors.push(format!("{place}: {error}"));
         }
@@ -227,7 +231,7 @@ impl Reader {
     pub(super) fn finish(mut self) -> Manifests {
         let controllers = self.move_objects_to_cluster();
         self.note_spare_policies();
-        self.name_pods_after(&controllers);
+        self.assign_workloads(&controllers);
         self.manifests
     }
 
@@ -278,7 +282,7 @@ impl Reader {
     }
 
     /// Makes the topmost controller of each pod its workload.
-    fn name_pods_after(&mut self, controllers: &Controllers) {
+    fn assign_workloads(&mut self, controllers: &Controllers) {
         for pod in self.manifests.cluster.pods.values_mut().map(Arc::make_mut) {
             for _ in 0..MAX_CONTROLLERS {
                 let key = (pod.namespace.to_string(), pod.workload.clone());

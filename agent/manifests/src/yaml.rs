@@ -59,6 +59,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Value>, ParseError> {
             max_nodes: MAX_VALUES.min(text.len() + MAX_ALIAS_VALUES),
             max_total_scalar_bytes: text.len() + (MAX_ALIAS_MIB << 20),
             max_depth: MAX_DEPTH,
+            // The limits above bound the memory, so the parser's other limits are lifted.
             max_events: usize::MAX,
             max_documents: usize::MAX,
             max_aliases: usize::MAX,
