@@ -103,10 +103,15 @@ pub(super) fn attach(
     let addresses = Vec::from_iter(attachments.present.iter().map(|allocation| allocation.address));
     let earlier_policies = policies_at(agent, &addresses);
     let attached = attachments.attach_all_or_none(agent, &wanted, labels, terminal)?;
-    for policy in earlier_policies.difference(&policies_at(agent, &addresses)) {
-        terminal.print_notes([format!(
-            "{policy} no longer applies to this container, because --label replaces all its earlier labels"
-        )]);
+    match (earlier_policies, policies_at(agent, &addresses)) {
+        (Ok(before), Ok(after)) => terminal.print_notes(before.difference(&after).map(|policy| {
+            format!(
+                "{policy} no longer applies to this container, because --label replaces all its earlier labels"
+            )
+        })),
+        (Err(error), _) | (_, Err(error)) => {
+            terminal.print_notes([format!("cannot check which policies apply to this container: {error}")]);
+        }
     }
     address::print(
         attached.iter().map(|allocation| (allocation.address, allocation)),

@@ -40,6 +40,7 @@ impl NetavarkArgs {
         self.netavark_dir.is_some() || NETAVARK.iter().any(|path| Path::new(path).exists())
     }
 
+    /// Creates or replaces the driver, as a link to `plugin`.
     pub(super) fn install(&self, plugin: &Path) -> io::Result<()> {
         let driver = self.driver();
         if let Some(directory) = driver.parent() {
@@ -48,15 +49,27 @@ impl NetavarkArgs {
         weave_files::replace_with_link(&driver, &std::path::absolute(plugin)?)
     }
 
-    /// Removes the driver if it is a link to `plugin`.
+    /// Removes the driver if it is a link to `plugin`. `None` if it is missing, or belongs to another program.
     pub(super) fn remove(&self, plugin: &Path) -> Option<ResetItem> {
         let driver = self.driver();
-        // A file that cannot be read as a link stays, because it may belong to another program.
-        let is_ours = fs::read_link(&driver).ok()? == std::path::absolute(plugin).ok()?;
-        if is_ours { Some(ResetItem::remove_file(&driver)) } else { None }
+        match is_link_to(&driver, plugin) {
+            Ok(true) => Some(ResetItem::remove_file(&driver)),
+            Ok(false) => None,
+            Err(error) => Some(ResetItem::of_file(driver.display().to_string(), Err(error))),
+        }
     }
 
     pub(super) fn driver(&self) -> PathBuf {
         self.netavark_dir.as_deref().unwrap_or_else(|| Path::new(DRIVERS)).join(DRIVER)
+    }
+}
+
+fn is_link_to(link: &Path, target: &Path) -> io::Result<bool> {
+    use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
+    match fs::read_link(link) {
+        Ok(found) => Ok(found == std::path::absolute(target)?),
+        // readlink(2) returns EINVAL for a file that is no link.
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | InvalidInput) => Ok(false),
+        Err(error) => Err(error),
     }
 }

@@ -26,9 +26,10 @@ use super::error::CommandResult;
 use super::health::{self, MeshHealth, SharedProblem};
 use super::terminal::{JsonArgs, Terminal};
 
-/// The most nodes that the text names for one problem, and the most problems. The JSON has all.
+/// The most nodes that the text names for one problem. The JSON has all.
 const MAX_NAMED: usize = 5;
-const MAX_LINES: usize = 32;
+/// The most problems that the text lists.
+const MAX_PROBLEMS: usize = 32;
 
 pub(super) const LONG_ABOUT: &str = "\
 List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. The path, its \
@@ -57,6 +58,7 @@ pub(super) struct Node {
     addresses: Vec<IpAddr>,
     underlay: Option<IpAddr>,
     online: bool,
+    /// When an offline node was last reachable, in seconds since 1970.
     last_seen: Option<u64>,
     /// `None` for this node, and if the node is offline or has no path.
     path: Option<NodePath>,
@@ -133,11 +135,12 @@ fn print_problems(nodes: &[Node], health: &MeshHealth, terminal: &mut Terminal<'
     }
 
     if !entries.is_empty() {
-        writeln!(terminal.err, "\n{}", abridged_with("\n", entries, MAX_LINES))?;
+        writeln!(terminal.err, "\n{}", abridged_with("\n", entries, MAX_PROBLEMS))?;
     }
     Ok(())
 }
 
+/// Returns this node, and then the others by their names.
 pub(super) fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
     let mut names = host_names(status);
     let mut admissions = admissions(status);

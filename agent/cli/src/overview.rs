@@ -64,6 +64,7 @@ fn node_table(status: &Status, screen: Screen, now: u64) -> String {
     let mut nodes = nodes::list_nodes(status, &MeshHealth::new());
     let omitted = nodes.len().saturating_sub(MAX_NODES);
     if omitted > 0 {
+        // This node is first, and has no path to itself. The stable sort therefore keeps it first.
         nodes.sort_by_key(nodes::Node::has_path);
         nodes.truncate(MAX_NODES);
     }

@@ -148,8 +148,8 @@ fn print_done(done: &Done, output: JsonArgs, terminal: &mut Terminal<'_>) -> Com
 /// How many removals are requested at the same time. The agent accepts 32 connections.
 const PARALLEL_REMOVALS: usize = 24;
 
-/// Requests the removals together, so that one checkpoint of the ring has all. If one is refused, the others
-/// are still removed.
+/// Requests the removals in parallel batches, so that the other peers can sign a whole batch at once. If one
+/// is refused, the others are still removed. Returns the results in the order of `peers`.
 fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, ClientError>> {
     let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone() });
     let mut results = Vec::new();
@@ -184,7 +184,7 @@ enum Removal<'a> {
 
 /// Returns the removals that the agent has made or refused, and the error of the first request without a
 /// response.
-fn sort_results(
+fn partition_results(
     peers: &[String],
     results: Vec<Result<Done, ClientError>>,
 ) -> (Vec<Removal<'_>>, Option<ClientError>) {
@@ -229,7 +229,7 @@ pub(super) fn rmpeer(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Term
 
     let status = agent.status()?;
     let peers = split_lists(&status, &args.peers);
-    let (removals, unanswered) = sort_results(&peers, request_removals(agent, &peers));
+    let (removals, unanswered) = partition_results(&peers, request_removals(agent, &peers));
 
     // A removal cannot be undone, so each known result is printed, also if another request got no response.
     if args.output.json {
@@ -288,7 +288,7 @@ mod tests {
         let refusal = ClientError::Refused(Failure::new(FailureCode::Denied, "no"));
         let results = vec![Err(ClientError::NoAnswer("weave.sock".into())), Err(refusal)];
 
-        let (removals, unanswered) = sort_results(&peers, results);
+        let (removals, unanswered) = partition_results(&peers, results);
         assert!(matches!(removals.as_slice(), [Removal::Failed { peer: "second", .. }]));
         assert!(matches!(unanswered, Some(ClientError::NoAnswer(_))));
     }

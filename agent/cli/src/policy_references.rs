@@ -13,7 +13,7 @@ use weave_proto::PeerName;
 use weave_proto::local::control::PodSelection;
 use weave_proto::text::abridged;
 
-use crate::client::AgentClient;
+use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult};
 
 /// The most nodes that a message names.
@@ -71,7 +71,7 @@ fn node_address_notes(cluster: &ClusterState, policy: &Policy, peer: &Peer) -> V
 }
 
 /// Returns a note if agents before 0.5.0 would admit less, because they know no labels of nodes. Fails if
-/// they would admit more.
+/// they would admit more. `older_agents` names their nodes, and `unchecked` the nodes of unknown version.
 pub(crate) fn check_older_agents(
     manifests: &ClusterState,
     older_agents: &[String],
@@ -101,10 +101,14 @@ pub(crate) fn check_older_agents(
     Ok(note)
 }
 
-/// Names the policies that single out these nodes.
+/// Names the policies that single out these nodes. If the agent does not send its policies, a note says so.
 pub(crate) fn notes_for_leaving_nodes(agent: &AgentClient, peers: &BTreeSet<PeerName>) -> Vec<String> {
-    // An agent that enforces no policies refuses this request.
-    let Ok(objects) = agent.policies(PodSelection::Workloads(Vec::new())) else { return Vec::new() };
+    // An empty list selects all namespaces.
+    let objects = match agent.enforced_policies(PodSelection::Workloads(Vec::new())) {
+        Ok(Some(objects)) => objects,
+        Ok(None) => return Vec::new(),
+        Err(error) => return vec![format!("cannot check whether policies name these nodes: {error}")],
+    };
     let mut notes = Vec::new();
     for node in peers.iter().filter_map(|peer| objects.cluster.nodes.get(&peer.to_string())) {
         for policy in objects.cluster.policies.values().filter(|policy| policy.names_node(node)) {
@@ -118,17 +122,19 @@ pub(crate) fn notes_for_leaving_nodes(agent: &AgentClient, peers: &BTreeSet<Peer
 }
 
 /// Returns the policies that apply to the containers with these addresses.
-pub(crate) fn policies_at(agent: &AgentClient, addresses: &[IpAddr]) -> BTreeSet<String> {
+pub(crate) fn policies_at(
+    agent: &AgentClient,
+    addresses: &[IpAddr],
+) -> Result<BTreeSet<String>, ClientError> {
     let mut names = BTreeSet::new();
     if addresses.is_empty() {
-        return names;
+        return Ok(names);
     }
-    // An agent that enforces no policies refuses this request. Only a note depends on the answer.
-    let Ok(objects) = agent.policies(PodSelection::Local) else { return names };
+    let Some(objects) = agent.enforced_policies(PodSelection::Local)? else { return Ok(names) };
     for pod in addresses.iter().filter_map(|&address| objects.cluster.endpoint(address).pod) {
         for direction in [Direction::Ingress, Direction::Egress] {
             names.extend(objects.cluster.policies_of(pod, direction).iter().map(ToString::to_string));
         }
     }
-    names
+    Ok(names)
 }

@@ -1,7 +1,7 @@
 //! Installs the standard CNI plugin `portmap` from weave's image on a node that has none.
 //!
 //! The directory [`PORTMAP_BUNDLE`] gets the plugin with its C library. The file `portmap` is a copy of the
-//! shim, which starts it.
+//! *shim*, weave's own CNI plugin. Under that name it is a *launcher*: it starts the plugin in the bundle.
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,7 @@ const PORTMAP: &str = "portmap";
 pub(super) fn install(shim: &Path, bin_dir: &Path) -> io::Result<Option<PathBuf>> {
     let source = shim.with_file_name("../lib").join(PORTMAP_BUNDLE);
     let launcher = bin_dir.join(PORTMAP);
-    let node_has_its_own = launcher.symlink_metadata().is_ok() && !is_launcher(&launcher);
-    if node_has_its_own || !source.is_dir() {
+    if !source.is_dir() || examine(&launcher)? == Installed::Foreign {
         return Ok(None);
     }
 
@@ -46,8 +45,10 @@ pub(super) fn install(shim: &Path, bin_dir: &Path) -> io::Result<Option<PathBuf>
 pub(super) fn remove(bin_dir: &Path) -> Vec<ResetItem> {
     let mut items = Vec::new();
     let launcher = bin_dir.join(PORTMAP);
-    if is_launcher(&launcher) {
-        items.push(ResetItem::remove_file(&launcher));
+    match examine(&launcher) {
+        Ok(Installed::Launcher) => items.push(ResetItem::remove_file(&launcher)),
+        Ok(Installed::Nothing | Installed::Foreign) => {}
+        Err(error) => items.push(ResetItem::of_file(launcher.display().to_string(), Err(error))),
     }
     let bundle = bin_dir.join(PORTMAP_BUNDLE);
     if bundle.exists() {
@@ -56,10 +57,33 @@ pub(super) fn remove(bin_dir: &Path) -> Vec<ResetItem> {
     items
 }
 
-/// Returns whether the file is a shim of any version. Only these contain the bundle's name.
-fn is_launcher(path: &Path) -> bool {
-    let Ok(binary) = fs::read(path) else { return false };
-    !path.is_symlink() && binary.windows(PORTMAP_BUNDLE.len()).any(|text| text == PORTMAP_BUNDLE.as_bytes())
+/// What the node has under the name `portmap`.
+#[derive(PartialEq, Eq)]
+enum Installed {
+    Nothing,
+    /// A copy of the shim, of any version.
+    Launcher,
+    /// The node's own plugin, which stays untouched.
+    Foreign,
+}
+
+fn examine(path: &Path) -> io::Result<Installed> {
+    match path.symlink_metadata() {
+        Ok(metadata) if metadata.is_file() => {}
+        // `install` writes only regular files.
+        Ok(_) => return Ok(Installed::Foreign),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Installed::Nothing),
+        Err(error) => return Err(error),
+    }
+    let binary = match fs::read(path) {
+        Ok(binary) => binary,
+        // `install` writes only readable files.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(Installed::Foreign),
+        Err(error) => return Err(error),
+    };
+    // Only shims contain the bundle's name.
+    let is_shim = binary.windows(PORTMAP_BUNDLE.len()).any(|text| text == PORTMAP_BUNDLE.as_bytes());
+    Ok(if is_shim { Installed::Launcher } else { Installed::Foreign })
 }
 
 #[cfg(test)]

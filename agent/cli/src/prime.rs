@@ -53,8 +53,8 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
             }
             Err(error @ (ClientError::NotRunning(_) | ClientError::Broken { .. })) => {
                 outage.note_absence(agent);
-                let is_overdue = timeout.is_none() && outage.began.elapsed() >= START_TIMEOUT;
-                if is_late || is_overdue {
+                let has_failed_to_start = timeout.is_none() && outage.began.elapsed() >= START_TIMEOUT;
+                if is_late || has_failed_to_start {
                     return Err(error.into());
                 }
             }
@@ -110,6 +110,7 @@ fn awaited_addresses(status: &Status) -> Option<&str> {
         return Some(&ipam.state);
     }
 
+    // The agent's first attempt to configure the kernel results in an MTU or in a problem.
     let has_tried_kernel = status.node.mtu.is_some() || !status.node.problems.is_empty();
     if status.ipam.is_none() || !has_tried_kernel {
         return Some(status.waiting_for.first().map_or("the agent is still starting", String::as_str));

@@ -38,10 +38,7 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
     let mut ids = Vec::new();
     let resolver = Resolver { agent, status: &status };
     for word in &args.containers {
-        // A path can have blanks, and the name that this command prints can have commas.
-        let is_list = list_items(word).any(|item| item != word) && resolver.local_ids(word)?.is_empty();
-        let names = if is_list { list_items(word).collect() } else { vec![word.as_str()] };
-        for name in names {
+        for name in names_in(&resolver, word)? {
             let found = resolver.local_ids(name)?;
             if found.is_empty() {
                 let message = format!(
@@ -57,4 +54,14 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
         return Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?);
     }
     terminal.print_json(&render::allocations(&status, &ids))
+}
+
+/// Splits an argument at commas and blanks, unless it names a container as a whole. The path of a network
+/// namespace can have blanks, and the name that `weave ps` prints can have commas.
+fn names_in<'a>(resolver: &Resolver<'_>, argument: &'a str) -> CommandResult<Vec<&'a str>> {
+    let has_separators = list_items(argument).any(|item| item != argument);
+    if has_separators && resolver.local_ids(argument)?.is_empty() {
+        return Ok(list_items(argument).collect());
+    }
+    Ok(vec![argument])
 }

@@ -126,6 +126,7 @@ impl Resolver<'_> {
         let text = text.rsplit('@').next()?;
         let Some((address, prefix)) = text.split_once('/') else { return text.parse().ok() };
         let address: IpAddr = address.parse().ok()?;
+        // `weave ps` prints an address with the prefix length of the pod CIDR. That CIDR itself is no container.
         let is_printed = |range: Cidr| {
             range.contains(address) && prefix.parse() == Ok(range.prefix()) && text != range.to_string()
         };
@@ -190,7 +191,9 @@ impl Resolver<'_> {
         }
         // A container of `compose run` belongs to its service, but clients do not get it from DNS.
         found.sort_by_key(|candidate| !candidate.has_dns_name_of_workload());
-        if found.iter().any(|candidate| !candidate.is_replica_of(&found[0])) {
+        if let Some(first) = found.first()
+            && found.iter().any(|candidate| !candidate.is_replica_of(first))
+        {
             return Err(CommandError::usage(self.ambiguity(text, &found)));
         }
         Ok(found)

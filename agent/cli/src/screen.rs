@@ -189,7 +189,9 @@ impl Screen {
         }
 
         let total: usize = columns.iter().map(|column| column.width + GAP.len()).sum();
-        for _ in 0..total.saturating_sub(self.width + GAP.len()) {
+        // No gap follows the last column.
+        let excess = total.saturating_sub(GAP.len()).saturating_sub(self.width);
+        for _ in 0..excess {
             let flexible = columns.iter_mut().filter(|column| column.width > column.min_width);
             let Some(widest) = flexible.max_by_key(|column| column.width) else { break };
             widest.width -= 1;
@@ -214,6 +216,7 @@ struct Column {
 
 /// Returns the number of characters in a line, without the escape sequences of its colours.
 pub(crate) fn visible_length(line: &str) -> usize {
+    // Each sequence begins with ESC, and ends with `m`.
     let mut parts = line.split('\x1b');
     let first = parts.next().map_or(0, length);
     let rest: usize = parts.map(|part| length(part.split_once('m').map_or(part, |(_, text)| text))).sum();

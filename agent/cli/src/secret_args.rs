@@ -8,6 +8,7 @@
 mod refusal;
 
 use std::ffi::{OsStr, OsString};
+use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt;
 
 use weave_os::exec::NextRun;
@@ -17,7 +18,7 @@ pub(super) use self::refusal::{Refusal, has_token_prefix, refusal};
 
 /// Executes this program again, with the secrets of its command line in environment variables. Only root and
 /// the agent's own user can read those. Returns if the command line has no secrets, if they are refused, or
-/// if the execution fails.
+/// with a warning if the execution fails.
 pub(super) fn hide() {
     let all: Vec<_> = std::env::args_os().collect();
     let (words, variables) = split(&all);
@@ -26,16 +27,28 @@ pub(super) fn hide() {
     if variables.is_empty() || refusal(&all).is_some() {
         // The second execution also ends up here. It runs as /proc/self/exe, so `ps` and `top` would call the
         // process "exe".
-        let _unnamed = rustix::thread::set_name(c"weave");
+        if let Err(error) = rustix::thread::set_name(c"weave") {
+            warn(&format!("cannot set the name of this process: {error}"));
+        }
         return;
     }
 
     let mut next_run = NextRun::running_binary(words);
     for (variable, value) in variables {
+        // The marker shows the next run that the operator has given the value as an option.
         next_run = next_run.with_variable(option_marker(variable), "1").with_variable(variable, value);
     }
-    // `exec` returns only if it fails, for example because /proc is missing. Then the secrets stay visible.
-    let _error = next_run.exec();
+    // `exec` returns only if it fails, for example because /proc is missing.
+    let error = next_run.exec();
+    warn(&format!(
+        "cannot hide the secrets of the command line, so all users of this machine can read them: {error}"
+    ));
+}
+
+/// Prints a warning before logging is set up.
+fn warn(message: &str) {
+    // If standard error fails, no stream is left for reporting that. `eprintln!` would panic.
+    let _ = writeln!(io::stderr(), "warning: {message}");
 }
 
 /// Splits a command line into the remaining arguments and the environment variables for its secrets.
@@ -45,13 +58,15 @@ fn split(words: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
     let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
         let (flag, inline_value) = split_option(&word);
-        if let Some((_, variable)) = SECRETS.iter().find(|(secret, _)| flag == secret.as_bytes())
-            && let Some(value) = inline_value.or_else(|| words.next())
-        {
-            variables.push((*variable, value));
-        } else {
-            // A secret's option without a value also stays, so that the parser reports the error.
+        let Some((_, variable)) = SECRETS.iter().find(|(secret, _)| flag == secret.as_bytes()) else {
             rest.push(word);
+            continue;
+        };
+        let value = if inline_value.is_some() { inline_value } else { words.next() };
+        match value {
+            Some(value) => variables.push((*variable, value)),
+            // An option without a value stays, so that the parser reports the error.
+            None => rest.push(word),
         }
     }
     (rest, variables)

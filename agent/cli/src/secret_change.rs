@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use weave_manifests::mesh_secret::{self, KEY, NAME};
 use weave_peer::{Secrets, list_fingerprint};
 
-/// `deploy/kubectl-weave` writes it.
+/// The annotation with the last [`Step`]. The plugin `deploy/kubectl-weave` writes it.
 const ANNOTATION: &str = "weave-net/secret-step";
 
 /// The field managers that write once, and never restore a value. The API server calls the agents `unknown`.
@@ -20,6 +20,7 @@ const ONE_TIME_WRITERS: [&str; 5] =
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
+/// The manual's section on rotating the secret without the plugin.
 const OWN_STEPS: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
 
 /// The step that was last written to the Secret. Its number is a part of the annotation.
@@ -60,7 +61,8 @@ impl SecretChange {
     }
 
     /// Returns the step that was written last. Unless `force` is set, refuses a Secret that another
-    /// program writes: after step 3, its old secret would separate the agents until all have it again.
+    /// program writes: if that restores the old secret after [`Step::OldRemoved`], the mesh is split until all
+    /// agents have read it.
     pub(crate) fn last_step(&self, force: bool) -> Result<Step> {
         if !force && let Some(manager) = self.manager() {
             bail!(
@@ -103,7 +105,7 @@ impl SecretChange {
     }
 
     /// Returns what the plugin writes after `last_step`: the words
-    /// `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After step 3, there is only the first word.
+    /// `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After [`Step::OldRemoved`], there is only the first word.
     pub(crate) fn next_write(&self, last_step: Step) -> Result<String> {
         let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
         let mut lines: Vec<_> = self.secrets.to_lines().split_inclusive('\n').map(str::to_owned).collect();
@@ -125,6 +127,7 @@ impl SecretChange {
 
         let list = lines.concat();
         let fingerprint = list_fingerprint(&Secrets::from_lines(&list, "the list with the new secret")?)?;
+        // `ByteString` is serialised as a JSON string in Base64.
         let base64 = serde_json::to_string(&ByteString(list.into_bytes()))?;
         Ok(format!("{version} {} {}", next_step.annotation(fingerprint), base64.trim_matches('"')))
     }

@@ -15,6 +15,7 @@ mod syntax;
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::{self, ErrorKind};
 
 use clap::{Arg, Command};
 use weave_os::text::{self, MAX_SETTINGS_MIB};
@@ -48,17 +49,33 @@ const OF_THE_SYSTEM: [&str; 12] = [
 
 /// The content of [`FILE`].
 #[derive(Default)]
-pub(super) struct ServiceSettings(Vec<u8>);
+pub(super) struct ServiceSettings {
+    bytes: Vec<u8>,
+    /// Why `bytes` is empty although the file exists. [`Self::notes`] reports it.
+    read_error: Option<io::Error>,
+}
 
 impl ServiceSettings {
-    /// Reads the file. It counts as empty if it is missing, or if this user may not read it.
+    const fn new(bytes: Vec<u8>) -> Self {
+        Self { bytes, read_error: None }
+    }
+
+    /// Reads the file. It counts as empty if that fails, because all commands must work without it.
     pub(super) fn read() -> Self {
         // Tests do not depend on the machine on which they run.
         if cfg!(test) {
-            return Self(std::env::var_os("TEST_SERVICE_SETTINGS").unwrap_or_default().into_encoded_bytes());
+            return Self::new(
+                std::env::var_os("TEST_SERVICE_SETTINGS").unwrap_or_default().into_encoded_bytes(),
+            );
         }
-        let bytes = File::open(FILE).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB));
-        Self(bytes.unwrap_or_default())
+        match File::open(FILE).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB)) {
+            Ok(bytes) => Self::new(bytes),
+            // The file is optional. It can contain secrets, so it may be closed to this user.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+                Self::default()
+            }
+            Err(error) => Self { bytes: Vec::new(), read_error: Some(error) },
+        }
     }
 
     /// Makes the variables the defaults of their options.
@@ -79,7 +96,7 @@ impl ServiceSettings {
     pub(super) fn refusal(&self, missing: impl IntoIterator<Item = String>) -> Option<String> {
         let text = self.text();
         // systemd removes no byte order mark, and knows no other encoding.
-        let raw = String::from_utf8_lossy(&self.0);
+        let raw = String::from_utf8_lossy(&self.bytes);
         let is_ignored =
             |name: &String| intended_value(&text, name).is_some() && !is_read_by_systemd(&raw, name);
         let name = missing.into_iter().find(is_ignored)?;
@@ -109,6 +126,10 @@ impl ServiceSettings {
         known: &BTreeSet<String>,
         is_in_kubernetes: bool,
     ) -> Vec<String> {
+        if let Some(error) = &self.read_error {
+            return vec![format!("cannot check {FILE}: {error}")];
+        }
+
         let mut notes = Vec::new();
         for Statement { number, line } in statements(&self.text()) {
             let reason = match Assignment::parse(line) {
@@ -125,7 +146,7 @@ impl ServiceSettings {
     }
 
     /// Returns a warning for each protection that the file asks for, but that is no explicit option of this
-    /// start.
+    /// start. A *protection* is a setting, such as encryption, for which [`TABLE`] describes a `loss`.
     pub(super) fn unapplied_protections(&self, is_explicit: impl Fn(&str) -> bool) -> Vec<String> {
         let text = self.text();
         let mut warnings = Vec::new();
@@ -145,7 +166,7 @@ impl ServiceSettings {
 
     fn text(&self) -> String {
         // systemd accepts comments in any encoding.
-        text::decode(self.0.clone()).unwrap_or_else(|_| String::from_utf8_lossy(&self.0).into_owned())
+        text::decode(self.bytes.clone()).unwrap_or_else(|_| String::from_utf8_lossy(&self.bytes).into_owned())
     }
 }
 
@@ -213,7 +234,8 @@ mod tests {
 
     #[test]
     fn protection_that_a_manual_start_lacks_is_named() {
-        let file = ServiceSettings("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
+        let file =
+            ServiceSettings::new("WEAVE_ENCRYPT=1\nWEAVE_POLICY_DIR=/p\nWEAVE_NO_GATEWAY=false\n".into());
         let warnings = file.unapplied_protections(|name| name == "policy-dir");
         assert!(matches!(&warnings[..], [only] if only.starts_with("WEAVE_ENCRYPT in")), "{warnings:?}");
     }
@@ -222,13 +244,16 @@ mod tests {
     fn encoding_and_blanks_do_not_change_a_value() {
         let latin1 = b"# gr\xfcn\nDIR=/it's #1\n".to_vec();
         for bytes in encodings(" DIR = /it's #1 \n").into_iter().chain([latin1]) {
-            assert_eq!(intended_value(&ServiceSettings(bytes).text(), "DIR").as_deref(), Some("/it's #1"));
+            assert_eq!(
+                intended_value(&ServiceSettings::new(bytes).text(), "DIR").as_deref(),
+                Some("/it's #1")
+            );
         }
     }
 
     #[test]
     fn missing_variable_that_systemd_ignores_is_refused_by_name() {
-        let refusal = |bytes| ServiceSettings(bytes).refusal(["WEAVE_TOKEN".to_owned()]);
+        let refusal = |bytes| ServiceSettings::new(bytes).refusal(["WEAVE_TOKEN".to_owned()]);
         let [plain, marked @ ..] = encodings("WEAVE_TOKEN=hunter2\n");
         for bytes in marked.into_iter().chain(["export WEAVE_TOKEN=hunter2".into(), "weave_token=x".into()]) {
             let refusal = refusal(bytes).unwrap();

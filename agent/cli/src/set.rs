@@ -108,7 +108,7 @@ impl<'a> Transition<'a> {
 
     /// Refuses values that contradict each other, or that a connected agent does not know.
     fn check(&self, agent: &AgentClient) -> CommandResult {
-        // An agent of 0.4.0 does not check the change.
+        // The command must check this itself, because an agent of 0.4.0 does not.
         shared::check_combination(&self.before, &self.after, self.status.node.ipv6_range.is_some())
             .map_err(|error| CommandError::usage(error.to_string()))?;
 
@@ -125,8 +125,7 @@ impl<'a> Transition<'a> {
             let key = setting.name;
             let old = shown_value(self.status, &self.before, setting).unwrap_or_default();
             let new = shown_value(self.status, &self.after, setting).unwrap_or_default();
-            // A closed pipe must not end the command with success before the nodes have answered.
-            let _ = writeln!(terminal.out, "Set {key}={new}. Before: {key}={old}");
+            terminal.print_interim(&format!("Set {key}={new}. Before: {key}={old}"));
             terminal.print_notes(setting.after_change);
         }
         terminal.print_notes(lost_marks(self.status, &self.after));
@@ -151,8 +150,8 @@ fn mesh_values(status: &Status) -> Values {
     status.membership.as_ref().map(|mesh| mesh.settings.clone()).unwrap_or_default()
 }
 
-/// Returns a note for each member whose mark ends with these values. The old value may have only the ID of
-/// its invitation.
+/// Returns a note for each member that loses its [`AbsenceMark`] with these values. The printed change does
+/// not always show that, because a value can name an invitation in place of its members.
 fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
     let mesh = status.membership.as_deref().cloned().unwrap_or_default();
     let old = marks(&mesh);
@@ -174,6 +173,7 @@ fn lost_marks(status: &Status, after: &Values) -> Vec<String> {
 /// left out.
 fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<String> {
     let value = values.get(setting.name)?;
+    // The options of `weave launch` name no members.
     if setting.has_option() {
         return Some(value.clone());
     }

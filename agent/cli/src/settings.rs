@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use weave_proto::PeerName;
-use weave_proto::local::control::{PeerAnswer, PeerQuery};
+use weave_proto::local::control::{Failure, PeerAnswer, PeerQuery};
 use weave_proto::peer::Query;
 use weave_settings::sources::{Decision, Source};
 use weave_settings::table::Setting;
@@ -53,7 +53,7 @@ pub(super) fn run(agent: &AgentClient, args: &SettingsArgs, terminal: &mut Termi
     }
 
     if !args.all {
-        // The rows of the table of settings matter also with their defaults.
+        // The main options, which have a `Setting`, are shown even if they have their defaults.
         settings.retain(|name, status| {
             status.decision.chosen.source != Source::Default || Setting::named(name).is_some()
         });
@@ -77,17 +77,29 @@ fn table(settings: NodeSettings) -> Table {
     table
 }
 
+/// Why the settings of a node are unknown.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SettingsError {
+    #[error(transparent)]
+    Query(Failure),
+    #[error(transparent)]
+    Malformed(serde_json::Error),
+}
+
 /// Asks nodes for their settings. Returns those of each node, or why it has not sent them.
 pub(super) fn ask(
     agent: &AgentClient,
     peers: Vec<PeerName>,
-) -> CommandResult<BTreeMap<PeerName, Result<NodeSettings, String>>> {
+) -> CommandResult<BTreeMap<PeerName, Result<NodeSettings, SettingsError>>> {
     let mut answers = BTreeMap::new();
     let query =
         PeerQuery { peers, query: Query::Settings {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
     agent.ask(query, |PeerAnswer { peer, result }| {
-        let parse = |answer| serde_json::from_value(answer).map_err(|error| error.to_string());
-        answers.insert(peer, result.map_err(|failure| failure.message).and_then(parse));
+        let settings = match result {
+            Ok(json) => serde_json::from_value(json).map_err(SettingsError::Malformed),
+            Err(failure) => Err(SettingsError::Query(failure)),
+        };
+        answers.insert(peer, settings);
     })?;
     Ok(answers)
 }

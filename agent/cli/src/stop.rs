@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weave_proto::local::control::Request;
+use weave_proto::local::status::Status;
 use weave_state_files::run_dir::HANDOVER;
 
 use super::client::{AgentClient, ClientError};
@@ -24,20 +25,28 @@ const RESTART_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
-    // The status is only for a note. An agent that sends none must still be stopped.
-    let peers = agent.status().map(|status| status.router.peers).unwrap_or_default();
-    let encrypts = peers.iter().filter_map(|peer| peer.method.as_ref()).any(|path| path.encryption_required);
+    // An agent that sends no status must still be stopped, so that error only becomes a note.
+    let note = match agent.status() {
+        Ok(status) if requires_encryption(&status) => {
+            Some("encrypted packets need the agent, so they do not pass until it runs again".to_owned())
+        }
+        Ok(_) => None,
+        Err(error) => Some(format!("cannot find out whether encrypted packets need the agent: {error}")),
+    };
     match end(agent) {
-        Ok(()) if encrypts => {
-            terminal
-                .print_notes(["encrypted packets need the agent, so they do not pass until it runs again"]);
+        Ok(()) => {
+            terminal.print_notes(note);
             Ok(())
         }
         Err(CommandError::Client(ClientError::NotRunning(_))) => {
             Ok(writeln!(terminal.err, "note: no agent is running")?)
         }
-        result => result,
+        Err(error) => Err(error),
     }
+}
+
+fn requires_encryption(status: &Status) -> bool {
+    status.router.peers.iter().filter_map(|peer| peer.method.as_ref()).any(|path| path.encryption_required)
 }
 
 /// Stops the agent, and waits for its end. Returns an error if a service manager starts it again.

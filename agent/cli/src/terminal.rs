@@ -62,8 +62,13 @@ impl Terminal<'_> {
             Some(screen) => screen.message(message),
             None => clean_lines(message) + "\n",
         };
-        // A closed standard error must not change the exit status.
-        let _ = self.err.write_all(text.as_bytes());
+        self.write_err(&text);
+    }
+
+    /// Writes a text to standard error as it is.
+    pub(super) fn write_err(&mut self, text: &str) {
+        // If standard error fails, no stream is left for reporting that. The exit status stays the command's.
+        let _ = self.err.write_all(text.as_bytes()).and_then(|()| self.err.flush());
     }
 
     pub(super) fn print_json(&mut self, value: &impl Serialize) -> CommandResult {
@@ -73,6 +78,16 @@ impl Terminal<'_> {
     /// Prints a result that can contain texts from other machines.
     pub(super) fn print_line(&mut self, text: &str) -> CommandResult {
         Ok(writeln!(self.out, "{}", clean_lines(text))?)
+    }
+
+    /// Prints a line of a command that must continue even if the write fails. Returning the error of a closed
+    /// pipe would end the command early, with the exit status 0. Other errors become a note.
+    pub(super) fn print_interim(&mut self, line: &str) {
+        match writeln!(self.out, "{line}") {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+            Err(error) => self.print_notes([format!("cannot print: {error}")]),
+        }
     }
 
     /// Asks the operator, unless `yes` is set. Returns an error if the answer is no, or if there is no
@@ -89,8 +104,10 @@ impl Terminal<'_> {
 
         write!(self.err, "{question} [y/N] ")?;
         let mut answer = String::new();
-        let is_confirmed = io::stdin().read_line(&mut answer).is_ok()
-            && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
+        io::stdin().read_line(&mut answer).map_err(|error| {
+            CommandError::failed(format!("nothing was changed, because the answer cannot be read: {error}"))
+        })?;
+        let is_confirmed = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
         if is_confirmed { Ok(()) } else { Err(CommandError::failed("nothing was changed")) }
     }
 
@@ -104,8 +121,7 @@ impl Terminal<'_> {
     /// Replaces the last line of the terminal.
     pub(super) fn progress(&mut self, text: &str) {
         if self.shows_progress {
-            // A closed standard error must not interrupt the command.
-            let _ = write!(self.err, "{ERASE_LINE}{text}").and_then(|()| self.err.flush());
+            self.write_err(&format!("{ERASE_LINE}{text}"));
         }
     }
 

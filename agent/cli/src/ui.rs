@@ -1,5 +1,6 @@
 //! `weave ui`: prints where the agent serves its web pages, and the access key for the map of workloads.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
@@ -45,7 +46,9 @@ pub(super) fn run(
 
     TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(|error| {
         let message = format!(
-            "no agent serves its status on {address} ({error}): start it with `{}`, or name its address with --http-addr", advice::start_command()
+            "no agent serves its status on {address} ({error}): start it with `{}`, or name its address with \
+             --http-addr",
+            advice::start_command()
         );
         CommandError::Message(Exit::NotRunning, message)
     })?;
@@ -54,10 +57,11 @@ pub(super) fn run(
     let key_file = AccessKeyFile::at(run_dir);
     let map = match key_file.read_or_create() {
         Ok(key) => format!("The map of workloads is at http://{address}/ui/map#key={key}"),
-        Err(error) => format!(
-            "The map of workloads needs the key in {} ({error}): run this command as root.",
-            key_file.path().display()
-        ),
+        Err(error) => {
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            let advice = if is_denied { ": run this command as root" } else { "" };
+            format!("The map of workloads needs the key in {} ({error}){advice}.", key_file.path().display())
+        }
     };
     writeln!(
         terminal.out,

@@ -29,9 +29,11 @@ pub(super) fn with_common_rules(command: Command) -> Command {
 }
 
 fn with_rules(arg: Arg) -> Arg {
-    let arg = if arg.get_env().is_some_and(is_empty) {
+    let arg = if arg.get_env().is_some_and(counts_as_unset) {
+        // clap would take the empty text for the option's value, so the option loses its variable.
         arg.env(None::<&'static str>)
     } else {
+        // `--help` would print the value, which can be a secret.
         arg.hide_env_values(true)
     };
     if has_type::<PathBuf>(&arg) {
@@ -42,7 +44,7 @@ fn with_rules(arg: Arg) -> Arg {
 }
 
 /// Returns whether an environment variable exists, but counts as not set.
-fn is_empty(name: &OsStr) -> bool {
+fn counts_as_unset(name: &OsStr) -> bool {
     let Some(value) = std::env::var_os(name) else { return false };
     if SET_BY_BLANKS.iter().any(|variable| name == *variable) {
         value.is_empty()

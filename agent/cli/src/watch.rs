@@ -38,8 +38,8 @@ const CLEAR_LINE: &str = "\x1b[K";
 /// Deletes everything below the cursor.
 const CLEAR_BELOW: &str = "\x1b[J";
 
-/// Shows the output of `show` at each interval. Returns at Ctrl-C, or if `show` fails for another reason than
-/// an agent that does not run.
+/// Shows the output of `show` at each interval. Returns at Ctrl-C, or with an error that [`capture`] does not
+/// turn into output.
 pub(super) fn repeat(
     show: impl Fn(&mut Terminal<'_>) -> CommandResult + Send + Sync + 'static,
     interval: Duration,
@@ -83,11 +83,11 @@ async fn run(
     }
 }
 
-/// Returns what the command prints. An agent that does not answer may be restarting, so that error is
-/// returned as the output.
+/// Returns what the command prints on standard output, also if that reports a fault. An agent that does not
+/// answer may be restarting, so that error is returned as the output.
 fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<String> {
     let mut out = Vec::new();
-    let mut err = Vec::new();
+    let mut err = io::sink();
     match show(&mut Terminal { out: &mut out, err: &mut err, shows_progress: false, is_interactive: false }) {
         Ok(()) | Err(CommandError::Printed(_)) => Ok(String::from_utf8_lossy(&out).into_owned()),
         Err(CommandError::Client(

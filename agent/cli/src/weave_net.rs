@@ -100,6 +100,7 @@ const OPTIONS: &[OptionGroup] = &[
     ),
     OptionGroup::new(
         &[Valued("name")],
+        // A seed lists peers by their names, and this peer would not get the name that is listed.
         Verdict::RefuseIf(|_, settings| matches!(settings.ipam.init, IpallocInit::Seed(_))),
         "a peer's name follows from its key; use --nickname for the name in status and logs, and --ipalloc-init consensus=N",
     ),

@@ -120,11 +120,14 @@ fn latency_text(node: &Node) -> Option<String> {
     Some(format!("{:.1} ms", micros as f64 / 1000.0))
 }
 
+/// Returns the worst severity of a node's known problems. [`Severity`] sorts errors first.
+fn worst_severity(health: &NodeHealth) -> Option<Severity> {
+    health.problems.as_ref()?.iter().map(|problem| problem.severity).min()
+}
+
 fn problems_tone(health: &NodeHealth) -> Tone {
     match &health.problems {
-        Some(problems) => {
-            problems.iter().map(|problem| problem.severity).min().map_or(Tone::Good, Tone::from)
-        }
+        Some(_) => worst_severity(health).map_or(Tone::Good, Tone::from),
         None if health.is_hidden() => Tone::Plain,
         None => Tone::Warning,
     }
@@ -133,9 +136,7 @@ fn problems_tone(health: &NodeHealth) -> Tone {
 /// Returns the worst severity of a node's problems, or why they are unknown.
 fn problems_text(health: &NodeHealth) -> Option<String> {
     let text = match &health.problems {
-        Some(problems) => {
-            problems.iter().map(|problem| problem.severity).min().map_or("none", Severity::name)
-        }
+        Some(_) => worst_severity(health).map_or("none", Severity::name),
         None if health.is_hidden() => "hidden",
         None if health.no_answer.is_some() => "no answer",
         None => return None,

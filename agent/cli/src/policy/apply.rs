@@ -45,7 +45,12 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
         try_out(agent, args, &status, &comparison, terminal)?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
-    roll_out(agent, &status, bundle, is_new, terminal)
+
+    // An unchanged bundle is sent, too, and the outcome says which nodes enforce it.
+    let change = send_bundle(agent, &status, bundle)?;
+    let changes = if is_new { vec![change] } else { Vec::new() };
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
 }
 
 /// Prints what new policies would change. The outcome has an error if they would break something.
@@ -82,6 +87,7 @@ fn choose_bundle(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<PolicyBundle> {
     let Some(folder) = &args.folder else {
+        // Without previous files, the bundle is empty. `parse_bundle` accepts that only with --allow-empty.
         return Ok(agent.policy_bundle(MembersRequest::PreviousPolicies {})?.unwrap_or_default());
     };
     let mut bundle = pack(folder, terminal)?;
@@ -105,19 +111,11 @@ fn parse_bundle(bundle: &PolicyBundle, args: &ApplyArgs) -> CommandResult<Cluste
     Err(CommandError::usage(format!("{source} has no policy: to remove all policies, add --allow-empty")))
 }
 
-/// Gives the bundle to the agent, and waits until the nodes enforce it.
-fn roll_out(
-    agent: &AgentClient,
-    status: &Status,
-    bundle: PolicyBundle,
-    is_new: bool,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult<Outcome> {
+/// Gives the bundle to the agent, which passes it on to all nodes. `status` is from before the change.
+fn send_bundle(agent: &AgentClient, status: &Status, bundle: PolicyBundle) -> CommandResult<Change> {
     let old = status.membership.as_ref().and_then(|mesh| mesh.policies.clone());
     let new = agent.change_members(MembersRequest::Policies { bundle: Some(bundle) })?.policies;
-    let changes = if is_new { vec![Change { key: "policies", old, new }] } else { Vec::new() };
-    let rollout = wait_for_nodes(agent, status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
+    Ok(Change { key: "policies", old, new })
 }
 
 /// Prints the applied files as one stream of YAML.

@@ -75,12 +75,16 @@ pub(crate) struct SuggestArgs {
     pub since: Option<Since>,
 }
 
-fn parse_namespace(text: &str) -> Result<String, &'static str> {
+#[derive(Debug, thiserror::Error)]
+#[error("the name of a namespace has only letters, digits and hyphens")]
+struct InvalidNamespace;
+
+fn parse_namespace(text: &str) -> Result<String, InvalidNamespace> {
     // The namespace of a project of Compose has hyphens in place of its underscores.
     let name = plain_name(text).replace('_', "-");
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if name.is_empty() || !name.bytes().all(is_allowed) {
-        return Err("the name of a namespace has only letters, digits and hyphens");
+        return Err(InvalidNamespace);
     }
     Ok(name)
 }

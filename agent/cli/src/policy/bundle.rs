@@ -18,8 +18,9 @@ pub(super) fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
     }
 }
 
-/// Checks the folder, and returns its files with policies or namespaces.
+/// Checks the manifests, and returns the files with policies or namespaces. `folder` may also be one file.
 pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<PolicyBundle> {
+    // Each file is read twice, which a pipe does not allow. `read_objects` reports a missing path.
     if folder.exists() && !folder.is_dir() && !folder.is_file() {
         return Err(refuse(folder, "it is neither a file nor a folder"));
     }
@@ -28,6 +29,7 @@ pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<
     terminal.print_notes(manifests.notes.iter().chain(&manifests.namespace_notes()));
     let manifests = without_errors(manifests)?;
 
+    // The bundle has names relative to the folder. A single file keeps only its own name.
     let base = if folder.is_dir() { folder } else { folder.parent().unwrap_or(folder) };
     let mut bundle = PolicyBundle::default();
     for file in BTreeSet::from_iter(manifests.policy_files.values().chain(manifests.namespace_files.values()))

@@ -8,11 +8,12 @@ use weave_proto::text::abridged;
 use weave_status::render;
 
 use super::args::CheckArgs;
+use super::bundle::without_errors;
 use super::ends::{Objects, Origin};
 use super::observed;
 use super::question::{Question, answer};
 use crate::client::AgentClient;
-use crate::error::{CommandError, CommandResult};
+use crate::error::CommandResult;
 use crate::terminal::{JsonArgs, Terminal};
 
 /// Prints all pairs that may connect, answers one question, or tries the manifests on the flow log.
@@ -20,9 +21,7 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     let manifests =
         if args.packed { Manifests::unpack(&args.paths) } else { Manifests::read_objects(&args.paths) };
     terminal.print_notes(&manifests.notes);
-    if !manifests.errors.is_empty() {
-        return Err(CommandError::usage(manifests.errors.join("\n")));
-    }
+    let manifests = without_errors(manifests)?;
 
     if args.observed {
         terminal.print_notes(manifests.namespace_notes());
@@ -34,9 +33,10 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     if pods.is_empty() {
         terminal.print_notes(["the manifests have no pods or workloads"]);
     } else if pods.values().any(|pod| &*pod.namespace != "default") {
+        // A policy without a namespace applies to `default`, so it can miss only the pods of other namespaces.
         terminal.print_notes(manifests.namespace_notes());
     }
-    terminal.print_notes(policies_without_pods(&manifests.cluster));
+    terminal.print_notes(unused_policies_note(&manifests.cluster));
 
     if let (Some(from), Some(to), Some(port)) = (&args.from, &args.to, args.port) {
         let objects = Objects {
@@ -48,7 +48,8 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
     print_pairs(&manifests.cluster, args.output, terminal)
 }
 
-fn policies_without_pods(cluster: &ClusterState) -> Option<String> {
+/// Returns a note on the policies that select none of the pods. `None` also if there are no pods.
+fn unused_policies_note(cluster: &ClusterState) -> Option<String> {
     const MAX_NAMED: usize = 20;
     let mut unused = Vec::from_iter(cluster.policies.values());
     unused.retain(|policy| !cluster.pods.values().any(|pod| cluster.selects(&policy.subject, pod)));

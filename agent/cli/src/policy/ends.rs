@@ -43,7 +43,7 @@ impl<'a> Objects<'a> {
     }
 
     /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or
-    /// else `domain`.
+    /// else `domain`. The list is empty if nothing matches: see [`Self::no_destination`].
     pub(super) fn destinations(
         &self,
         name: &str,
@@ -175,7 +175,9 @@ fn ends<'a>(cluster: &'a ClusterState, name: &str, port: PortArg) -> CommandResu
 pub(super) fn named_pods<'a>(cluster: &'a ClusterState, name: &str) -> CommandResult<Vec<&'a Pod>> {
     let running = cluster.pods.values().map(Arc::as_ref).filter(|pod| !pod.finished);
     let pods = best_matches(running, |pod| match_pod(pod, name));
-    if pods.iter().any(|pod| pod.namespace != pods[0].namespace) {
+    if let Some(first) = pods.first()
+        && pods.iter().any(|pod| pod.namespace != first.namespace)
+    {
         let candidates: BTreeSet<_> = pods.iter().map(|pod| pod.object_name().to_string()).collect();
         return Err(CommandError::usage(ambiguous(name, &candidates)));
     }
@@ -224,7 +226,8 @@ fn target_port(service_port: &ServicePort, port: PortArg, pod: &Pod) -> Option<u
     }
 }
 
-/// Returns whether an agent has these objects from Kubernetes, and not from `--policy-dir`.
+/// Returns whether an agent has these objects from Kubernetes, and not from `--policy-dir`. Only the latter
+/// come with the address ranges of containers.
 pub(crate) const fn is_kubernetes(cluster: &ClusterState) -> bool {
     cluster.container_ranges.is_none()
 }

@@ -14,11 +14,12 @@ use super::ends::{Objects, is_kubernetes};
 use super::question::Question;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
+use crate::settings::SettingsError;
 
 /// The most nodes that a note names.
 const MAX_NAMED: usize = 5;
 
-/// Parses an address outside the pod CIDRs.
+/// Parses an address outside the pod CIDRs. `None` for a name, and for an address inside them.
 fn outside_address(status: &Status, text: &str) -> Option<IpAddr> {
     let address = text.parse().ok()?;
     let mut ranges = status.ipam.iter().map(|ipam| ipam.range).chain(status.node.ipv6_range);
@@ -45,7 +46,7 @@ pub(super) enum Routing {
     Closed,
     /// The node is offline, or shows its settings only to the admin node and the flow readers.
     Unknown {
-        reason: String,
+        reason: SettingsError,
     },
 }
 

@@ -1,4 +1,6 @@
-//! Finds the containers that any policy isolates, because their labels are unknown.
+//! Asks the members of the mesh what would keep new policies from working as written.
+//!
+//! Any policy isolates a container whose labels are unknown, and older agents ignore the labels of nodes.
 
 use std::collections::BTreeMap;
 
@@ -15,40 +17,12 @@ use weave_status::peers::{member_names, reachable_peers};
 use crate::client::AgentClient;
 use crate::error::CommandResult;
 use crate::policy_references::check_older_agents;
-use crate::terminal::Terminal;
 
 /// The most containers or nodes that a note names.
 const MAX_NAMED: usize = 20;
 
-/// Prints the isolated containers of all members, and the members that have not answered. Returns whether
-/// there are such containers. Fails if an older agent would read the manifests as allowing more.
-pub(super) fn report(
-    agent: &AgentClient,
-    status: &Status,
-    manifests: &ClusterState,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult<bool> {
-    let MemberReports { isolated, older_agents, unchecked } = MemberReports::request(agent, status)?;
-    let unchecked: Vec<_> = unchecked.into_values().collect();
-    terminal.print_notes(check_older_agents(manifests, &older_agents, &unchecked)?);
-    if !isolated.is_empty() {
-        terminal.print_notes([format!(
-            "any policy isolates these containers, because their labels are unknown or invalid: {}. For podman, run \
-             `systemctl enable --now podman.socket` there; restart others",
-            abridged(&isolated, MAX_NAMED)
-        )]);
-    }
-    if !unchecked.is_empty() {
-        terminal.print_notes([format!(
-            "cannot check the labels of the containers on {}",
-            abridged(&unchecked, MAX_NAMED)
-        )]);
-    }
-    Ok(!isolated.is_empty())
-}
-
-/// What the members have reported about their containers.
-struct MemberReports {
+/// What the members have reported about their containers and versions.
+pub(super) struct MemberReports {
     /// The containers with unknown labels, each with its node.
     isolated: Vec<String>,
     /// The host names of the nodes whose agents ignore the labels of nodes.
@@ -59,7 +33,7 @@ struct MemberReports {
 
 impl MemberReports {
     /// Asks all reachable nodes for their status.
-    fn request(agent: &AgentClient, status: &Status) -> CommandResult<Self> {
+    pub(super) fn request(agent: &AgentClient, status: &Status) -> CommandResult<Self> {
         let mut reports =
             Self { isolated: Vec::new(), older_agents: Vec::new(), unchecked: member_names(status) };
         let query = PeerQuery {
@@ -69,7 +43,7 @@ impl MemberReports {
             parallel: MAX_PARALLEL,
         };
         agent.ask(query, |PeerAnswer { peer, result }| {
-            // A member without a readable answer stays unchecked.
+            // A member without a readable answer stays in `unchecked`, which `notes` reports to the operator.
             if let Ok(json) = result
                 && let Ok(reported) = serde_json::from_value::<Status>(json)
             {
@@ -77,6 +51,33 @@ impl MemberReports {
             }
         })?;
         Ok(reports)
+    }
+
+    pub(super) const fn has_isolated_containers(&self) -> bool {
+        !self.isolated.is_empty()
+    }
+
+    /// Returns a note if an older agent would read the manifests as allowing less, and an error if as more.
+    pub(super) fn check_versions(&self, manifests: &ClusterState) -> CommandResult<Option<String>> {
+        let unchecked: Vec<_> = self.unchecked.values().cloned().collect();
+        check_older_agents(manifests, &self.older_agents, &unchecked)
+    }
+
+    /// Returns notes on the isolated containers, and on the members that have not listed theirs.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.has_isolated_containers() {
+            notes.push(format!(
+                "any policy isolates these containers, because their labels are unknown or invalid: {}. \
+                 For podman, run `systemctl enable --now podman.socket` there; restart others",
+                abridged(&self.isolated, MAX_NAMED)
+            ));
+        }
+        if !self.unchecked.is_empty() {
+            let nodes = abridged(self.unchecked.values(), MAX_NAMED);
+            notes.push(format!("cannot check the labels of the containers on {nodes}"));
+        }
+        notes
     }
 
     fn add(&mut self, peer: PeerName, reported: &Status) {

@@ -33,7 +33,8 @@ pub(super) fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandRe
     }
 
     let cluster = request_named(resolver.agent, &[&name])?.cluster;
-    // In Kubernetes, the policies know all names with a dot or a namespace.
+    // In Kubernetes, the policies know all names with a dot or a namespace. They do not know the path of a
+    // network namespace, which also has slashes.
     let is_path = name.starts_with('/');
     let is_known_form = is_kubernetes(&cluster) && name.contains(['.', '/']) && !is_path;
     if is_known_form || cluster.policies.is_empty() || !named_pods(&cluster, &name)?.is_empty() {
@@ -120,7 +121,7 @@ fn object_name(text: &str) -> ObjectName {
     ObjectName::new(namespace, name)
 }
 
-/// Returns the overlay address of the node with this name.
+/// Returns the overlay address of the node with this name. `None` unless exactly one node has the name.
 fn node_address(resolver: &Resolver<'_>, text: &str) -> Option<IpAddr> {
     let node = resolver.node(text).ok()?;
     resolver.status.router.peers.iter().find(|peer| peer.name == node)?.overlay

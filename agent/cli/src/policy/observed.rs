@@ -38,7 +38,7 @@ pub(super) fn check(
     terminal.print_notes(&trial.notes);
 
     let text = if args.output.json {
-        serde_json::to_string_pretty(&TrialDocument::new(&trial, &report)).map_err(std::io::Error::from)?
+        serde_json::to_string_pretty(&TrialDocument::new(&trial, &report))?
     } else {
         trial_text(&trial, &report, "These manifests", terminal.screen())
     };
@@ -50,6 +50,7 @@ pub(super) fn check(
 
 /// Returns the one namespace whose flows the manifests can affect. `None` if they can affect several.
 fn only_affected_namespace(manifests: &ClusterState) -> CommandResult<Option<&str>> {
+    // The policies of any namespace can select a node by its labels.
     if !manifests.nodes.is_empty() {
         return Ok(None);
     }

@@ -10,7 +10,7 @@ use weave_proto::peer::Query;
 use weave_status::answers::policies::{FoundContainer, PublishedPort};
 
 use super::ends::is_kubernetes;
-use crate::client::AgentClient;
+use crate::client::{AgentClient, ClientError};
 
 /// Time limit for the answer of the container's node, in seconds.
 const TIMEOUT: u32 = 2;
@@ -22,26 +22,36 @@ pub(crate) struct Bypass {
     port: PublishedPort,
 }
 
+/// A node has not reported the published ports of a container.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot ask {node} whether Docker publishes this port: {cause}")]
+pub(crate) struct UnknownPorts {
+    node: String,
+    cause: ClientError,
+}
+
 impl Bypass {
-    /// Returns the published port that leads to the connection's port. `None` also if the node does not
-    /// answer.
+    /// Asks the destination's node for a published port that leads to the connection's port. `None` if there
+    /// is none, or if no policy restricts that port.
     pub(crate) fn find(
         agent: &AgentClient,
         cluster: &ClusterState,
         connection: &Connection<'_>,
-    ) -> Option<Self> {
-        let pod = connection.destination.pod?;
+    ) -> Result<Option<Self>, UnknownPorts> {
+        let Some(pod) = connection.destination.pod else { return Ok(None) };
         if is_kubernetes(cluster) || !restricts_port(cluster, pod, connection.protocol, connection.port) {
-            return None;
+            return Ok(None);
         }
+        // Without Kubernetes, the node of a running container is a peer name.
+        let (Ok(peer), Some(&address)) = (pod.node.parse(), pod.addresses.first()) else { return Ok(None) };
+        let node = cluster.nodes.get(pod.node.as_str()).map_or(pod.node.as_str(), |node| node.host_name());
 
-        let peer = pod.node.parse().ok()?;
-        let ports = published_ports(agent, peer, *pod.addresses.first()?);
+        let ports = published_ports(agent, peer, address)
+            .map_err(|cause| UnknownPorts { node: node.to_owned(), cause })?;
         let port = ports
             .into_iter()
-            .find(|port| port.protocol == connection.protocol && port.in_container == connection.port)?;
-        let node = cluster.nodes.get(pod.node.as_str()).map_or(pod.node.as_str(), |node| node.host_name());
-        Some(Self { peer, node: node.to_owned(), port })
+            .find(|port| port.protocol == connection.protocol && port.in_container == connection.port);
+        Ok(port.map(|port| Self { peer, node: node.to_owned(), port }))
     }
 }
 
@@ -56,14 +66,17 @@ impl fmt::Display for Bypass {
     }
 }
 
-fn published_ports(agent: &AgentClient, peer: PeerName, address: IpAddr) -> Vec<PublishedPort> {
+fn published_ports(
+    agent: &AgentClient,
+    peer: PeerName,
+    address: IpAddr,
+) -> Result<Vec<PublishedPort>, ClientError> {
     let query = Query::Find { container: address.to_string() };
-    let mut found: Vec<FoundContainer> = Vec::new();
-    // The ports only add a note to an answer, so a failed query must not fail the command.
-    let _ = agent.ask(PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 }, |answer| {
-        if let Ok(document) = answer.result {
-            found = serde_json::from_value(document).unwrap_or_default();
-        }
-    });
-    found.into_iter().flat_map(|container| container.published_ports).collect()
+    let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };
+    let mut result = None;
+    agent.ask(query, |answer| result = Some(answer.result))?;
+
+    let json = result.ok_or_else(|| agent.malformed("it sent no answer"))?.map_err(ClientError::Refused)?;
+    let found: Vec<FoundContainer> = serde_json::from_value(json).map_err(|error| agent.malformed(error))?;
+    Ok(found.into_iter().flat_map(|container| container.published_ports).collect())
 }

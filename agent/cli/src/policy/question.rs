@@ -90,8 +90,8 @@ fn answer_for_pair<'a>(
         }
     }
 
-    let port = format!("{protocol} {port}");
-    Answer { source: &source.name, destination: &destination.name, port, verdict, other_by_ipv6, hint }
+    let port_text = format!("{protocol} {port}");
+    Answer { source: &source.name, destination: &destination.name, port_text, verdict, other_by_ipv6, hint }
 }
 
 /// Returns the family of the addresses in a question. IPv6 wins. `None` if the question has only names.
@@ -138,11 +138,12 @@ impl From<&Verdict<'_>> for VerdictDocument {
 struct Answer<'a> {
     source: &'a str,
     destination: &'a str,
-    port: String,
+    /// The protocol and the port, such as `TCP 80`.
+    port_text: String,
     verdict: Verdict<'a>,
     /// The verdict for IPv6, if it is the opposite.
     other_by_ipv6: Option<Verdict<'a>>,
-    /// The lookup on which the connection depends.
+    /// The DNS lookup on which the connection depends.
     hint: Option<String>,
 }
 
@@ -151,7 +152,7 @@ impl Answer<'_> {
         let VerdictDocument { allowed, egress, ingress } = VerdictDocument::from(&self.verdict);
         AnswerDocument {
             allowed,
-            conn: self.port.clone(),
+            conn: self.port_text.clone(),
             dst: self.destination,
             egress,
             hint: self.hint.as_deref(),
@@ -162,8 +163,13 @@ impl Answer<'_> {
     }
 
     fn to_text(&self) -> String {
-        let mut text =
-            format!("{} => {} : {} is {}", self.source, self.destination, self.port, explain(&self.verdict));
+        let mut text = format!(
+            "{} => {} : {} is {}",
+            self.source,
+            self.destination,
+            self.port_text,
+            explain(&self.verdict)
+        );
         if let Some(ipv6) = &self.other_by_ipv6 {
             text += &format!("\nBy IPv6 it is {}", explain(ipv6));
         }

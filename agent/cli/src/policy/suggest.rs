@@ -26,6 +26,7 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
     let suggestion = weave_policy_advice::suggest(namespace, &report.flows, &cluster);
     if suggestion.policies.is_empty() {
         terminal.print_notes(report.warnings());
+        // An empty list selects all namespaces.
         let pods = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster.pods;
         let offer = did_you_mean(namespace, pods.values().map(|pod| pod.namespace.as_str()));
         return Err(CommandError::usage(format!(
@@ -44,8 +45,8 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
 
     terminal.out.write_all(text.as_bytes())?;
     terminal.print_notes(&trial.notes);
-    let text = trial_text(&trial, &report, "These policies", terminal.error_screen());
-    let _ = writeln!(terminal.err, "{text}");
+    let summary = trial_text(&trial, &report, "These policies", terminal.error_screen());
+    terminal.write_err(&format!("{summary}\n"));
     ensure_safe(&trial, &place_of_doubts(&suggestion, &trial))
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     let question = Question { from: &inquiry.from, to: &inquiry.to, port, mesh_name: mesh_name.as_ref() };
     check_destination(agent, &objects, &question, terminal)?;
 
-    let bypasses = find_bypasses(agent, &objects, &question)?;
+    let bypasses = find_bypasses(agent, &objects, &question, terminal)?;
     if let Some(decision) = inquiry.check_forwarded_port(&bypasses)? {
         return inquiry.print_entry_decision(decision, terminal);
     }
@@ -233,7 +233,7 @@ fn check_destination(
     if mesh_name.is_some() && !has_dns_name(agent, to)? {
         return Err(objects.no_destination(to, port));
     }
-    // Such a domain name also has the form NAME.NAMESPACE.
+    // A name with one dot, such as `db.shop`, can be a domain or a container's NAME.NAMESPACE.
     if to.split('.').count() == 2 {
         terminal.print_notes([format!(
             "no running container is called {to}, so the answer is for an outside host of that name"
@@ -246,11 +246,13 @@ fn has_dns_name(agent: &AgentClient, name: &str) -> CommandResult<bool> {
     Ok(agent.dns(DnsRequest::List)?.names.iter().any(|listed| listed.name == name))
 }
 
-/// Returns the published ports that lead around the policies of the destination's containers.
+/// Returns the published ports that lead around the policies of the destination's containers. Prints a
+/// note if a node does not report its ports.
 fn find_bypasses(
     agent: &AgentClient,
     objects: &Objects<'_>,
     question: &Question<'_>,
+    terminal: &mut Terminal<'_>,
 ) -> CommandResult<Vec<Bypass>> {
     let mut bypasses = Vec::new();
     for end in objects.destinations(question.to, None, question.port)? {
@@ -260,7 +262,10 @@ fn find_bypasses(
             protocol: question.port.protocol,
             port: end.port,
         };
-        bypasses.extend(Bypass::find(agent, objects.cluster, &connection));
+        match Bypass::find(agent, objects.cluster, &connection) {
+            Ok(bypass) => bypasses.extend(bypass),
+            Err(error) => terminal.print_notes([error.to_string()]),
+        }
     }
     Ok(bypasses)
 }

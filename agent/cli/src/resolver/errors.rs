@@ -29,8 +29,14 @@ impl Resolver<'_> {
     /// Returns the error for a name that no container of this node has. It adds to `message` which node has
     /// the container, or else the nearest name.
     pub(crate) fn not_local_error(&self, message: String, text: &str) -> CommandError {
-        // A failed search must not replace the error that it would only explain.
-        let found = self.in_mesh(text).unwrap_or_default();
+        let found = match self.in_mesh(text) {
+            Ok(found) => found,
+            Err(error) => {
+                return CommandError::failed(format!(
+                    "{message}. The search on other nodes has failed: {error}"
+                ));
+            }
+        };
         CommandError::failed(match found.first() {
             Some(found) if found.peer == self.status.name => message,
             Some(found) => {

@@ -28,7 +28,8 @@ impl Resolver<'_> {
             match_allocation(&candidate.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
         };
         let found = best_matches(self.local_candidates(containers::all(self.status)), rate);
-        if found.iter().any(|candidate| candidate.allocation.container != found[0].allocation.container) {
+        let Some(first) = found.first() else { return Ok(Vec::new()) };
+        if found.iter().any(|candidate| candidate.allocation.container != first.allocation.container) {
             return Err(CommandError::failed(self.ambiguity(text, &found)));
         }
         Ok(found.into_iter().map(|candidate| candidate.allocation).collect())
@@ -36,23 +37,27 @@ impl Resolver<'_> {
 
     /// Opens a container of this node, which need not be attached. So the node's own names come first.
     pub(crate) fn open(&self, text: &str) -> CommandResult<(Container, PodNetns)> {
-        match container::open_on_node(text) {
-            // A runtime also takes `db` for the beginning of an ID. A name that the agent knows wins over
-            // that.
-            Ok((found, netns)) if matches_only_id_prefix(&found, text) => match self.one_local(text)?.first()
-            {
-                Some(allocation) if containers::id(allocation) != found.id => {
-                    open_allocation(allocation, text)
-                }
-                // The container is open already. After a restart, it lacks the interface by which
-                // `open_allocation` would recognise it.
-                Some(_) | None => Ok((found, netns)),
-            },
-            Err(CommandError::NoSuchContainer(message)) => match self.one_local(text)?.first() {
-                Some(allocation) => open_allocation(allocation, text),
-                None => Err(self.not_local_error(message, text)),
-            },
-            result => result,
+        let (found, netns) = match container::open_on_node(text) {
+            Ok(opened) => opened,
+            Err(CommandError::NoSuchContainer(message)) => {
+                return match self.one_local(text)?.first() {
+                    Some(allocation) => open_allocation(allocation, text),
+                    None => Err(self.not_local_error(message, text)),
+                };
+            }
+            Err(error) => return Err(error),
+        };
+        if !matches_only_id_prefix(&found, text) {
+            return Ok((found, netns));
+        }
+
+        // A runtime also takes a name such as `db` for the beginning of a hexadecimal ID. If the agent knows
+        // another container by that name, the operator means that one.
+        match self.one_local(text)?.first() {
+            Some(allocation) if containers::id(allocation) != found.id => open_allocation(allocation, text),
+            // The same container is not opened again. After a restart, it lacks the interface by which
+            // `open_allocation` would recognise it.
+            Some(_) | None => Ok((found, netns)),
         }
     }
 }

@@ -11,15 +11,25 @@ pub(super) fn indentation(line: &str) -> &str {
 
 /// Splits a text at its spaces. A command in backticks is one word, so that the operator can copy it.
 pub(super) fn words(text: &str) -> Vec<&str> {
-    // A last backtick without a partner opens no command.
-    let mut ticks_left = text.matches('`').count() / 2 * 2;
-    let parts = text.split(|letter| {
-        if letter == '`' {
-            ticks_left = ticks_left.saturating_sub(1);
+    let last_backtick = text.rfind('`');
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut is_in_command = false;
+    for (index, letter) in text.char_indices() {
+        match letter {
+            '`' if is_in_command => is_in_command = false,
+            // The last backtick opens no command, because nothing would close it.
+            '`' => is_in_command = Some(index) != last_backtick,
+            ' ' if !is_in_command => {
+                words.push(&text[start..index]);
+                start = index + 1;
+            }
+            _ => {}
         }
-        letter == ' ' && ticks_left.is_multiple_of(2)
-    });
-    parts.filter(|word| !word.is_empty()).collect()
+    }
+    words.push(&text[start..]);
+    words.retain(|word| !word.is_empty());
+    words
 }
 
 /// Breaks a text into lines. A word that is longer than a line stays whole.

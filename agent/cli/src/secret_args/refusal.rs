@@ -48,6 +48,7 @@ pub(crate) fn refusal(words: &[OsString]) -> Option<Refusal> {
         .or_else(token_in_wrong_variable)
 }
 
+/// Returns whether the beginning of a join token occurs anywhere in the text.
 pub(crate) fn has_token_prefix(text: &str) -> bool {
     TOKEN_PREFIXES.iter().any(|prefix| text.contains(prefix))
 }
@@ -64,6 +65,7 @@ fn token_refusal(token: &OsStr, words: &[OsString]) -> Option<Refusal> {
     if is_damaged && is_cut(words) {
         return Some(Refusal::CutToken);
     }
+    // The option's value is no token, but other words form one.
     if matches!(error, TokenError::Missing) && is_cut(words) {
         return Some(Refusal::MisplacedToken);
     }

@@ -42,15 +42,28 @@ pub(super) fn statements(text: &str) -> Vec<Statement<'_>> {
         }
         statements.push(Statement { number, line });
 
-        // Skip to the last line of the value.
-        let value = line.split_once('=').map_or("", |(_, value)| trim(value));
-        if let Some(quote) = unclosed_quote(value) {
-            lines.find(|(_, line)| line.contains(quote));
-        } else if value.ends_with('\\') {
-            lines.find(|(_, line)| !line.ends_with('\\'));
+        if let Some((_, value)) = line.split_once('=') {
+            skip_continuation(trim(value), lines.by_ref().map(|(_, line)| line));
         }
     }
     statements
+}
+
+/// Consumes the lines that continue `value`: up to its closing quote, or while lines end with a backslash.
+fn skip_continuation<'a>(value: &str, lines: impl Iterator<Item = &'a str>) {
+    let quote = unclosed_quote(value);
+    if quote.is_none() && !value.ends_with('\\') {
+        return;
+    }
+    for line in lines {
+        let is_last = match quote {
+            Some(quote) => line.contains(quote),
+            None => !line.ends_with('\\'),
+        };
+        if is_last {
+            break;
+        }
+    }
 }
 
 /// Returns the quote with which a value begins, if its line does not close it.
@@ -70,8 +83,8 @@ pub(super) fn is_read_by_systemd(text: &str, name: &str) -> bool {
     text.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
 }
 
-/// Returns the last value of a variable, without quotes (systemd.exec(5)). `None` if it is missing or empty.
-/// This is the lenient reading: it accepts `export` and any letter case.
+/// Returns the last value of a variable, without quotes. `None` if it is missing or empty, or if its line
+/// leaves a quote open. This is the lenient reading: it accepts `export` and any letter case.
 pub(super) fn intended_value(text: &str, name: &str) -> Option<String> {
     let is_name = |found: &str| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name);
     let (_, written) =

@@ -75,8 +75,9 @@ pub(super) fn resolve_assignments(status: &Status, assignments: &[Assignment]) -
 fn stored_value(status: &Status, assignment: &Assignment) -> CommandResult<Option<String>> {
     let Some(text) = &assignment.value else { return Ok(None) };
     let setting = assignment.setting;
-    if let Sharing::Members(words) = setting.sharing
-        && !words.contains(&text.as_str())
+    // Such a setting takes a list of members, or a keyword such as `all`.
+    if let Sharing::Members(keywords) = setting.sharing
+        && !keywords.contains(&text.as_str())
     {
         return resolve_members(status, setting, text).map(Some);
     }
@@ -93,12 +94,12 @@ fn resolve_members(status: &Status, setting: &Setting, text: &str) -> CommandRes
 
     let mut resolved = Vec::new();
     for item in list_items(text) {
+        // A setting such as often-off also takes the ID of an invitation, for all members that it admits.
+        let is_invitation = setting.marks_members && require_known(&mesh, item).is_ok();
         match resolve_member(status, item) {
             Ok(peer) if members.contains_key(&peer) => resolved.push(peer.to_string()),
             Ok(_) => return Err(CommandError::usage(format!("{item} is no member"))),
-            Err(_) if setting.marks_members && require_known(&mesh, item).is_ok() => {
-                resolved.push(item.to_owned())
-            }
+            Err(_) if is_invitation => resolved.push(item.to_owned()),
             Err(error) => {
                 return Err(CommandError::usage(format!("{item} names no member, or several: {error}")));
             }

@@ -36,7 +36,7 @@ impl TraceEnd {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum EndKind {
-    /// A pod or another container on this node.
+    /// A pod or another container, with the node on which it runs.
     Pod(MeshNode),
     /// A node, by its address in the overlay.
     Node(MeshNode),
@@ -76,9 +76,11 @@ pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
 
 /// Returns the peer whose node has this address in the overlay.
 fn node_at(status: &Status, address: IpAddr) -> Option<PeerName> {
-    let advertisers = status.router.peers.iter().filter(|peer| peer.overlay == Some(address));
-    let mut candidates = advertisers.map(|peer| peer.name).chain([status.name]);
-    candidates.find(|&peer| overlay_address(status, peer) == Some(address))
+    if status.node.address == Some(address) {
+        return Some(status.name);
+    }
+    let mut others = status.router.peers.iter().filter(|peer| peer.name != status.name);
+    others.find(|peer| peer.overlay == Some(address)).map(|peer| peer.name)
 }
 
 fn owner_of(status: &Status, address: IpAddr) -> Option<PeerName> {

@@ -5,6 +5,7 @@
 //! reply. These reports become steps.
 
 use std::net::SocketAddr;
+use std::panic::resume_unwind;
 use std::thread;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub(super) struct Firewalls {
 }
 
 /// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that
-/// was answered.
+/// was answered, or lacks the source address by which the nodes recognise the packet.
 pub(super) fn watch(
     agent: &AgentClient,
     status: &Status,
@@ -102,9 +103,9 @@ fn repeat(
             thread::sleep(REPEAT_INTERVAL);
         }
 
-        // Joining fails only after a panic, which has printed its message. That node counts as not asked.
-        let firewalls = Firewalls { first: first.join().ok(), last: last.and_then(|last| last.join().ok()) };
-        Ok(Repetitions { firewalls, is_answered })
+        let first = Some(first.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        let last = last.map(|last| last.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        Ok(Repetitions { firewalls: Firewalls { first, last }, is_answered })
     })
 }
 

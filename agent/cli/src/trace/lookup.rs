@@ -16,7 +16,7 @@ use weave_status::peers::{NoSuchPeer, host_names, resolve_running};
 
 use super::ends::{EndKind, MeshNode, TraceEnd, host_name, overlay_address, with_address};
 use super::{Destination, TraceArgs};
-use crate::client::AgentClient;
+use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult};
 use crate::policy::is_kubernetes;
 use crate::resolver::{Candidate, Resolver};
@@ -59,8 +59,11 @@ fn find_destination(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<(TraceEnd, PacketContent)> {
     let &Resolver { agent, status } = resolver;
-    if let Some(address) = resolved_address(agent, from, &to.name, wants_ipv6) {
-        return Ok((with_address(status, address), to.content()));
+    match resolved_address(agent, from, &to.name, wants_ipv6) {
+        Ok(Some(address)) => return Ok((with_address(status, address), to.content())),
+        Ok(None) => {}
+        // The name may still be that of a container or node.
+        Err(error) => terminal.print_notes([format!("cannot try {} as a domain name: {error}", to.name)]),
     }
     if let Some(service) = find_service(agent, status, to, wants_ipv6)? {
         return Ok(service);
@@ -83,20 +86,24 @@ fn in_ipv6(status: &Status, end: TraceEnd) -> CommandResult<TraceEnd> {
 }
 
 /// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
-fn resolved_address(agent: &AgentClient, pod: &TraceEnd, name: &str, wants_ipv6: bool) -> Option<IpAddr> {
-    let domain: DomainName = name.parse().ok()?;
+fn resolved_address(
+    agent: &AgentClient,
+    pod: &TraceEnd,
+    name: &str,
+    wants_ipv6: bool,
+) -> Result<Option<IpAddr>, ClientError> {
+    let Ok(domain) = name.parse::<DomainName>() else { return Ok(None) };
     if service_name(&plain_name(name)).is_some() {
-        return None;
+        return Ok(None);
     }
     // Without a namespace, the name would select the pods of all namespaces.
     let (namespace, short_name) = containers::split_name(&pod.name);
     let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
-    // An agent without policies can refuse the request. The name is then tried as the other kinds of end.
-    let objects = agent.policies(PodSelection::Named(names)).ok()?;
+    let Some(objects) = agent.enforced_policies(PodSelection::Named(names))? else { return Ok(None) };
     let resolutions = objects.resolved.into_values().flatten().filter(|resolution| resolution.name == domain);
-    resolutions
-        .max_by_key(|resolution| (resolution.address.is_ipv6() == wants_ipv6, resolution.expires))
-        .map(|resolution| resolution.address)
+    let best =
+        resolutions.max_by_key(|resolution| (resolution.address.is_ipv6() == wants_ipv6, resolution.expires));
+    Ok(best.map(|resolution| resolution.address))
 }
 
 /// Returns the name and the namespace in NAME.NAMESPACE.svc. The cluster's domain may follow.
@@ -129,6 +136,7 @@ fn find_service(
     let first_tcp = candidates.clone().find(|port| matches!(port, PacketContent::Tcp(_)));
     let Some(content) = first_tcp.or_else(|| candidates.next()) else {
         let ports: Vec<_> = service.ports.iter().map(ToString::to_string).collect();
+        // The agent lists only TCP and UDP ports, and Kubernetes has just one other protocol.
         let list =
             if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
         return Err(CommandError::usage(format!(
@@ -205,11 +213,15 @@ fn node_end(
 fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
     let mut message =
         format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
-    // If this request fails, the error only lacks a hint.
-    let objects = resolver.agent.policies(PodSelection::Named(Vec::new()));
-    if objects.is_ok_and(|objects| is_kubernetes(&objects.cluster)) {
-        message +=
-            ". For a Kubernetes pod with hostNetwork, write its node, and for a Service NAME.NAMESPACE.svc";
+    match resolver.agent.enforced_policies(PodSelection::Named(Vec::new())) {
+        Ok(Some(objects)) if is_kubernetes(&objects.cluster) => {
+            message += ". For a Kubernetes pod with hostNetwork, write its node, and for a Service \
+                        NAME.NAMESPACE.svc";
+        }
+        Ok(Some(_) | None) => {}
+        Err(error) => {
+            message += &format!(". The agent has not sent the pods that its policies know: {error}")
+        }
     }
     if text.parse::<DomainName>().is_ok() {
         message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";

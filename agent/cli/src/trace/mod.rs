@@ -76,6 +76,7 @@ pub(super) struct TraceArgs {
 }
 
 impl Destination {
+    /// Returns the packet to send. [`run`] refuses SCTP, so a port is either UDP or TCP.
     const fn content(&self) -> PacketContent {
         match self.port {
             None => PacketContent::Ping,
@@ -186,6 +187,7 @@ fn ping_pod(agent: &AgentClient, end: &TraceEnd) -> Option<Result<TraceReport, F
     Some(ping(agent, node.peer, end.address))
 }
 
+/// Returns the destination port. A ping has none, and gets 0.
 const fn port_of(content: PacketContent) -> u16 {
     match content {
         PacketContent::Ping => 0,
@@ -212,6 +214,7 @@ fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) ->
     }
 }
 
+/// Sends a query to one peer. Errors of the local agent also become a [`Failure`], so that a step can show them.
 fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {
     let mut result = Err(Failure::new(FailureCode::TimedOut, "its agent did not answer"));
     let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };

@@ -19,14 +19,14 @@ pub(super) struct Policies {
     pub(super) decision: PolicyDecision,
     pub(super) egress: String,
     pub(super) ingress: String,
-    /// The lookup that would allow the connection.
+    /// The DNS lookup that would allow the connection.
     pub(super) hint: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PolicyDecision {
     Allowed,
-    /// The connection is denied, unless the pod has made a lookup of which this node does not know.
+    /// The connection is denied, unless the pod has made a DNS lookup of which this node does not know.
     Uncertain,
     Denied,
 }
@@ -65,10 +65,12 @@ pub(super) fn evaluate(
     let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
 
     let mut ingress = verdict.ingress.to_string();
-    if !verdict.ingress.is_allowed()
-        && let Some(bypass) = Bypass::find(agent, cluster, &connection)
-    {
-        ingress = format!("{ingress}; but {bypass}");
+    if !verdict.ingress.is_allowed() {
+        match Bypass::find(agent, cluster, &connection) {
+            Ok(None) => {}
+            Ok(Some(bypass)) => ingress += &format!("; but {bypass}"),
+            Err(error) => ingress += &format!("; {error}"),
+        }
     }
     let decision = if verdict.is_allowed() {
         PolicyDecision::Allowed
@@ -80,7 +82,8 @@ pub(super) fn evaluate(
     Ok(Some(Policies { decision, egress: verdict.egress.to_string(), ingress, hint }))
 }
 
-/// Returns what the policies know about an address. The API server may report only one of a pod's addresses.
+/// Returns what the policies know about an address. The API server may report only one of a pod's addresses,
+/// so an IPv6 address is also looked up by the IPv4 address from which it is derived.
 fn endpoint<'a>(cluster: &'a ClusterState, status: &Status, address: IpAddr) -> Endpoint<'a> {
     let found = cluster.endpoint(address);
     let twin = cluster.endpoint(status.node.to_ipv4(address));

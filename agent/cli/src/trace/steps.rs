@@ -1,7 +1,5 @@
 //! The result of a trace: the steps on the packet's path, as text and as JSON.
 
-use std::fmt::Write as _;
-
 use serde::Serialize;
 use weave_status::render::{self, Table};
 
@@ -10,7 +8,7 @@ use crate::screen::{Screen, lay_out};
 /// A step on the path of the packet.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct TraceStep {
-    /// What helps.
+    /// The advice for the operator if the step has failed.
     pub(super) next: Option<String>,
     pub(super) result: StepResult,
     /// The time until the answer to the test packet, in microseconds.
@@ -50,7 +48,7 @@ pub(super) struct TraceDocument<'a> {
     pub(super) steps: &'a [TraceStep],
 }
 
-/// Returns the steps for the terminal. The last line is the result.
+/// Returns the steps for the terminal. The result follows them, with advice if the packet is lost.
 pub(super) fn text(steps: &[TraceStep], is_answered: bool, screen: Option<Screen>) -> String {
     let mut table = Table::default();
     for step in steps {
@@ -62,15 +60,25 @@ pub(super) fn text(steps: &[TraceStep], is_answered: bool, screen: Option<Screen
         let time = step.round_trip_us.map(milliseconds).unwrap_or_default();
         table.row([result, step.step, &step.text, &time].map(str::to_owned));
     }
-    let mut out = lay_out(&table, screen) + "\n";
+    let result = if is_answered {
+        "The packet arrives, and the answer comes back.\n".to_owned()
+    } else {
+        loss_text(steps)
+    };
+    format!("{}\n{result}", lay_out(&table, screen))
+}
+
+/// Names the failed step with the most exact proof, and gives its advice.
+fn loss_text(steps: &[TraceStep]) -> String {
     let failed = steps.iter().filter(|step| step.result == StepResult::Failed);
-    let cause = if is_answered { None } else { failed.min_by_key(|step| step.proof) };
-    let Some(lost) = cause else { return out + "The packet arrives, and the answer comes back.\n" };
-    let _ = writeln!(out, "The packet is lost or refused at the step \"{}\".", lost.step);
-    if let Some(next) = &lost.next {
-        let _ = writeln!(out, "next: {}", render::clean_lines(next));
+    let Some(cause) = failed.min_by_key(|step| step.proof) else {
+        return "The packet is lost or refused.\n".to_owned();
+    };
+    let mut text = format!("The packet is lost or refused at the step \"{}\".\n", cause.step);
+    if let Some(next) = &cause.next {
+        text += &format!("next: {}\n", render::clean_lines(next));
     }
-    out
+    text
 }
 
 fn milliseconds(micros: u64) -> String {

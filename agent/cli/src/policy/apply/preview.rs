@@ -13,7 +13,7 @@ use weave_proto::local::status::Status;
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::policy::args::ApplyArgs;
-use crate::policy::isolation;
+use crate::policy::isolation::MemberReports;
 use crate::policy::observed::{Observations, ensure_safe, trial_text};
 use crate::terminal::Terminal;
 
@@ -31,6 +31,7 @@ pub(super) fn compare<'a>(
     manifests: &'a ClusterState,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Comparison<'a>> {
+    // An empty list selects all namespaces.
     let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
     print_changes(&before, manifests, terminal);
 
@@ -44,7 +45,7 @@ pub(super) fn compare<'a>(
 
     let opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
     for opening in &opened {
-        print_preview(&format!("open   {opening}"), terminal);
+        terminal.print_interim(&format!("open   {opening}"));
     }
     Ok(Comparison { manifests, had_policies: !before.policies.is_empty(), opened })
 }
@@ -58,7 +59,8 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// Returns an error if the policies would break something, or if that is uncertain.
+    /// Returns an error if the policies would break something, or if the trial leaves that uncertain. This is
+    /// for dry runs, which always have a trial: [`replay_flows`] fails for them otherwise.
     pub(super) fn ensure_harmless(&self, comparison: &Comparison<'_>) -> CommandResult {
         let Some(trial) = &self.trial else { return Ok(()) };
         if self.isolates_unlabelled && !comparison.had_policies {
@@ -85,7 +87,10 @@ pub(super) fn try_out(
     let isolates_unlabelled = if manifests.policies.is_empty() {
         false
     } else {
-        isolation::report(agent, status, manifests, terminal)?
+        let reports = MemberReports::request(agent, status)?;
+        terminal.print_notes(reports.check_versions(manifests)?);
+        terminal.print_notes(reports.notes());
+        reports.has_isolated_containers()
     };
 
     let trial = replay_flows(agent, args, manifests, terminal)?;
@@ -113,7 +118,7 @@ fn replay_flows(
                 return Ok(None);
             }
         };
-    // `--since` limits only the gaps. Older flows still count.
+    // `--since` only excuses earlier periods that the log has missed. Flows of any age are replayed.
     if let Some(flows) = whole_log {
         report.flows = flows;
     }
@@ -121,7 +126,7 @@ fn replay_flows(
     let trial = Trial::of_replacement(&report, &cluster, manifests);
     terminal.print_notes(&trial.notes);
     let text = trial_text(&trial, &report, "These policies", terminal.screen());
-    print_preview(&text, terminal);
+    terminal.print_interim(&text);
     Ok(Some(trial))
 }
 
@@ -133,12 +138,6 @@ fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Ter
             (Some(old), Some(new)) if old != new => ("change", new),
             _ => continue,
         };
-        print_preview(&format!("{change:<7}{policy}"), terminal);
+        terminal.print_interim(&format!("{change:<7}{policy}"));
     }
-}
-
-/// Prints a line before the change, and ignores errors. A closed pipe must not end the command with success
-/// before it has applied anything.
-fn print_preview(line: &str, terminal: &mut Terminal<'_>) {
-    let _ = writeln!(terminal.out, "{line}");
 }

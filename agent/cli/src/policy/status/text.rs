@@ -11,7 +11,7 @@ use crate::screen::{Screen, lay_out};
 /// Lists the policies of each pod of this node, and the packets that they have denied.
 pub(super) fn node_text(cluster: &ClusterState, status: &Status, screen: Option<Screen>) -> String {
     let pods: Vec<_> = local_pods(cluster, status).map(|pod| pod_policies(cluster, pod)).collect();
-    // The figures in the status can be older than the table.
+    // The status also counts policies and selected pods, but its numbers can be older than the table below.
     let count = cluster.policies.len();
     let selected = pods.iter().filter(|pod| !pod.ingress.is_empty() || !pod.egress.is_empty()).count();
     let mut out = format!(
