@@ -98,14 +98,14 @@ impl EventLoopHandle {
         self.notify(Input::DeletedNodes(peers)).await;
     }
 
-    /// Merges the cluster's roster of outside machines, and returns what to do about it. See
-    /// [`Router::sync_roster`].
+    /// Merges the roster, which is the cluster's list of external nodes, and returns what to do about it.
+    /// `of_nodes` are the peers that Kubernetes Nodes name. See [`Router::sync_roster`].
     pub async fn sync_roster(
         &self,
         stored: Option<Roster>,
         of_nodes: BTreeSet<PeerName>,
     ) -> Result<RosterStep, EventLoopError> {
-        self.call(|caller| Input::Roster(stored.map(Box::new), of_nodes, caller)).await
+        self.call(|caller| Input::Roster { stored: stored.map(Box::new), of_nodes, caller }).await
     }
 
     /// Asks a peer, possibly this one. `timeout` limits the time until the whole answer is here. Dropping the
@@ -127,7 +127,7 @@ impl EventLoopHandle {
 
     /// Asks the agent to stop, and returns at once.
     pub fn stop(&self) {
-        // If the queue is full, the agent is stopping already.
+        // Whether the queue is full or closed, the agent is stopping already.
         let _ = self.stop.try_send(());
     }
 

@@ -68,10 +68,16 @@ pub enum Input {
     Secrets(BTreeSet<u64>),
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
-    /// The unreachable owners that no Kubernetes Node names.
+    /// The unreachable peers that own addresses, and that no Kubernetes Node names.
     DeletedNodes(BTreeSet<PeerName>),
-    /// The cluster's roster of outside machines, and the peers that the Nodes name.
-    Roster(Option<Box<Roster>>, BTreeSet<PeerName>, oneshot::Sender<RosterStep>),
+    /// Merges the cluster's list of external nodes. See [`Router::sync_roster`].
+    Roster {
+        /// The list as the cluster has stored it.
+        stored: Option<Box<Roster>>,
+        /// The peers that the Kubernetes Nodes name.
+        of_nodes: BTreeSet<PeerName>,
+        caller: oneshot::Sender<RosterStep>,
+    },
     /// Sends a query to a peer.
     Ask(Question, QuerySender),
     /// The answer to a query of another peer.

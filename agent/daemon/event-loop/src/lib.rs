@@ -51,7 +51,7 @@ pub use handle::EventLoopHandle;
 pub use input::{CommitSender, EarlierTargets, Inbox, Input, TargetOrigin};
 use input::{QuerySender, ReplySender, respond};
 
-/// Limit of inputs per turn. A burst of requests fits in one turn and shares one commit.
+/// Limit of inputs that start a turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
 
 /// Time per turn for messages and events of the data plane. A request for an address waits for a few turns.
@@ -132,6 +132,7 @@ impl EventLoop {
     pub async fn run(mut self) {
         let mut inputs = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
+            // Flush before waiting: a new router has outputs before its first input.
             if self.send_batch(Vec::new()).await.is_err() {
                 return;
             }
@@ -219,10 +220,12 @@ impl EventLoop {
                 self.router.handle_request(RequestId(id), request, now);
             }
             Input::Connect { targets, earlier, origin, done } => {
-                match origin {
-                    TargetOrigin::Operator => self.router.exempt_from_sample(&targets),
-                    TargetOrigin::Cluster => self.router.exempt_from_sample(&[]),
-                }
+                // In a large mesh, the router dials only a sample of the targets, plus those named here.
+                let always_dialed: &[_] = match origin {
+                    TargetOrigin::Operator => &targets,
+                    TargetOrigin::Cluster => &[],
+                };
+                self.router.exempt_from_sample(always_dialed);
                 match earlier {
                     EarlierTargets::Keep => self.router.add_targets(targets, now),
                     EarlierTargets::Remove => self.router.replace_targets(targets, now),
@@ -236,8 +239,8 @@ impl EventLoop {
             Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
             Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
-            Input::Roster(stored, peers, caller) => {
-                respond(caller, self.router.sync_roster(stored.as_deref(), peers, now));
+            Input::Roster { stored, of_nodes, caller } => {
+                respond(caller, self.router.sync_roster(stored.as_deref(), of_nodes, now));
                 self.status.mark_changed();
             }
             Input::Ask(question, caller) => {
