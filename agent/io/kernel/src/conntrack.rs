@@ -100,7 +100,7 @@ pub fn delete_untranslated(
             let Some(status) = read_number(entry, CTA_STATUS) else { return };
             let has_reply_or_nat = status & (IPS_SEEN_REPLY | IPS_SRC_NAT) != 0;
             if !has_reply_or_nat && needs_nat(original.source, replies.source) {
-                deletions.push(deletion(entry));
+                deletions.push(deletion(entry, original));
             }
         })?;
     }
@@ -129,8 +129,9 @@ fn delete_matching(
     let mut deletions = BTreeSet::new();
     for request in requests {
         for_each_entry(netfilter, request, |entry| {
-            if tuples(entry).is_some_and(|(original, replies)| matches(original) || matches(replies)) {
-                deletions.insert(deletion(entry));
+            let Some((original, replies)) = tuples(entry) else { return };
+            if matches(original) || matches(replies) {
+                deletions.insert(deletion(entry, original));
             }
         })?;
     }
@@ -195,11 +196,11 @@ pub fn set_label(
         match (is_labelled(original, replies), has_label(entry, label)) {
             (true, false) => {
                 to_label.push(Labelling {
-                    request: label_change(entry, label, LabelAction::Set),
-                    deletion: deletion(entry),
+                    request: label_change(entry, original, label, LabelAction::Set),
+                    deletion: deletion(entry, original),
                 });
             }
-            (false, true) => to_clear.push(label_change(entry, label, LabelAction::Clear)),
+            (false, true) => to_clear.push(label_change(entry, original, label, LabelAction::Clear)),
             (true, true) | (false, false) => {}
         }
     })?;
@@ -253,8 +254,8 @@ fn list_from(direction: Direction, address: Ipv4Addr) -> Vec<u8> {
 }
 
 /// Returns the request that deletes exactly this entry, by its original direction, zone and ID.
-fn deletion(entry: &[u8]) -> Vec<u8> {
-    request_for(entry, IPCTNL_MSG_CT_DELETE).finish()
+fn deletion(entry: &[u8], original: Tuple) -> Vec<u8> {
+    request_for(entry, original, IPCTNL_MSG_CT_DELETE).finish()
 }
 
 #[derive(Clone, Copy)]
@@ -264,12 +265,12 @@ enum LabelAction {
 }
 
 /// Returns the request that changes one label of an entry, and keeps its other labels.
-fn label_change(entry: &[u8], label: [u8; 16], action: LabelAction) -> Vec<u8> {
+fn label_change(entry: &[u8], original: Tuple, label: [u8; 16], action: LabelAction) -> Vec<u8> {
     let value = match action {
         LabelAction::Set => label,
         LabelAction::Clear => [0; 16],
     };
-    let mut message = request_for(entry, IPCTNL_MSG_CT_NEW);
+    let mut message = request_for(entry, original, IPCTNL_MSG_CT_NEW);
     message.bytes(CTA_LABELS, &value);
     message.bytes(CTA_LABELS_MASK, &label);
     message.finish()

@@ -60,6 +60,19 @@ impl From<KernelError> for CniError {
     }
 }
 
+/// Accepts the failure of an optional socket option if the kernel lacks the option, or if a missing
+/// capability, a security module or seccomp forbids it.
+pub(crate) fn ignore_unavailable_option(result: Result<(), impl Into<io::Error>>) -> io::Result<()> {
+    let Err(error) = result else { return Ok(()) };
+    let error = error.into();
+    match errno(&error) {
+        Some(
+            Errno::NOPROTOOPT | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS,
+        ) => Ok(()),
+        _ => Err(error),
+    }
+}
+
 /// Adds an explanation to an error. [`errno`] still finds its number.
 pub(crate) fn with_text(error: io::Error, text: String) -> io::Error {
     io::Error::new(error.kind(), ExplainedError { text, error })

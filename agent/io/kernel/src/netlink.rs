@@ -24,9 +24,10 @@ use weave_nftables::describe;
 pub use weave_nftables::{attribute, attributes};
 use weave_os::sync::lock;
 
+pub(crate) use self::message::acknowledgement;
 pub use self::message::{Header, each_message, read_u32, split};
-use self::message::{NLMSG_ALIGNTO, SEQUENCE_AT, acknowledgement, error_number};
-use crate::error::{KernelError, errno, with_text};
+use self::message::{NLMSG_ALIGNTO, SEQUENCE_AT, error_number};
+use crate::error::{KernelError, errno, ignore_unavailable_option, with_text};
 
 mod message;
 pub mod route;
@@ -97,9 +98,9 @@ impl Netlink {
         socket.connect(&SocketAddr::new(0, 0))?;
         // Newer kernels have error texts and filters in dumps. Without them errors lack a text, and dumps are
         // longer.
-        ignore_unknown_option(socket.set_ext_ack(true))?;
-        ignore_unknown_option(socket.set_cap_ack(true))?;
-        ignore_unknown_option(socket.set_netlink_get_strict_chk(true))?;
+        ignore_unavailable_option(socket.set_ext_ack(true))?;
+        ignore_unavailable_option(socket.set_cap_ack(true))?;
+        ignore_unavailable_option(socket.set_netlink_get_strict_chk(true))?;
         Self::from_fd(socket.as_fd().try_clone_to_owned()?)
     }
 
@@ -165,11 +166,11 @@ impl Netlink {
         let first = exchange.sequence.wrapping_add(1);
         let datagram = exchange.next_datagram(messages);
         if datagram.len() > SEND_BUFFER {
-            match sockopt::set_socket_send_buffer_size_force(&self.socket, datagram.len() * 2) {
-                // Without CAP_NET_ADMIN the buffer keeps its size. `send` fails if that is too small.
-                Ok(()) | Err(Errno::PERM) => {}
-                Err(error) => return Err(error.into()),
-            }
+            // Without CAP_NET_ADMIN the buffer keeps its size. `send` fails if that is too small.
+            ignore_unavailable_option(sockopt::set_socket_send_buffer_size_force(
+                &self.socket,
+                datagram.len() * 2,
+            ))?;
         }
         self.send(&datagram)?;
 
@@ -181,20 +182,21 @@ impl Netlink {
                 Err(error) => return Err(error),
             };
             if let Some(result) = transaction_result(replies, first, messages) {
-                self.discard_replies(&mut exchange)?;
+                self.discard_replies(&mut exchange);
                 return result;
             }
         }
     }
 
     /// Empties the socket's queue. After an overflow, the kernel drops all replies until it is empty.
-    fn discard_replies(&self, exchange: &mut Exchange) -> io::Result<()> {
+    ///
+    /// Also stops if the socket cannot be read. That must not replace the result of a finished transaction,
+    /// and the next request reports it.
+    fn discard_replies(&self, exchange: &mut Exchange) {
         loop {
             let Err(error) = self.receive(exchange, RecvFlags::DONTWAIT) else { continue };
-            match errno(&error) {
-                Some(Errno::AGAIN) => return Ok(()),
-                Some(Errno::NOBUFS) => {}
-                _ => return Err(error),
+            if errno(&error) != Some(Errno::NOBUFS) {
+                return;
             }
         }
     }
@@ -297,14 +299,6 @@ impl Exchange {
 impl AsFd for Netlink {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
-    }
-}
-
-/// Turns the error for a socket option that this kernel lacks into success.
-fn ignore_unknown_option(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if errno(&error) == Some(Errno::NOPROTOOPT) => Ok(()),
-        other => other,
     }
 }
 

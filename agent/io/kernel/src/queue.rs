@@ -13,7 +13,8 @@ use rustix::net::{RecvFlags, SendFlags, sockopt};
 use weave_nftables::Message;
 use weave_nftables::uapi::{NF_ACCEPT, NFNL_SUBSYS_QUEUE};
 
-use crate::netlink::{FAMILY_HEADER, each_message};
+use crate::error::ignore_unavailable_option;
+use crate::netlink::{FAMILY_HEADER, acknowledgement, each_message};
 use crate::uapi::{
     NFQA_CFG_CMD, NFQA_CFG_F_FAIL_OPEN, NFQA_CFG_FLAGS, NFQA_CFG_MASK, NFQA_CFG_PARAMS,
     NFQA_CFG_QUEUE_MAXLEN, NFQA_PACKET_HDR, NFQA_PAYLOAD, NFQA_VERDICT_HDR, NFQNL_CFG_CMD_BIND,
@@ -51,6 +52,20 @@ pub struct HeldPacket {
     pub bytes: Vec<u8>,
 }
 
+/// What has ended the wait of [`PacketQueue::receive`].
+#[derive(Debug)]
+pub enum QueueEvent {
+    /// The kernel holds a new packet.
+    Packet(HeldPacket),
+    /// Nothing has arrived within the timeout.
+    TimedOut,
+    /// The kernel has acknowledged [`PacketQueue::close`]. No packet follows.
+    Closed,
+    /// The kernel has refused an earlier request, and the queue stays usable. For example, a release fails
+    /// with ENOENT if the packet was dropped together with its device.
+    Refused(io::Error),
+}
+
 impl PacketQueue {
     /// The length of the buffer for [`Self::receive`]: the largest packet, and its metadata.
     pub const BUFFER_LEN: usize = 68 * 1024;
@@ -61,11 +76,8 @@ impl PacketQueue {
     /// Returns an error if the kernel has no queues, or another program reads this one.
     pub fn bind(number: u16, timeout: Duration) -> io::Result<Self> {
         let queue = Self { socket: Netlink::open(NETLINK_NETFILTER)?, number };
-        match sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER) {
-            // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
-            Ok(()) | Err(Errno::PERM) => {}
-            Err(error) => return Err(error.into()),
-        }
+        // Needs CAP_NET_ADMIN in the first user namespace. Without it, the socket overflows earlier.
+        ignore_unavailable_option(sockopt::set_socket_recv_buffer_size_force(&queue.socket, SOCKET_BUFFER))?;
 
         let mut message = queue.message(NFQNL_MSG_CONFIG, NLM_F_REQUEST | NLM_F_ACK);
         message.bytes(NFQA_CFG_CMD, &BIND);
@@ -81,17 +93,16 @@ impl PacketQueue {
         Ok(queue)
     }
 
-    /// Waits for the next packet. Returns `None` if the wait ends without one: at the timeout, or at the
-    /// kernel's reply to a request such as [`Self::close`].
+    /// Waits for the next packet, or for the kernel's reply to a request.
     ///
     /// # Errors
     /// Returns ENOBUFS once after packets have passed unread, and `InvalidData` for a malformed message.
-    pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<HeldPacket>> {
+    pub fn receive(&self, buffer: &mut [u8]) -> io::Result<QueueEvent> {
         let received =
             rustix::io::retry_on_intr(|| rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty()));
         let length = match received {
             Ok((length, _)) => length,
-            Err(Errno::AGAIN) => return Ok(None),
+            Err(Errno::AGAIN) => return Ok(QueueEvent::TimedOut),
             Err(error) => return Err(error.into()),
         };
 
@@ -99,10 +110,16 @@ impl PacketQueue {
         match each_message(&buffer[..length]).next() {
             Some((header, payload)) if header.kind == SUBSYSTEM | NFQNL_MSG_PACKET => {
                 let packet = HeldPacket::decode(payload).ok_or(io::ErrorKind::InvalidData)?;
-                Ok(Some(packet))
+                Ok(QueueEvent::Packet(packet))
             }
-            Some(_reply) => Ok(None),
-            None => Err(io::ErrorKind::InvalidData.into()),
+            Some((header, payload)) if header.is_acknowledgement() => {
+                match acknowledgement(header.flags, payload) {
+                    // After `bind`, only `close` asks for an acknowledgement.
+                    Ok(()) => Ok(QueueEvent::Closed),
+                    Err(error) => Ok(QueueEvent::Refused(error)),
+                }
+            }
+            Some(_) | None => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 

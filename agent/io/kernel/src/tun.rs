@@ -56,14 +56,17 @@ pub enum TunError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The kernel supports offloads or steering, but has refused to set them.
-    #[error("configure device {name}: {source}")]
-    Configure {
-        /// The device.
-        name: String,
-        /// The kernel's error.
-        source: io::Error,
-    },
+}
+
+/// An optional setting that the kernel has refused. The device works without it.
+#[derive(Debug, thiserror::Error)]
+pub enum RefusedSetting {
+    /// The kernel then segments packets and computes their checksums itself.
+    #[error("set offloads: {0}")]
+    Offloads(#[source] io::Error),
+    /// If an earlier process has attached a program, that still chooses the queues.
+    #[error("remove the steering program: {0}")]
+    SteeringRemoval(#[source] io::Error),
 }
 
 /// Returns what the operator can do if the device cannot be opened.
@@ -80,6 +83,8 @@ fn remedy(error: &io::Error) -> &'static str {
 pub struct Tun {
     /// One file per queue.
     pub queues: Vec<Queue>,
+    /// The optional settings that failed in [`Tun::open`], for the caller's log.
+    pub refused: Vec<RefusedSetting>,
 }
 
 /// One queue of the device. Reads and writes never block.
@@ -142,16 +147,21 @@ impl Tun {
     /// # Errors
     /// Returns an error if the TUN driver or the permission is missing, or if another type of device has the name.
     pub fn open(name: &str, queues: u8) -> Result<Self, TunError> {
-        let queues = (0..queues.max(1)).map(|_| attach(name)).collect::<Result<Vec<_>, _>>()?;
-        for queue in &queues {
-            sys::tun_set_persistent(queue.as_fd(), true)
-                .map_err(|source| TunError::Persist { name: name.to_owned(), source })?;
-            let not_configured = |source| TunError::Configure { name: name.to_owned(), source };
-            queue.enable_offloads().map_err(not_configured)?;
-            // The program of an earlier process may expect other queues.
-            queue.remove_steering().map_err(not_configured)?;
+        let first = attach(name)?;
+        let others = (1..queues).map(|_| attach(name)).collect::<Result<Vec<_>, _>>()?;
+
+        // These settings belong to the device, so one queue makes them for all.
+        sys::tun_set_persistent(first.as_fd(), true)
+            .map_err(|source| TunError::Persist { name: name.to_owned(), source })?;
+        let mut refused = Vec::new();
+        if let Err(error) = first.enable_offloads() {
+            refused.push(RefusedSetting::Offloads(error));
         }
-        Ok(Self { queues })
+        // The program of an earlier process may expect other queues.
+        if let Err(error) = sys::tun_set_steering(first.as_fd(), None) {
+            refused.push(RefusedSetting::SteeringRemoval(error));
+        }
+        Ok(Self { queues: [first].into_iter().chain(others).collect(), refused })
     }
 }
 
@@ -176,31 +186,18 @@ fn attach(name: &str) -> Result<Queue, TunError> {
     Ok(Queue { file: file.into() })
 }
 
-/// Returns whether an ioctl has failed because the kernel does not know it, or one of its flags.
-fn is_unsupported(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOTTY | libc::ENOSYS))
-}
-
 impl Queue {
-    /// Sets the largest set of offloads that the kernel supports for packets that are read. That replaces the
+    /// Sets the largest set of offloads that the kernel accepts for packets that are read. That replaces the
     /// offloads of an earlier process. Writing GSO packets needs none.
+    ///
+    /// Fails if the kernel refuses even those for TCP. Kernels before 6.2 always refuse those for UDP.
     fn enable_offloads(&self) -> io::Result<()> {
-        for offloads in [TCP_OFFLOADS | UDP_OFFLOADS, TCP_OFFLOADS, NO_OFFLOADS] {
-            match sys::tun_set_offload(self.as_fd(), offloads) {
-                Err(error) if is_unsupported(&error) => {}
-                result => return result,
-            }
+        let set = |offloads| sys::tun_set_offload(self.as_fd(), offloads);
+        let result = set(TCP_OFFLOADS | UDP_OFFLOADS).or_else(|_| set(TCP_OFFLOADS));
+        if result.is_err() {
+            set(NO_OFFLOADS)?;
         }
-        // Without offloads, the kernel segments packets and computes their checksums itself.
-        Ok(())
-    }
-
-    /// Removes the device's steering program, if it has one.
-    fn remove_steering(&self) -> io::Result<()> {
-        match sys::tun_set_steering(self.as_fd(), None) {
-            Err(error) if is_unsupported(&error) => Ok(()),
-            result => result,
-        }
+        result
     }
 
     /// Reads one packet with its virtio header.

@@ -77,6 +77,9 @@ impl Tunnel {
     ) -> Result<Self, TunnelError> {
         let queues = stream_queues() + u8::from(settings.has_express_queue);
         let tun = Tun::open(names::TUN, queues)?;
+        for error in &tun.refused {
+            tracing::info!(%error, "using the TUN device without an optional setting");
+        }
         let steering = if settings.has_express_queue { take_over_steering(steering, &tun) } else { None };
 
         let (to_probes, probes) = mpsc::channel(MAX_QUEUED_PROBES);

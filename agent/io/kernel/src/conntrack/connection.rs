@@ -193,7 +193,7 @@ impl Connection {
     }
 
     fn change_tcp(&self, netfilter: &Netlink, tcp_change: TcpChange) -> io::Result<()> {
-        let mut request = request_for(&self.entry, IPCTNL_MSG_CT_NEW);
+        let mut request = request_for(&self.entry, self.original, IPCTNL_MSG_CT_NEW);
         if let TcpChange::Timeout(timeout) | TcpChange::State { timeout, .. } = tcp_change {
             request.number(CTA_TIMEOUT, timeout);
         }

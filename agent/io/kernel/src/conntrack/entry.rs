@@ -121,9 +121,9 @@ pub(super) fn for_each_entry(
 
 /// Starts a request for exactly this entry. `kind` is one of `IPCTNL_MSG_CT_…`.
 ///
-/// The entry must be one that [`tuples`] can read, because the request identifies it by its original tuple.
-pub(super) fn request_for(entry: &[u8], kind: u16) -> Message {
-    let family = tuples(entry).map_or(IpFamily::V4, |(original, _)| IpFamily::of(original.source));
+/// `original` is the entry's original direction, from [`tuples`].
+pub(super) fn request_for(entry: &[u8], original: Tuple, kind: u16) -> Message {
+    let family = IpFamily::of(original.source);
     let mut message = Message::new(SUBSYSTEM | kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
     attributes(entry, |field, value| match field {
         CTA_TUPLE_ORIG => message.nest(field, |tuple| tuple.raw(value)),

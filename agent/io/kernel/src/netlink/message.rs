@@ -43,7 +43,7 @@ impl Header {
     }
 
     /// Returns whether the message is the result of a request. Success is an error message with the number 0.
-    pub(super) const fn is_acknowledgement(self) -> bool {
+    pub(crate) const fn is_acknowledgement(self) -> bool {
         self.kind == NLMSG_ERROR
     }
 
@@ -90,7 +90,7 @@ pub(super) fn error_number(payload: &[u8]) -> io::Result<()> {
 }
 
 /// Reads an error message: an error number, the header or all of the request, and attributes with a text.
-pub(super) fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
+pub(crate) fn acknowledgement(flags: u16, payload: &[u8]) -> io::Result<()> {
     let Err(error) = error_number(payload) else { return Ok(()) };
     match error_text(flags, payload) {
         Some(text) => Err(with_text(error, text.to_owned())),

@@ -74,14 +74,14 @@ impl Netlink {
         Ok(())
     }
 
-    /// Returns the objects of a list. Leaves out messages that this program cannot decode: they describe
-    /// unusual objects of other programs.
+    /// Returns the objects of a list that [`decode`] can read. So one unusual object of another program cannot
+    /// hide all others. A caller that needs the decoding errors uses [`Self::list_with`].
     pub fn list_objects(
         &self,
         what: &'static str,
         request: RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
-        self.list_with(what, request, decode)
+        self.list_with(what, request, |kind, payload| decode(kind, payload).ok())
     }
 
     /// Returns what `parse` makes of the type and payload of each message of a list. The lists of a large
@@ -99,7 +99,7 @@ impl Netlink {
     /// Returns the one object that `request` asks for.
     pub fn find(&self, request: RouteNetlinkMessage) -> io::Result<RouteNetlinkMessage> {
         let reply = self.get(&encode(request, 0))?;
-        decode(reply.kind, &reply.payload).ok_or_else(unexpected_reply)
+        decode(reply.kind, &reply.payload)
     }
 
     /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers
@@ -180,15 +180,15 @@ pub fn encode(message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a message from its type and payload. `None` if this program does not know a part of it.
-pub fn decode(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
+/// Decodes a message from its type and payload. Fails if this program does not know a part of it.
+pub fn decode(kind: u16, payload: &[u8]) -> io::Result<RouteNetlinkMessage> {
     // `deserialize` expects a whole message, so put a header with the length and the type before the payload.
-    let length = u32::try_from(HEADER + payload.len()).ok()?;
+    let length = u32::try_from(HEADER + payload.len()).map_err(io::Error::other)?;
     let mut bytes = [&[0; HEADER], payload].concat();
     bytes[LENGTH_AT..KIND_AT].copy_from_slice(&length.to_ne_bytes());
     bytes[KIND_AT..FLAGS_AT].copy_from_slice(&kind.to_ne_bytes());
-    let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(&bytes).ok()?.payload else {
-        return None;
-    };
-    Some(message)
+    let decoded = NetlinkMessage::deserialize(&bytes)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let NetlinkPayload::InnerMessage(message) = decoded.payload else { return Err(unexpected_reply()) };
+    Ok(message)
 }

@@ -129,6 +129,8 @@ pub struct ReceiveBuffers {
     bytes: Box<[u8]>,
     max_run_len: usize,
     slots: Box<[ReceiveSlot]>,
+    /// How many slots the last [`Self::receive`] has filled.
+    filled: usize,
 }
 
 /// The metadata of one buffer.
@@ -153,12 +155,13 @@ impl ReceiveBuffers {
             .map(|_| ReceiveSlot { control: Control([0; CONTROL_LEN]), name, received: None })
             .collect();
         let bytes = vec![0; STRIDE * MAX_RUNS].into_boxed_slice();
-        Self { bytes, max_run_len: max_run_len.min(STRIDE), slots }
+        Self { bytes, max_run_len: max_run_len.min(STRIDE), slots, filled: 0 }
     }
 
     /// Receives the queued runs with one call, and returns their number. Fails with `WouldBlock` if there is
     /// none. The limit `max` is clamped to the range from 1 to [`MAX_RUNS`].
     pub fn receive(&mut self, fd: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
+        self.filled = 0;
         let max = max.clamp(1, MAX_RUNS);
         // SAFETY: all-zero is a valid value of this plain C structure.
         let mut messages: [libc::mmsghdr; MAX_RUNS] = unsafe { zeroed() };
@@ -195,15 +198,15 @@ impl ReceiveBuffers {
         for (message, slot) in messages.iter().zip(&mut self.slots).take(filled) {
             slot.received = read_message(message, &slot.name);
         }
+        self.filled = filled;
         Ok(filled)
     }
 
-    /// Returns a run of the last call, and its metadata. `None` if the sender's address family is unknown.
-    ///
-    /// `at` must be less than the result of [`Self::receive`]. Later positions hold runs of earlier calls.
+    /// Returns a run of the last [`Self::receive`], and its metadata. `None` if that call has received no run
+    /// from an IP address at this position.
     #[inline]
     pub fn run(&mut self, at: usize) -> Option<(Received, &mut [u8])> {
-        let received = self.slots.get(at)?.received?;
+        let received = self.slots.get(..self.filled)?.get(at)?.received?;
         let start = at * STRIDE;
         Some((received, self.bytes.get_mut(start..start + received.len)?))
     }

@@ -17,7 +17,7 @@
 //!                                 fdb     MAC of pod -> its port       on weave
 //! ```
 //! Packets to a pod go directly to its port, because the bridge would only look up the same port again
-//! (docs/adr/0011). Packets from a pod pass the bridge, where the guard checks them. If a pod's route is
+//! (docs/adr/0011). Packets from a pod pass the bridge, where nftables checks them. If a pod's route is
 //! deleted, the route for the node's own range and the bridge's forwarding entry lead to the same port.
 //!
 //! An external pod has an address of another IPAM plugin, outside the mesh's range. Only this node has a

@@ -5,9 +5,9 @@
 //!                                                      └─ input hook: to the agent's DNS server
 //! ```
 //! A temporary veth pair takes the place of a pod. One end is a port of the bridge, with the usual elements
-//! in the guard's sets. The packets are sent from the other end, and their source is an unused address of the
-//! node's ranges. An address for documentation, with a temporary route, stands for other networks.
-//! [`HookCounters`] counts and drops the packets.
+//! in the sets of the anti-spoofing filter. The packets are sent from the other end, and their source is an
+//! unused address of the node's ranges. An address for documentation, with a temporary route, stands for other
+//! networks. [`HookCounters`] counts and drops the packets.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -87,7 +87,7 @@ impl Addresses {
     }
 }
 
-/// Returns an IPv4 address of the overlay, or its IPv6 twin.
+/// Returns an IPv4 address of the overlay, or the IPv6 address that is derived from it.
 fn in_family(spec: &NodeSpec, address: IpAddr, family: IpFamily) -> Option<IpAddr> {
     match family {
         IpFamily::V4 => Some(address),

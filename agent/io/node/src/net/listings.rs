@@ -1,4 +1,5 @@
-//! Builds the netlink requests that list devices, addresses, routes, neighbours and forwarding entries.
+//! Builds the netlink requests that list devices, addresses, routes, neighbours and forwarding entries, and
+//! decodes the replies.
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
@@ -6,6 +7,7 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::ROUTE_PROTOCOL;
+use weave_kernel::netlink::route::decode;
 use weave_kernel::uapi::RT_TABLE_LOCAL;
 use weave_nftables::IpFamily;
 
@@ -65,6 +67,14 @@ pub(super) fn list_bridge_entries(index: u32) -> RouteNetlinkMessage {
     message.header.family = AddressFamily::Bridge;
     message.attributes.push(NeighbourAttribute::Controller(index));
     RouteNetlinkMessage::GetNeighbour(message)
+}
+
+/// Decodes one object of a list. An error is only logged, so that an unusual object of another program cannot
+/// hide all others.
+pub(super) fn decode_or_log(kind: u16, payload: &[u8]) -> Option<RouteNetlinkMessage> {
+    decode(kind, payload)
+        .inspect_err(|error| tracing::debug!(%error, kind, "cannot decode a kernel object"))
+        .ok()
 }
 
 pub(super) const fn address_family(family: IpFamily) -> AddressFamily {

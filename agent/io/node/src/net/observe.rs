@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use weave_kernel::names::{Mac, routed_devices};
-use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
@@ -269,7 +268,9 @@ fn addresses(
     family: IpFamily,
 ) -> Result<Vec<ObservedAddress>, KernelError> {
     netlink.list_with("addresses", listings::list_addresses(index, family), |kind, payload| {
-        let RouteNetlinkMessage::NewAddress(message) = decode(kind, payload)? else { return None };
+        let RouteNetlinkMessage::NewAddress(message) = listings::decode_or_log(kind, payload)? else {
+            return None;
+        };
         // Kernels without strict checks of requests list the addresses of all devices.
         if message.header.index == index { parse_address(device, &message) } else { None }
     })

@@ -59,13 +59,16 @@ impl OffloadSwitch {
 async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
     // The device whose offloads the last change has turned off.
     let mut revertible = None;
+    let mut is_off = false;
     loop {
-        let warning = run_blocking(refresh_devices).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot read the offloads of the VXLAN devices");
-            None
-        });
-        let is_off = warning.is_some();
-        notes.set(ProblemKind::VxlanOffload, warning);
+        match run_blocking(refresh_devices).await {
+            Ok(warning) => {
+                is_off = warning.is_some();
+                notes.set(ProblemKind::VxlanOffload, warning);
+            }
+            // An earlier warning stays until the devices can be read again.
+            Err(error) => tracing::debug!(%error, "cannot read the offloads of the VXLAN devices"),
+        }
 
         let change = tokio::select! {
             change = changes.recv() => change,
@@ -119,16 +122,18 @@ fn set_alias(rtnetlink: &Netlink, device: &str, alias: String) -> io::Result<()>
 }
 
 /// Returns a warning about the first device whose offloads an agent has turned off. Removes outdated aliases.
+/// Fails if no such device is found, but one could not be read.
 fn refresh_devices() -> io::Result<Option<String>> {
     let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
+    let mut result = Ok(None);
     for device in [VXLAN, VXLAN6] {
         match refresh_device(&rtnetlink, device) {
             Ok(Some(nic)) => return Ok(Some(warning(device, &nic))),
             Ok(None) => {}
-            Err(error) => tracing::debug!(%error, device, "cannot read the offloads of a VXLAN device"),
+            Err(error) => result = Err(error),
         }
     }
-    Ok(None)
+    result
 }
 
 /// Returns the NIC because of which the device's offloads are off. If they are on again, removes the alias.

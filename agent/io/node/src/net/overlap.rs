@@ -13,7 +13,7 @@ use std::fmt;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteMessage, RouteType};
 use weave_kernel::names::is_own_device;
-use weave_kernel::netlink::route::{decode, is_unroutable};
+use weave_kernel::netlink::route::is_unroutable;
 use weave_kernel::uapi::RT_TABLE_MAIN;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
@@ -110,7 +110,7 @@ pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap
 
     let mut routes = Vec::new();
     for overlap in overlaps {
-        let diverts_pods = diverts_pods(&rtnetlink, names, &by_index, &overlap)?;
+        let diverts_pods = diverts_pods(&rtnetlink, names, &by_index, &overlap);
         routes.push(OverlappingRoute { overlap, diverts_pods });
     }
     Ok(routes)
@@ -122,20 +122,24 @@ fn diverts_pods(
     names: &Names,
     by_index: &BTreeMap<u32, String>,
     overlap: &Overlap,
-) -> Result<bool, KernelError> {
+) -> bool {
     let is_inside = overlap.destination.prefix() >= overlap.mesh_range.prefix();
     let address = if is_inside { overlap.destination.first() } else { overlap.mesh_range.last() };
     let device = match rtnetlink.output_index(None, address) {
         Ok(index) => index.and_then(|index| by_index.get(&index)),
         Err(error) if is_unroutable(&error) => None,
-        Err(error) => return Err(KernelError::Step { step: format!("find the route to {address}"), error }),
+        Err(error) => {
+            // The result only chooses the text of the warning, which must not be lost.
+            tracing::debug!(%error, %address, "cannot find the route to an address");
+            None
+        }
     };
-    Ok(match device {
+    match device {
         Some(device) => !is_own_device(names, device),
         // An `unreachable` route or a similar one applies. It is the other program's if that one is at least as
         // specific as the mesh's range, and has no device. Otherwise it is the agent's.
         None => is_inside && overlap.device.is_none(),
-    })
+    }
 }
 
 fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
@@ -145,7 +149,9 @@ fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result
         if raw::is_our_route(payload) {
             return None;
         }
-        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+        let RouteNetlinkMessage::NewRoute(message) = listings::decode_or_log(kind, payload)? else {
+            return None;
+        };
         parse_overlap(names, mesh_range, &message, &by_index)
     })
 }

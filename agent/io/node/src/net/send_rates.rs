@@ -1,6 +1,6 @@
 //! Measures how much each pod sends, so that the status can name the pods that use the node's bandwidth.
 //!
-//! The kernel counts the bytes at each pod's port anyway, also those that the flow cache forwards. The
+//! The kernel counts the bytes at each pod's port anyway, also those that the eBPF fast path forwards. The
 //! counters do not tell packets to other nodes from those to pods of this node.
 
 use std::cmp::Reverse;
@@ -43,7 +43,8 @@ impl SendRates {
 
         let mut rates = Vec::new();
         for (port, bytes) in &self.bytes {
-            // A new port has counted from zero. So has a replaced one, whose counter may now be lower.
+            // A new port has counted from zero. A replaced port has restarted its counter, so its rate is too
+            // low for this one interval.
             let sent = bytes.saturating_sub(before.get(port).copied().unwrap_or(0));
             if let Some(rate) = bits_per_second(sent, now - since)
                 && rate >= MIN_BITS_PER_SECOND

@@ -49,34 +49,26 @@ pub enum Shortage {
 }
 
 /// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the
-/// kernel's settings. The list has an error for each limit that cannot be checked, so that this does not hide
-/// the others.
+/// kernel's settings. The list has an error for each table that cannot be listed, so that this does not hide
+/// the other limits. Unreadable settings and statistics are only logged, because a healthy host may hide them.
 pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
-    let mut found = Vec::new();
-    let connections = match read_number(&sysctls, "net/netfilter/nf_conntrack_count") {
-        // The kernel lacks this setting until it tracks connections.
-        Ok(count) => count.unwrap_or(0),
-        Err(error) => {
-            found.push(Err(error));
-            0
-        }
-    };
+    // The kernel lacks this setting until it tracks connections.
+    let connections = read_number_or_log(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
     let checks = [
-        connection_shortage(&sysctls, connections, percent),
+        Ok(connection_shortage(&sysctls, connections, percent)),
         port_shortage(connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V4, connections, percent),
         neighbour_shortage(&sysctls, IpFamily::V6, connections, percent),
-        fragment_shortage(&sysctls, percent),
+        Ok(fragment_shortage(&sysctls, percent)),
     ];
-    found.extend(checks.into_iter().filter_map(Result::transpose));
-    found
+    checks.into_iter().filter_map(Result::transpose).collect()
 }
 
 /// Checks the table of tracked connections. `None` also if the kernel does not show its size.
-fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> io::Result<Option<Shortage>> {
-    let Some(max) = read_number(sysctls, "net/netfilter/nf_conntrack_max")? else { return Ok(None) };
-    Ok(is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max }))
+fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> Option<Shortage> {
+    let max = read_number_or_log(sysctls, "net/netfilter/nf_conntrack_max")?;
+    is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max })
 }
 
 /// Checks the source ports for masquerading. Each has a tracked connection, so the slow listing is skipped if
@@ -106,7 +98,7 @@ fn neighbour_shortage(
     };
     // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it
     // is left to them.
-    let max = read_number(sysctls, limit)?.unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
+    let max = read_number_or_log(sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
     if !is_nearly_full(connections, max, percent) {
         return Ok(None);
     }
@@ -118,10 +110,20 @@ fn neighbour_shortage(
 }
 
 /// Checks the memory for IPv4 fragments. `None` also if the kernel does not show it.
-fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> io::Result<Option<Shortage>> {
-    let Some(max) = read_number(sysctls, "net/ipv4/ipfrag_high_thresh")? else { return Ok(None) };
-    let Some(used) = fragment_memory()? else { return Ok(None) };
-    Ok(is_nearly_full(used, max, percent).then_some(Shortage::Fragments))
+fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> Option<Shortage> {
+    let max = read_number_or_log(sysctls, "net/ipv4/ipfrag_high_thresh")?;
+    let used = fragment_memory().unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot read the memory of IPv4 fragments");
+        None
+    })?;
+    is_nearly_full(used, max, percent).then_some(Shortage::Fragments)
+}
+
+fn read_number_or_log(sysctls: &Sysctls, key: &str) -> Option<u64> {
+    read_number(sysctls, key).unwrap_or_else(|error| {
+        tracing::debug!(%error, key, "cannot read a kernel setting");
+        None
+    })
 }
 
 /// Reads a numeric setting. `None` if the kernel lacks it.
@@ -161,8 +163,8 @@ const fn source(tuple: Tuple) -> SocketAddr {
 /// Returns the addresses whose MAC address the kernel is still asking for. When the table of neighbours is
 /// full, the kernel can remove other entries, but not these.
 fn unresolved_neighbours(family: IpFamily) -> io::Result<BTreeSet<IpAddr>> {
-    let route = Netlink::open(NETLINK_ROUTE)?;
-    let listed = route.list_with("neighbours", listings::list_neighbours(family), |_, payload| {
+    let rtnetlink = Netlink::open(NETLINK_ROUTE)?;
+    let listed = rtnetlink.list_with("neighbours", listings::list_neighbours(family), |_, payload| {
         if !raw::is_unresolved_neighbour(payload) {
             return None;
         }

@@ -63,7 +63,7 @@ pub(super) enum InvalidPod {
     )]
     Address { port: String, address: IpAddr },
     #[error(
-        "cannot build the node's network: {port:?} is not a valid name for a pod's host interface: it must start with \
+        "{port:?} is not a valid name for a pod's host interface: it must start with \
          {prefix} and have at most {max} characters",
         max = MAX_NAME_LEN
     )]

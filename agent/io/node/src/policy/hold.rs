@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use weave_kernel::Netlink;
-use weave_kernel::queue::{HeldPacket, PacketQueue};
+use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Hook, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily, octets,
 };
@@ -118,7 +118,12 @@ fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>, notes: &Not
     let mut buffer = vec![0; PacketQueue::BUFFER_LEN];
     loop {
         let packet = match queue.receive(&mut buffer) {
-            Ok(packet) => packet,
+            Ok(QueueEvent::Packet(packet)) => Some(packet),
+            Ok(QueueEvent::TimedOut | QueueEvent::Closed) => None,
+            Ok(QueueEvent::Refused(error)) => {
+                tracing::debug!(%error, "the kernel has refused to release a held packet");
+                None
+            }
             // The socket was full, so some packets have gone on to the policies without waiting.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => None,
             Err(error) => {

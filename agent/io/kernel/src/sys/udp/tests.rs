@@ -124,6 +124,16 @@ fn datagram_longer_than_the_buffer_is_reported_as_truncated() {
 }
 
 #[test]
+fn runs_of_an_earlier_call_are_not_returned() {
+    let (a, b) = pair("127.0.0.1:0");
+    send_all(&a, &b, &[batch(b"once", 4, Ecn::NotEct)]);
+    let mut buffers = ReceiveBuffers::default();
+    assert_eq!(buffers.receive(b.as_fd(), 1).unwrap(), 1);
+    buffers.receive(b.as_fd(), 1).unwrap_err();
+    assert_eq!(buffers.run(0), None);
+}
+
+#[test]
 fn receiving_from_an_empty_socket_would_block() {
     let (_, b) = pair("127.0.0.1:0");
     let error = ReceiveBuffers::default().receive(b.as_fd(), 1).unwrap_err();

@@ -8,7 +8,6 @@ use netlink_packet_route::link::{
     LinkFlags, LinkInfo, LinkMessage,
 };
 use weave_kernel::names::{Mac, TOS_INHERIT, VXLAN_ID};
-use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 
 use crate::net::{listings, messages};
@@ -103,7 +102,9 @@ pub enum Shape {
 /// Lists all devices by name. Leaves out those that cannot be decoded, which are unusual devices of other programs.
 pub fn devices(netlink: &Netlink) -> Result<BTreeMap<String, ObservedDevice>, KernelError> {
     let devices = netlink.list_with("devices", listings::list_devices(), |kind, payload| {
-        let RouteNetlinkMessage::NewLink(message) = decode(kind, payload)? else { return None };
+        let RouteNetlinkMessage::NewLink(message) = listings::decode_or_log(kind, payload)? else {
+            return None;
+        };
         parse_device(&message)
     })?;
     Ok(devices.into_iter().collect())

@@ -8,7 +8,6 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use weave_kernel::names::Mac;
-use weave_kernel::netlink::route::decode;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::{IpFamily, address_from};
 
@@ -44,7 +43,9 @@ pub(super) fn neighbours(
 }
 
 fn decode_neighbour(kind: u16, payload: &[u8]) -> Option<NeighbourMessage> {
-    let RouteNetlinkMessage::NewNeighbour(message) = decode(kind, payload)? else { return None };
+    let RouteNetlinkMessage::NewNeighbour(message) = listings::decode_or_log(kind, payload)? else {
+        return None;
+    };
     Some(message)
 }
 

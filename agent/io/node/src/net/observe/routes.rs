@@ -8,7 +8,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::ROUTE_PROTOCOL;
-use weave_kernel::netlink::route::{decode, ip_of};
+use weave_kernel::netlink::route::ip_of;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::Cidr;
@@ -28,7 +28,9 @@ pub(in crate::net) fn own_routes(
         if raw::route_device(payload).is_some_and(|index| skipped.contains(&index)) {
             return None;
         }
-        let RouteNetlinkMessage::NewRoute(message) = decode(kind, payload)? else { return None };
+        let RouteNetlinkMessage::NewRoute(message) = listings::decode_or_log(kind, payload)? else {
+            return None;
+        };
         parse_own_route(&message, by_index)
     })
 }

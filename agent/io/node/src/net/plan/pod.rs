@@ -26,7 +26,8 @@ pub(crate) fn attach_port(options: &HostOptions, pod: &PodPort, source: Option<I
         Step::EnslavePort { port: port.clone(), bridge },
         Step::SetPortFlags { port: port.clone(), has_multicast: options.multicast_rate.is_some() },
         Step::PutPortMac { port: port.clone(), mac },
-        // The route below uses the port. Without it, the route for the node's range leads to the bridge.
+        // The pod is a neighbour on two devices. Its own route leads to the port. If that route is deleted,
+        // the route for the node's range leads to the bridge.
         Step::PutNeighbour { device: bridge.to_owned(), address, mac },
         Step::PutNeighbour { device: port.clone(), address, mac },
         Step::AddRoute { key: RouteKey::host(address), route: Route::on_device(port, source) },

@@ -30,10 +30,10 @@ impl Subscription {
     pub(super) fn open(protocol: isize, groups: &[u32]) -> Result<Self, KernelError> {
         let mut socket = TokioSocket::new(protocol).map_err(socket_error)?;
         socket.socket_mut().bind(&SocketAddr::new(0, 0)).map_err(socket_error)?;
-        match sockopt::set_socket_recv_buffer_size_force(socket.socket_ref(), MAX_QUEUED_BYTES) {
-            // Needs CAP_NET_ADMIN. Without it, the socket overflows earlier.
-            Ok(()) | Err(Errno::PERM) => {}
-            Err(error) => return Err(socket_error(error.into())),
+        // Needs CAP_NET_ADMIN. With the default size, the socket only overflows earlier.
+        if let Err(error) = sockopt::set_socket_recv_buffer_size_force(socket.socket_ref(), MAX_QUEUED_BYTES)
+        {
+            tracing::debug!(%error, "cannot enlarge the buffer for the kernel's notifications");
         }
         let mut subscription = Self { socket, buffer: Vec::with_capacity(RECEIVE_BUFFER) };
         subscription.join(groups)?;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use weave_kernel::queue::{HeldPacket, PacketQueue};
+use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::Hook;
 use weave_os::sync::lock;
@@ -132,9 +132,12 @@ impl Worker {
                 self.clean_up();
             }
             match self.sockets.queue.receive(&mut buffer) {
-                Ok(Some(packet)) => self.handle(&packet),
-                Ok(None) | Err(_) if self.sockets.is_closed.load(Ordering::Acquire) => return,
-                Ok(None) => {}
+                Ok(QueueEvent::Packet(packet)) => self.handle(&packet),
+                Ok(_) | Err(_) if self.sockets.is_closed.load(Ordering::Acquire) => return,
+                Ok(QueueEvent::TimedOut | QueueEvent::Closed) => {}
+                Ok(QueueEvent::Refused(error)) => {
+                    tracing::debug!(%error, "the kernel has refused to release a DNS packet");
+                }
                 Err(error) => self.shared.note_error("the agent has missed DNS packets", &error),
             }
         }
