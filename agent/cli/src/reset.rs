@@ -130,7 +130,8 @@ fn depart(agent: &AgentClient, args: &ResetArgs, run_dir: &Path) -> CommandResul
         return Ok(Some(departure));
     }
     // No agent has handed the addresses over, so the operator must free them.
-    let name = Store::mesh_member(&args.data_dir);
+    // A reset must also remove a store that cannot be read. It then has no peer to name in its advice.
+    let name = Store::mesh_member(&args.data_dir).unwrap_or(None);
     Ok(name.map(|name| Departure { text: removal_advice(name, is_locked), is_late: false }))
 }
 
@@ -202,7 +203,7 @@ fn is_admin_of_others(agent: &AgentClient, data_dir: &Path) -> bool {
     let members = match agent.status() {
         Ok(status) => status.membership.map(|membership| membership.members.len()),
         // Without a response of the agent, its store has the list.
-        Err(_) => Store::member_count(data_dir),
+        Err(_) => Store::member_count(data_dir).unwrap_or(None),
     };
     // Without a list, nothing shows that the key is no longer needed.
     members != Some(1)

@@ -13,7 +13,7 @@ use weave_proto::PeerName;
 use weave_proto::local::members::{MembersRequest, SecretText};
 use weave_settings::advice::start_command;
 use weave_state_files::data_dir::ADMIN_KEY;
-use weave_store::backup::Backup;
+use weave_store::backup::{Backup, StateSource};
 
 use super::backup;
 use super::outcome::{Details, Outcome};
@@ -43,7 +43,7 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
     let backup = load(source, data_dir)?;
-    let keeps_store = backup.check_present_store(data_dir).map_err(cannot_restore)?;
+    let state_source = backup.check_present_store(data_dir).map_err(cannot_restore)?;
     let peer = backup.peer;
     let details = Details::RestoredNode { peer };
 
@@ -63,7 +63,10 @@ pub(super) fn run(
     }
 
     let members_note = format!("{MEMBERS_RETURN} {}", backup.state.port_options.join(" "));
-    let state_note = if keeps_store { STORE_IS_KEPT } else { BACKUP_LACKS };
+    let state_note = match state_source {
+        StateSource::PresentStore => STORE_IS_KEPT,
+        StateSource::Backup => BACKUP_LACKS,
+    };
     terminal.print_notes([members_note.trim_end(), state_note, NEXT_STEP]);
     Ok(Outcome::changed().with_details(details))
 }

@@ -74,10 +74,19 @@ enum Difference {
 
 /// Whose store a data directory has.
 enum PresentStore {
-    /// The store is missing or unreadable. A restore replaces a damaged store, so that is no error.
-    Unusable,
+    Missing,
+    /// A restore must work in spite of such a store. It archives the file and logs this reason.
+    Unreadable(StoreError),
     SamePeer(StoredRows),
     OtherPeer(StoredRows),
+}
+
+/// Where a restored node gets its state from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateSource {
+    /// The data directory already has a store of the same node.
+    PresentStore,
+    Backup,
 }
 
 /// Returns the first line of a backup, which is also the content of a key's file.
@@ -114,7 +123,7 @@ pub struct NodeState {
 }
 
 impl NodeState {
-    /// Reads the lines after the key. `None` if the checksum is missing or wrong.
+    /// Reads the lines after the key. `None` if the checksum is missing or wrong, or the JSON is malformed.
     fn parse(lines: &str) -> Option<Self> {
         let (json, last_line) = lines.rsplit_once(char::is_whitespace)?;
         if last_line != checksum(json.trim()) {
@@ -162,6 +171,8 @@ pub struct Backup {
     pub key: Identity,
     pub peer: PeerName,
     pub state: NodeState,
+    /// The member lists in `state`, decoded.
+    members: StoredLists,
 }
 
 impl Backup {
@@ -172,7 +183,7 @@ impl Backup {
         if stored.lists.first()?.list.admin_key != key.key() {
             return None;
         }
-        Some(Self { key: key.clone(), peer, state })
+        Some(Self { key: key.clone(), peer, state, members: stored })
     }
 
     /// Reads a backup. If it has only the key, takes the state from `data_dir`, where an agent may be
@@ -220,16 +231,24 @@ impl Backup {
 
     fn present_store(&self, data_dir: &Path) -> PresentStore {
         let found = Snapshot::read(&data_dir.join(FILE_NAME)).and_then(|snapshot| snapshot.rows().load());
-        let Ok(found) = found else { return PresentStore::Unusable };
+        let found = match found {
+            Ok(found) => found,
+            Err(StoreError::Unusable { error, .. }) if error.kind() == io::ErrorKind::NotFound => {
+                return PresentStore::Missing;
+            }
+            Err(error) => return PresentStore::Unreadable(error),
+        };
         let is_same_peer =
             found.identity.as_ref().is_some_and(|row| row.name().is_ok_and(|name| name == self.peer));
         if is_same_peer { PresentStore::SamePeer(found) } else { PresentStore::OtherPeer(found) }
     }
 
-    /// Returns whether the directory has a store of the same node, which a restore keeps. Fails if that would
-    /// lose a part of the backup.
-    pub fn check_present_store(&self, data_dir: &Path) -> io::Result<bool> {
-        let PresentStore::SamePeer(found) = self.present_store(data_dir) else { return Ok(false) };
+    /// Returns which state a restore into `data_dir` would use. Fails if that is the present store, and it
+    /// lacks a part of the backup.
+    pub fn check_present_store(&self, data_dir: &Path) -> io::Result<StateSource> {
+        let PresentStore::SamePeer(found) = self.present_store(data_dir) else {
+            return Ok(StateSource::Backup);
+        };
         let present_secret = read_text(SECRET, data_dir)?;
         if let (Some(own), Some(present)) = (&self.state.secret, &present_secret)
             && own != present
@@ -239,14 +258,12 @@ impl Backup {
         if !self.is_included_in(&found.members.lists) {
             return Err(BackupError::Conflict(Difference::Members).into());
         }
-        Ok(true)
+        Ok(StateSource::PresentStore)
     }
 
     /// Returns true if the `present` lists have every change of the backup's lists, under the same admin key.
     fn is_included_in(&self, present: &StoredLists) -> bool {
-        // `Self::new` has checked that the row can be read.
-        let own: StoredLists = self.state.row(Table::Members, LISTS).unwrap_or_default();
-        let mut stamps = own.lists.iter().flat_map(|signed| signed.list.seen.stamps());
+        let mut stamps = self.members.lists.iter().flat_map(|signed| signed.list.seen.stamps());
         stamps.all(|stamp| {
             let mut lists = present.lists.iter().map(|signed| &signed.list);
             lists.any(|list| list.admin_key == self.key.key() && list.seen.contains(stamp))
@@ -264,15 +281,19 @@ impl Backup {
         RESTORE.at(data_dir).write(self.to_text()?)
     }
 
-    /// Gives a data directory the state of the backup, and returns its lock. It can be repeated after a
-    /// crash.
+    /// Gives a data directory the state of the backup, and returns the open store. It can be repeated
+    /// after a crash.
     ///
-    /// The store of another peer is archived. One of the same peer stays, because
-    /// [`Self::check_present_store`] has found it no older.
+    /// A store of the same peer stays, even if it is older than the backup: [`Self::check_present_store`]
+    /// detects that case. Any other store is archived.
     pub fn install(&self, data_dir: &Path, machine: &Machine) -> io::Result<Store> {
         let store = match self.present_store(data_dir) {
             PresentStore::SamePeer(_) => self.complete_present_state(data_dir)?,
-            PresentStore::OtherPeer(_) | PresentStore::Unusable => self.replace_present_state(data_dir)?,
+            PresentStore::OtherPeer(_) | PresentStore::Missing => self.replace_present_state(data_dir)?,
+            PresentStore::Unreadable(error) => {
+                tracing::info!(%error, "replacing an unreadable store by the backup");
+                self.replace_present_state(data_dir)?
+            }
         };
         adopt(&store, machine).map_err(Error::other)?;
         Ok(store)

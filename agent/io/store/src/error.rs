@@ -1,4 +1,6 @@
-//! Errors of the store. Each message names the file and says what helps.
+//! Errors of the store. Those that concern the file name it, and say what the operator can do.
+//!
+//! The advice follows the cause, so the cause is part of each message instead of being its `source`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -86,8 +86,8 @@ impl Presence {
         &self.path
     }
 
-    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Ignores other errors of the file
-    /// system.
+    /// Returns [`StoreError::Gone`] if the file was deleted or replaced. Other errors of `stat` prove
+    /// neither, so they pass. A commit reports a faulty disk itself.
     pub fn check(&self) -> Result<(), StoreError> {
         let gone = match std::fs::metadata(&self.path) {
             Ok(found) => found.dev() != self.device || found.ino() != self.inode,
@@ -161,15 +161,17 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     Ok(copy.database)
 }
 
-/// Returns a checked copy in memory of a file that an agent may have open. Only the error of the last
-/// attempt counts.
+/// Returns a checked copy in memory of a file that an agent may have open. Reads it again if it looks
+/// damaged, because a commit may have changed it during the read.
 pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
-    for _ in 1..MAX_READ_ATTEMPTS {
-        if let Ok(copy) = check(path) {
-            return Ok(copy.database);
+    let mut attempt = 1;
+    loop {
+        match check(path) {
+            Ok(copy) => return Ok(copy.database),
+            Err(StoreError::Damaged { .. }) if attempt < MAX_READ_ATTEMPTS => attempt += 1,
+            Err(error) => return Err(error),
         }
     }
-    Ok(check(path)?.database)
 }
 
 /// The result of [`open`].
@@ -253,7 +255,8 @@ fn later_format(bytes: &[u8]) -> Option<u8> {
     if is_later { Some(version) } else { None }
 }
 
-/// Renames the store's file, with `suffix` in the new name. Returns the new path.
+/// Renames the store's file, and returns the new path. The name gets `suffix` without the colons of a peer
+/// name, and a number if an earlier archive has it already.
 pub(super) fn archive(data_dir: &Path, suffix: &str) -> Result<PathBuf, StoreError> {
     let path = data_dir.join(FILE_NAME);
     let name = format!("{FILE_NAME}.{}", suffix.replace(':', ""));
@@ -267,6 +270,7 @@ pub(super) fn archive(data_dir: &Path, suffix: &str) -> Result<PathBuf, StoreErr
     Ok(archived)
 }
 
+/// Creates an empty store under a temporary name, and renames it to `path` when it is complete.
 fn create(path: &Path) -> Result<(), StoreError> {
     let new = path.with_file_name(format!("{FILE_NAME}.new"));
     let unusable = |error| StoreError::unusable(&new, error);

@@ -72,6 +72,9 @@ use writer::Writer;
 /// The name of the store's file in the data directory.
 pub(crate) const FILE_NAME: &str = "weave.redb";
 
+/// Stands for the peer name in the archive of a store that has no identity yet.
+const NO_PEER_SUFFIX: &str = "nobody";
+
 /// The open store, which holds the lock on its data directory.
 pub struct Store {
     presence: Presence,
@@ -87,7 +90,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the store is in use, damaged, unusable or of another format. The file is then
-    /// unchanged.
+    /// unchanged. Also fails if a new identity cannot be generated or saved.
     pub fn open(data_dir: &Path, machine: &Machine) -> Result<(Self, Loaded), StoreError> {
         let store =
             file::open_with_retry(data_dir, || Self::open_or_create(data_dir, file::lock(data_dir)?))?;
@@ -136,18 +139,21 @@ impl Store {
         }
 
         let _lock = store.close();
-        let suffix = name.map_or_else(|| "nobody".to_owned(), |name| name.to_string());
+        let suffix = name.map_or_else(|| NO_PEER_SUFFIX.to_owned(), |name| name.to_string());
         file::archive(data_dir, &suffix).map(Some)
     }
 
-    /// Returns the stored peer if it shares a range with other peers. `None` also if the store is missing or
-    /// unreadable.
-    pub fn mesh_member(data_dir: &Path) -> Option<weave_proto::PeerName> {
-        let found = Self::peek(data_dir)?;
-        let name = found.identity?.name().ok()?;
-        let has_ring = found.ipam.state.as_ref()?.universe_state().is_some();
+    /// Returns the stored peer if it shares a range with other peers.
+    ///
+    /// # Errors
+    /// Returns an error if the directory has a store that is in use or unreadable.
+    pub fn mesh_member(data_dir: &Path) -> Result<Option<weave_proto::PeerName>, StoreError> {
+        let found = Self::load_if_present(data_dir)?;
+        let Some(identity) = &found.identity else { return Ok(None) };
+        let name = identity.name()?;
+        let has_ring = found.ipam.state.as_ref().is_some_and(|state| state.universe_state().is_some());
         let is_member = has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none();
-        if is_member { Some(name) } else { None }
+        Ok(is_member.then_some(name))
     }
 
     /// Returns whether the directory has a store, readable or not.
@@ -155,22 +161,21 @@ impl Store {
         data_dir.join(FILE_NAME).exists()
     }
 
-    /// Returns the number of members in the stored list. `None` if the store has no list, or is missing or
-    /// unreadable.
-    pub fn member_count(data_dir: &Path) -> Option<usize> {
-        let lists = Self::peek(data_dir)?.members.lists.lists;
-        lists.iter().map(|signed| signed.list.members.len()).max()
+    /// Returns the number of members in the longest stored list. `None` if no list is stored.
+    ///
+    /// # Errors
+    /// Returns an error if the directory has a store that is in use or unreadable.
+    pub fn member_count(data_dir: &Path) -> Result<Option<usize>, StoreError> {
+        let lists = Self::load_if_present(data_dir)?.members.lists.lists;
+        Ok(lists.iter().map(|signed| signed.list.members.len()).max())
     }
 
-    /// Reads an existing store, without counting a start. `None` if it is missing, in use or unreadable.
-    /// [`Self::open`] reports the cause when an agent starts.
-    fn peek(data_dir: &Path) -> Option<StoredRows> {
+    /// Reads the rows without counting a start. A missing store has none, and is not created.
+    fn load_if_present(data_dir: &Path) -> Result<StoredRows, StoreError> {
         if !data_dir.join(FILE_NAME).is_file() {
-            return None;
+            return Ok(StoredRows::default());
         }
-        let lock = file::lock(data_dir).ok()?;
-        let store = Self::open_or_create(data_dir, lock).ok()?;
-        store.load().ok()
+        Self::open_or_create(data_dir, file::lock(data_dir)?)?.load()
     }
 
     fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
@@ -196,6 +201,7 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::Commit`] if the changes could not be written. The next commit tries again.
     /// Changes that only describe other peers cause no error, because no answer depends on them.
+    /// Returns [`StoreError::Gone`] if the file was deleted or replaced.
     pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
         // Encode only the last state of the allocator: it replaces the earlier ones, and encoding is slow.
@@ -231,7 +237,10 @@ impl Store {
         self.presence.check()?;
         match writer.write(self.path()) {
             Ok(()) => Ok(()),
-            Err(_) if writer.can_unsaved_wait() => Ok(()),
+            Err(error) if writer.can_unsaved_wait() => {
+                tracing::debug!(%error, "cannot save the state of other peers; the next commit retries");
+                Ok(())
+            }
             Err(reason) => Err(StoreError::commit(self.path(), reason)),
         }
     }

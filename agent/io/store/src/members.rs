@@ -1,4 +1,4 @@
-//! The stored state of a locked mesh.
+//! The stored state of a *locked* mesh, which admits only the nodes on its signed member list.
 
 use std::sync::Arc;
 
@@ -40,6 +40,7 @@ impl SavedMembership {
 
 /// Returns whether the latest list is locked, or the node waits for its first one.
 pub(super) fn is_locked(stored: &StoredLists) -> bool {
+    // `locked` is ordered by the stamp of its last change, so the maximum is the latest value.
     match stored.lists.iter().map(|signed| signed.list.locked).max() {
         Some(latest) => latest.value,
         None => stored.admin_key.is_some(),

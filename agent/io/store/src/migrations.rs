@@ -29,7 +29,9 @@ use super::table::{self, Changes, Table};
 use super::{FormatLayer, StoreError};
 
 /// The highest schema that this version reads and writes.
-pub(super) const SCHEMA: u32 = 3;
+pub(super) const SCHEMA: u32 = LOCKED_SCHEMA;
+/// The schema of a node whose mesh is locked.
+pub(super) const LOCKED_SCHEMA: u32 = 3;
 /// The highest schema of a node whose mesh is not locked.
 pub(super) const UNLOCKED_SCHEMA: u32 = 2;
 /// The schema of a new store.
@@ -37,6 +39,7 @@ const FIRST_SCHEMA: u32 = 1;
 
 /// The key of the schema's row in the table `meta`.
 const KEY: &str = "schema";
+const NO_SCHEMA: &str = "it does not say which schema it has";
 
 /// The allocator's state after the first split, as preview 1 stored it.
 #[derive(Deserialize)]
@@ -65,18 +68,20 @@ struct Era {
 }
 
 impl UnsignedUniverse {
-    fn heir_of(&self, peer: PeerName) -> Option<PeerName> {
-        PeerName::deserialize(self.removals.get(&peer)?.pointer("/Decided/heir")?).ok()
+    /// Returns `None` unless the removal of `peer` is decided.
+    fn heir_of(&self, peer: PeerName) -> serde_json::Result<Option<PeerName>> {
+        let heir = self.removals.get(&peer).and_then(|removal| removal.pointer("/Decided/heir"));
+        heir.map(PeerName::deserialize).transpose()
     }
 
     /// Converts an entry. A removed owner's addresses belong to its heir, but the stored entry may not show
     /// that yet.
-    fn import(&self, stored: &UnsignedEntry) -> ImportedEntry {
+    fn import(&self, stored: &UnsignedEntry) -> serde_json::Result<ImportedEntry> {
         let UnsignedEntry { token, owner, version, era: Era { takeovers } } = *stored;
         let mut entry = ImportedEntry { token, owner, takeovers, version };
         // The heir may have been removed too. The limit ends a cycle of heirs.
         for _ in 0..self.removals.len() {
-            let Some(heir) = self.heir_of(entry.owner) else { break };
+            let Some(heir) = self.heir_of(entry.owner)? else { break };
             entry = ImportedEntry {
                 token,
                 owner: heir,
@@ -84,7 +89,7 @@ impl UnsignedUniverse {
                 version: 0,
             };
         }
-        entry
+        Ok(entry)
     }
 }
 
@@ -101,11 +106,14 @@ pub(super) fn schema_row(schema: u32) -> Changes {
 /// file at `path`.
 pub(super) fn check_schema(copy: &Database, path: &Path) -> Result<(), StoreError> {
     let rows = table::read(copy, Table::Meta).map_err(|error| StoreError::damaged(path, error))?;
-    let row = rows.iter().find(|(key, _)| key == KEY);
-    match row.and_then(|(_, value)| serde_json::from_slice::<u32>(value).ok()) {
-        None | Some(0) => Err(StoreError::damaged(path, "it does not say which schema it has")),
-        Some(FIRST_SCHEMA..=SCHEMA) => Ok(()),
-        Some(found) => Err(StoreError::TooNew {
+    let Some((_, value)) = rows.iter().find(|(key, _)| key == KEY) else {
+        return Err(StoreError::damaged(path, NO_SCHEMA));
+    };
+    match serde_json::from_slice::<u32>(value) {
+        Err(error) => Err(StoreError::damaged(path, format!("{NO_SCHEMA}: {error}"))),
+        Ok(..FIRST_SCHEMA) => Err(StoreError::damaged(path, NO_SCHEMA)),
+        Ok(FIRST_SCHEMA..=SCHEMA) => Ok(()),
+        Ok(found) => Err(StoreError::TooNew {
             path: path.to_owned(),
             layer: FormatLayer::Schema,
             found,
@@ -123,7 +131,7 @@ pub(super) fn decode_state(row: Value) -> serde_json::Result<IpamState> {
     }
 
     let old = UnsignedUniverse::deserialize(founded)?;
-    let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect());
+    let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect::<Result<_, _>>()?);
     let universe = UniverseState { founding: old.founding, donations: Vec::new(), removals: BTreeMap::new() };
     let phase =
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: BTreeMap::new() }));

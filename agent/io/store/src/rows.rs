@@ -60,6 +60,7 @@ impl Loaded {
     }
 }
 
+/// The decoded content of a store. Unlike [`Loaded`], it has the identity of the last start, if any.
 #[derive(Default)]
 pub(super) struct StoredRows {
     pub(super) identity: Option<IdentityRow>,
@@ -73,7 +74,8 @@ pub(super) struct StoredRows {
 }
 
 impl StoredRows {
-    /// Returns the state with which an agent would start on a machine.
+    /// Returns the state that an agent would find on `machine`, without counting a start. If no identity of
+    /// that machine is stored, a random one stands in.
     pub(super) fn preview(self, machine: &Machine) -> Result<Loaded, StoreError> {
         let identity = match &self.identity {
             Some(row) if row.machine.may_be(machine) => row.identity()?,
@@ -181,6 +183,7 @@ impl RowReader<'_> {
 
     fn parse<T: DeserializeOwned>(&self, table: Table, key: &str, value: &[u8]) -> Result<T, StoreError> {
         serde_json::from_slice(value).map_err(|error| {
+            // The separator of `attachment_key` is not printable.
             let key = key.replace('\0', "/");
             StoreError::damaged(self.path, format!("{} {key:?} cannot be read: {error}", table.name()))
         })

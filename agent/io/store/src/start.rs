@@ -1,7 +1,8 @@
 //! Decides with which identity an agent starts, and saves it.
 //!
 //! A peer keeps its key, and counts its starts in its UID. A peer that the mesh has removed gets a new key. It
-//! keeps the old one's ring, so that it cannot found another universe, and owns no addresses.
+//! keeps the old one's ring, which records who owns which addresses. So it cannot bootstrap a second, conflicting
+//! allocation of the same addresses.
 
 use weave_proto::{PeerName, PeerUid};
 use weave_state_files::identity::{Identity, IdentityError, Machine};
@@ -46,6 +47,7 @@ pub(super) fn save(
 ) -> Result<Loaded, StoreError> {
     let stored = StoredPeer::from_rows(&found)?;
     let identity = stored.next_identity()?;
+    // An ID of the machine that this start cannot read keeps its stored value.
     let machine = match found.identity.take() {
         Some(row) => machine.clone().or(row.machine),
         None => machine.clone(),
@@ -54,7 +56,9 @@ pub(super) fn save(
 
     let mut changes = Changes::new();
     rows::put(&mut changes, Table::Identity, SELF, &IdentityRow::new(&identity, machine))?;
+    // Later commits choose the store's schema by this.
     store.writer().set_locked(found.members.is_locked());
+
     // This transaction deletes the old key, so it is the last chance to name a successor.
     if let StoredPeer::Removed(old) = &stored
         && found.members.lists.admin_key.is_some()

@@ -30,6 +30,7 @@ impl Table {
             Self::Freed => "freed",
             Self::Targets => "targets",
             Self::Peers => "peers",
+            // Released stores have the table under this name.
             Self::Paths => "ways",
             Self::Members => "members",
         }
@@ -73,6 +74,7 @@ pub(super) fn write(database: &Database, changes: &Changes) -> Result<(), redb::
 pub(super) fn read(database: &Database, table: Table) -> Result<Vec<(String, Vec<u8>)>, redb::Error> {
     let transaction = database.begin_read()?;
     let table = match transaction.open_table(table.definition()) {
+        // A table is created by its first write.
         Err(redb::TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
         table => table?,
     };

@@ -89,19 +89,26 @@ impl Writer {
     /// Writes `ops` together with the unsaved changes. If that fails, only the earlier changes are kept.
     pub(super) fn write_or_discard(&mut self, ops: Vec<StoreOp>, path: &Path) -> Result<(), StoreError> {
         let was_locked = self.is_locked;
-        let mut changes = self.unsaved.clone();
+        let earlier = self.unsaved.clone();
+        let result = self.queue_and_write(ops, path);
+        if result.is_err() {
+            self.unsaved = earlier;
+            self.is_locked = was_locked;
+        }
+        result
+    }
+
+    fn queue_and_write(&mut self, ops: Vec<StoreOp>, path: &Path) -> Result<(), StoreError> {
+        let mut changes = Changes::new();
         for op in ops {
             self.add_changes(&mut changes, op)?;
         }
-
-        let earlier = std::mem::replace(&mut self.unsaved, changes);
-        let Err(reason) = self.write(path) else { return Ok(()) };
-        self.unsaved = earlier;
-        self.is_locked = was_locked;
-        Err(StoreError::commit(path, reason))
+        self.queue(changes);
+        self.write(path).map_err(|reason| StoreError::commit(path, reason))
     }
 
-    /// Adds the rows that `op` changes, and the schema that they need.
+    /// Adds the rows that `op` changes, and the schema that they need. If `op` locks or unlocks the mesh, the
+    /// writer remembers that for the schema of later changes.
     pub(super) fn add_changes(&mut self, changes: &mut Changes, op: StoreOp) -> Result<(), StoreError> {
         if let StoreOp::Members(lists) = &op {
             self.is_locked = members::is_locked(lists);
@@ -115,7 +122,11 @@ impl Writer {
     /// Returns the schema that the store needs after a change. `None` if the present one is enough.
     fn schema_after(&self, op: &StoreOp) -> Option<u32> {
         if matches!(op, StoreOp::Members(_)) {
-            return Some(if self.is_locked { migrations::SCHEMA } else { migrations::UNLOCKED_SCHEMA });
+            return Some(if self.is_locked {
+                migrations::LOCKED_SCHEMA
+            } else {
+                migrations::UNLOCKED_SCHEMA
+            });
         }
         // The schema of a locked mesh allows checkpoints already.
         if stores_checkpoint(op) && !self.is_locked {
@@ -124,7 +135,7 @@ impl Writer {
         None
     }
 
-    /// Writes all unsaved changes, or returns the reason why this failed.
+    /// Writes all unsaved changes. Within [`RETRY_INTERVAL`] of a failure, only returns that error again.
     pub(super) fn write(&mut self, path: &Path) -> Result<(), Arc<WriteError>> {
         if let Some(failure) = &self.failure {
             if failure.time.elapsed() < RETRY_INTERVAL {
