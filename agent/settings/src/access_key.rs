@@ -11,6 +11,8 @@ use weave_os::random::random_bytes;
 
 /// The length of a key in hexadecimal digits: 128 bits.
 const KEY_LEN: usize = 32;
+/// Only the owner, root, may read the key.
+const FILE_MODE: u32 = 0o600;
 
 /// The file with the access key. It need not exist.
 #[derive(Debug, Clone)]
@@ -29,28 +31,40 @@ impl AccessKeyFile {
     /// Returns the key, after creating one if there is none.
     ///
     /// # Errors
-    /// Returns an error if the file cannot be written, for example by another user than root.
+    /// Returns an error if the file cannot be read or written, for example by another user than root.
     pub fn read_or_create(&self) -> io::Result<String> {
-        if let Some(key) = self.read() {
+        if let Some(key) = self.read()? {
             return Ok(key);
         }
         let key = format!("{:0KEY_LEN$x}", u128::from_be_bytes(random_bytes()));
-        weave_files::replace(&self.0, key.as_bytes(), 0o600)?;
+        weave_files::replace(&self.0, key.as_bytes(), FILE_MODE)?;
         Ok(key)
     }
 
-    /// Returns true if `offered` is the key.
+    /// Returns true if `offered` is the key. While the file is unreadable, no key is accepted.
     pub fn accepts(&self, offered: &str) -> bool {
-        let Some(key) = self.read() else { return false };
+        let key = match self.read() {
+            Ok(Some(key)) => key,
+            Ok(None) => return false,
+            Err(error) => {
+                // Every user can send requests, so a warning would let them fill the log.
+                tracing::debug!(%error, file = %self.0.display(), "cannot read the access key");
+                return false;
+            }
+        };
         // All digits are compared, so that the time of a refusal does not show how many were right.
         let differences = key.bytes().zip(offered.bytes()).fold(0, |bits, (own, other)| bits | (own ^ other));
         offered.len() == KEY_LEN && differences == 0
     }
 
-    /// Returns the key, or `None` if the file is missing, unreadable or damaged.
-    fn read(&self) -> Option<String> {
-        let text = fs::read_to_string(&self.0).ok()?;
+    /// Returns the key, or `None` if the file is missing or contains anything else.
+    fn read(&self) -> io::Result<Option<String>> {
+        let text = match fs::read(&self.0) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
+        };
         let is_key = text.len() == KEY_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if is_key { Some(text) } else { None }
+        Ok(is_key.then_some(text))
     }
 }

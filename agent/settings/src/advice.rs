@@ -1,8 +1,8 @@
 //! Says how to start the agent and how to change its settings on this node. All advice about a setting comes
 //! from here.
 //!
-//! `weave launch` does not read the unit's settings. So advice to run it would take encryption and policies
-//! from such a node.
+//! *The unit* is weave's systemd unit. `weave launch` does not read its settings file. On a node with the unit,
+//! advice to run that command would start an agent without its encryption and policies.
 
 mod helm;
 mod options;
@@ -34,9 +34,11 @@ const PLACEHOLDER: &str = "VALUE";
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deployment {
+    /// The operator, with `weave launch`.
     Manual,
     /// The operator, although the unit is installed.
     InactiveUnit,
+    /// systemd.
     Unit,
     /// A manifest that the operator has applied without Helm.
     Manifest(DaemonSet),
@@ -61,7 +63,8 @@ impl fmt::Display for DaemonSet {
 }
 
 impl Deployment {
-    /// Finds that of this node. A command in the agent's pod has the variables of the agent.
+    /// Detects the deployment from the environment and from systemd. That also works for a command in the
+    /// agent's pod, which has the same variables as the agent.
     pub fn of_this_node() -> Self {
         let has = |variable: &str| std::env::var_os(variable).is_some();
         if has("INSTALLED_BY_HELM") {
@@ -150,8 +153,8 @@ impl Deployment {
 
     /// Returns the steps that set an option, by its variable if one is given.
     fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
-        // Quoting fails only for a NUL byte, which no option or variable can have.
-        let value = shlex::try_quote(value).unwrap_or_default();
+        // A value with a NUL byte cannot be typed into a shell, so the operator must choose another.
+        let value = shlex::try_quote(value).unwrap_or_else(|_| PLACEHOLDER.into());
         match variable {
             Some(variable) => self.steps_for_variable(name, variable, &value),
             None => self.steps_for_option(name, &value),

@@ -97,7 +97,8 @@ fn parse_machine_id(text: &str) -> Result<String, ValueError> {
 }
 
 impl Settings {
-    /// Reads the join token from the option, the environment or the file.
+    /// Reads the join token from the option, the environment or the file into [`IdentitySettings::join`].
+    /// Without a token, sets [`IdentitySettings::has_empty_token`] instead.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or the token is incomplete.
@@ -107,7 +108,8 @@ impl Settings {
             (Some(path), _) => token_text(path)?,
             (None, Some(token)) => token.text().to_owned(),
             (None, None) => {
-                identity.has_empty_token = std::env::var_os("WEAVE_TOKEN").is_some();
+                // A variable with a value would have filled `token`, so one that exists here is empty.
+                identity.has_empty_token = std::env::var_os(crate::sources::TOKEN).is_some();
                 return Ok(());
             }
         };

@@ -90,7 +90,8 @@ pub struct KubernetesSettings {
     #[arg(long, value_name = "DIR", env = "WEAVE_CNI_CONF_DIR", default_value = "/etc/cni/net.d")]
     pub cni_conf_dir: PathBuf,
 
-    /// The proxy for an API server that does not answer directly. It is a copy of that for links.
+    /// The proxy for an API server that does not answer directly. [`crate::resolve`] copies it from
+    /// `--https-proxy`.
     #[arg(skip)]
     pub proxy: ProxySettings,
 }
@@ -118,13 +119,14 @@ impl KubernetesSettings {
         self.node_name.as_deref().or(self.hostname.as_deref())
     }
 
-    /// Returns the URL of the API server.
+    /// Returns the URL of the API server. `None` if neither an option nor the kubelet names it.
     pub fn api_server(&self) -> Option<String> {
         if self.api_server.is_some() {
             return self.api_server.clone();
         }
         let host = self.kubernetes_service_host.as_deref()?;
         let port = self.kubernetes_service_port.map_or(HTTPS_PORT, NonZeroU16::get);
+        // `SocketAddr` puts an IPv6 address in brackets. A host that is no address is a DNS name.
         Some(match host.parse::<IpAddr>() {
             Ok(address) => format!("https://{}", SocketAddr::new(address, port)),
             Err(_) => format!("https://{host}:{port}"),

@@ -259,11 +259,12 @@ impl Settings {
     /// Collects warnings about variables that are set but have no effect. `known` are the variables of
     /// options.
     pub fn note_variables(&mut self, known: &BTreeSet<String>) {
-        let set: Vec<_> = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .collect();
-        let set = set.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        self.notes.extend(unused_variables::notes(set, known));
+        let mut variables = Vec::new();
+        for (name, value) in std::env::vars_os() {
+            variables.push((name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));
+        }
+        let variables = variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        self.notes.extend(unused_variables::notes(variables, known));
     }
 }
 
@@ -271,6 +272,7 @@ impl NetworkSettings {
     /// Returns the ranges of pods that are known before the first split: the IPv4 range, and that of a given
     /// IPv6 prefix.
     pub fn ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
+        // The prefix `auto` derives from the mesh's ID, which does not exist yet.
         let ipv6 = self.ipv6_prefix.and_then(|prefix| prefix.range(self.range, None));
         [self.range].into_iter().chain(ipv6.map(Cidr::from))
     }

@@ -35,15 +35,17 @@ impl FromStr for ListenAddress {
             return Ok(Self::Unix(text.into()));
         }
 
-        let text = match Url::parse(text) {
+        // The operator may paste the server's URL.
+        let authority = match Url::parse(text) {
             Some(url) if url.scheme == "http" => url.authority,
             Some(_) | None => text,
         };
-        let address = match text.strip_prefix(':') {
+        // A port alone means all addresses.
+        let address = match authority.strip_prefix(':') {
             Some(port) => port.parse().ok().map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
-            None => text.parse().ok(),
+            None => authority.parse().ok(),
         };
-        address.map(Self::Tcp).ok_or_else(|| ListenAddressError(text.to_owned()))
+        address.map(Self::Tcp).ok_or_else(|| ListenAddressError(authority.to_owned()))
     }
 }
 

@@ -29,8 +29,9 @@ pub use recent::recent_lines;
 /// Sets up logging to standard error and to [`recent_lines`]. A second call has no effect.
 pub fn install(settings: LogSettings) {
     let subscriber = subscriber(settings, Tee::new(std::io::stderr, || recent::RecentLines));
-    // Fails only if logging is set up already, as in tests.
-    let _ = tracing::subscriber::set_global_default(subscriber);
+    if let Err(error) = tracing::subscriber::set_global_default(subscriber) {
+        tracing::debug!(%error, "keeping the earlier log settings");
+    }
 }
 
 fn subscriber<W>(settings: LogSettings, writer: W) -> impl Subscriber + Send + Sync
@@ -63,6 +64,7 @@ fn filter(level: LogLevel) -> Targets {
         // secret.
         .with_target("kube_client::client", LevelFilter::OFF)
         .with_target(OWN_PREFIX, own)
+        // Some of our events name this target in place of their module.
         .with_target("ipalloc", own)
 }
 

@@ -12,6 +12,8 @@ use weave_topology::Target;
 
 use crate::values::{List, ListOf, ValueError, parse_peer, parse_port_of, parse_trimmed};
 
+const DEFAULT_CONTROL_PORT: NonZeroU16 = NonZeroU16::new(DEFAULT_PORT).unwrap();
+
 /// How the agent finds its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Mesh")]
@@ -24,8 +26,7 @@ pub struct MeshSettings {
     ///
     /// It does not change the ports for packets of pods: UDP 6784 and 6785, or with --second-names 6786 and
     /// 6785.
-    #[arg(long, value_name = "PORT", value_parser = parse_port,
-          default_value_t = NonZeroU16::MIN.saturating_add(DEFAULT_PORT - 1))]
+    #[arg(long, value_name = "PORT", value_parser = parse_port, default_value_t = DEFAULT_CONTROL_PORT)]
     pub port: NonZeroU16,
 
     /// Use the peers of the last run instead of the ones given here
@@ -67,7 +68,8 @@ impl FromStr for ConnLimit {
 }
 
 impl MeshSettings {
-    /// Returns the addresses to listen on. The second one is for machines without IPv6.
+    /// Returns the addresses to try to listen on, in order. Without `--host`, these are the wildcard of IPv6,
+    /// and that of IPv4 for machines without IPv6.
     pub fn listen(&self) -> Vec<SocketAddr> {
         let port = self.port.get();
         match self.host {
@@ -79,6 +81,9 @@ impl MeshSettings {
     }
 }
 
+/// Parses the UDP port of the control plane. Refuses the usual ports for packets of pods.
+///
+/// The VXLAN port of `--second-names` depends on that option, so [`crate::Settings::refusal`] checks it.
 pub fn parse_port(text: &str) -> Result<NonZeroU16, ValueError> {
     let port = parse_port_of(weave_policy::Protocol::Udp, text)?;
     if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) {

@@ -1,5 +1,7 @@
 //! The setting for a migration from another network.
 
+use std::num::NonZeroU16;
+
 use clap::Args;
 use weave_proto::Names;
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
@@ -28,7 +30,10 @@ impl Settings {
     /// default, so that both can run on one node.
     pub fn use_names(&mut self, names: &'static Names) {
         self.names = names;
-        self.mesh.port = names.in_place_of(self.mesh.port.get()).try_into().unwrap_or(self.mesh.port);
+        // `in_place_of` returns its argument or a fixed port, so never 0.
+        if let Some(port) = NonZeroU16::new(names.in_place_of(self.mesh.port.get())) {
+            self.mesh.port = port;
+        }
         for address in [&mut self.watch.http_addr, &mut self.watch.metrics_addr] {
             if let ListenAddress::Tcp(address) = address {
                 address.set_port(names.in_place_of(address.port()));

@@ -1,5 +1,7 @@
 //! Finds the settings that contradict each other. Each refusal says which option to change.
 
+use weave_paths::Method;
+
 use crate::Settings;
 use crate::conflict::{Admission, Conflict};
 
@@ -28,7 +30,8 @@ impl Settings {
             return Err(Conflict::CannotLock { option });
         }
 
-        // In a cluster, the secret comes from the API server.
+        // In a cluster, the secret comes from the API server or from `--secret-file`. `--password` is allowed,
+        // because there it only turns encryption on.
         if self.kubernetes.kubernetes
             && let [flag @ (Admission::Token | Admission::TokenFile | Admission::OpenToAnyone)] = given[..]
         {
@@ -76,7 +79,25 @@ impl Settings {
             return Err(Conflict::VxlanPort(self.mesh.port));
         }
         self.migration.check(self)?;
-        self.tunnels.check(self.network.encrypt, self.identity.open_to_anyone)
+        if self.network.encrypt && self.identity.open_to_anyone {
+            return Err(Conflict::EncryptionWithoutSecret);
+        }
+        self.check_transports()
+    }
+
+    /// Checks that a transport is allowed, and that it can encrypt if it must.
+    fn check_transports(&self) -> Result<(), Conflict> {
+        // The transports in user space can encrypt. fastdp cannot.
+        if self.tunnels.allows_user_space() {
+            return Ok(());
+        }
+        if self.network.encrypt || self.tunnels.password().is_some() {
+            return Err(Conflict::NoEncryptedTransport);
+        }
+        if !self.tunnels.allows(Method::FastDp) {
+            return Err(Conflict::NoTransport);
+        }
+        Ok(())
     }
 
     /// Returns the option with which this agent cannot belong to a locked mesh.

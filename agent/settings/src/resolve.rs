@@ -126,7 +126,8 @@ impl Resolved {
         if self.settings.is_locked {
             self.refusals = refusals;
         } else {
-            // The values of an unlocked mesh are only defaults, so no node must have them.
+            // The values of an unlocked mesh are only defaults, so a refused one is no problem to report.
+            // The unlock itself is binding: it must overrule a `--locked` that is left from the first start.
             self.decision_entry(OptionSpec::LOCKED).add(SWITCH_OFF, Source::Mesh);
         }
     }

@@ -76,7 +76,8 @@ fn parse_rate(text: &str) -> Result<NonZeroU32, ValueError> {
 
 /// Parses a socket. As in Weave Net, an empty text switches Docker's API off.
 fn parse_docker_api(text: &str) -> Result<DockerApi, ValueError> {
-    match trim(text).trim_start_matches("unix://") {
+    let text = trim(text);
+    match text.strip_prefix("unix://").unwrap_or(text) {
         "" => Ok(DockerApi(None)),
         path if path.starts_with('/') => Ok(DockerApi(Some(path.into()))),
         _ => Err(ValueError::SocketPath),

@@ -75,6 +75,8 @@ impl SharedSettings {
     }
 }
 
+/// Returns `None` if the setting has no value that this version knows. A later version may have stored it, so
+/// that is no error. [`check_changes`] refuses invalid new values.
 fn parse_value<T: SettingValue>(values: &Values, setting: &Setting) -> Option<T> {
     T::parse_value(values.get(setting.name)?).ok()
 }
@@ -117,6 +119,7 @@ pub fn check_combination(
     let settings = SharedSettings::parse(after);
     settings.check_mtu(node_has_ipv6)?;
 
+    // Unlike the setting's own parser, `Networks` limits the length of the list.
     if let Some(subnets) = after.get(TRUSTED_SUBNETS.name) {
         subnets.parse::<Networks>().map_err(SharedSettingsError::TrustedSubnets)?;
     }

@@ -23,8 +23,10 @@ pub const SECRETS: [(&str, &str); 3] =
 pub const TOKEN: &str = "WEAVE_TOKEN";
 pub const PASSWORD: &str = "WEAVE_PASSWORD";
 
-/// Returns the variable which shows that a secret was an option, before the program has hidden it in
-/// `variable`.
+/// Returns the name of the variable that marks a secret as given on the command line.
+///
+/// Other users can read a command line, so the program moves such a secret into `variable`. Without the marker,
+/// its source would then appear as [`Source::Variable`].
 pub fn option_marker(variable: &str) -> String {
     format!("_{variable}_WAS_OPTION")
 }
@@ -111,12 +113,10 @@ impl Decision {
         Self { chosen, overruled: Vec::new(), variable: variable.map(str::to_owned), is_flag: false }
     }
 
-    /// Adds the value of a further source.
+    /// Adds the value of a further source. It becomes the chosen one if that source is the strongest.
     pub fn add(&mut self, value: &str, source: Source) {
-        let mut weaker = SourcedValue::new(value, source);
-        if source > self.chosen.source {
-            std::mem::swap(&mut self.chosen, &mut weaker);
-        }
+        let new = SourcedValue::new(value, source);
+        let weaker = if source > self.chosen.source { std::mem::replace(&mut self.chosen, new) } else { new };
         let index = self.overruled.partition_point(|other| other.source > weaker.source);
         self.overruled.insert(index, weaker);
     }
@@ -178,6 +178,7 @@ impl MeshValues {
 /// Returns the options that the values of `weave set` give to a member.
 pub fn options_of_member(shared: &Values, member: PeerName) -> Values {
     let mut options = shared.clone();
+    // Unknown names stay, so that the node reports that it cannot apply them.
     options.retain(|name, _| Setting::named(name).is_none_or(Setting::has_option));
     if is_gateway(shared, member) {
         options.insert(NO_GATEWAY.name.to_owned(), SWITCH_OFF.to_owned());

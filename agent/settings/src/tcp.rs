@@ -28,12 +28,14 @@ pub struct TcpSettings {
     #[arg(long, env = "no_proxy", hide = true)]
     lower_no_proxy: Option<String>,
 
-    /// The links and the client of Kubernetes share it.
+    /// The results of the logins at the proxy. Control connections and the client of Kubernetes share them.
     #[arg(skip)]
     logins: ProxyLogins,
 }
 
 impl TcpSettings {
+    /// Returns the proxy's settings, with an empty URL if there is no proxy. The variables in upper case take
+    /// precedence over those in lower case.
     pub fn proxy(&self) -> ProxySettings {
         let url = self.https_proxy.as_ref().or(self.lower_https_proxy.as_ref());
         let exceptions = self.no_proxy.as_deref().or(self.lower_no_proxy.as_deref());

@@ -10,7 +10,6 @@ use weave_paths::Method;
 use zeroize::Zeroizing;
 
 use super::OptionSpec;
-use super::conflict::Conflict;
 use super::values::{List, ListOf, parse_lenient_switch};
 
 /// Methods and encryption of packets between nodes.
@@ -73,34 +72,20 @@ impl fmt::Debug for Password {
 }
 
 impl TunnelSettings {
+    /// Returns the password. An empty one counts as not set.
     pub fn password(&self) -> Option<&str> {
         self.password.as_ref().map(Password::text).filter(|text| !text.is_empty())
     }
 
     pub fn allows(&self, method: Method) -> bool {
-        self.methods.concat().contains(&method) && !(self.no_fastdp && method == Method::FastDp)
+        if self.no_fastdp && method == Method::FastDp {
+            return false;
+        }
+        self.methods.iter().any(|list| list.contains(&method))
     }
 
     /// Returns whether a method is allowed for which the agent itself moves the packets: `sleeve` or `quic`.
     pub fn allows_user_space(&self) -> bool {
         self.allows(Method::Sleeve) || self.allows(Method::Quic)
-    }
-
-    /// Checks that a transport is left, and that encryption has a transport and a secret.
-    pub(super) fn check(&self, encrypts: bool, is_open_to_anyone: bool) -> Result<(), Conflict> {
-        if encrypts && is_open_to_anyone {
-            return Err(Conflict::EncryptionWithoutSecret);
-        }
-        if self.allows_user_space() {
-            return Ok(());
-        }
-
-        if encrypts || self.password().is_some() {
-            return Err(Conflict::NoEncryptedTransport);
-        }
-        if !self.allows(Method::FastDp) {
-            return Err(Conflict::NoTransport);
-        }
-        Ok(())
     }
 }

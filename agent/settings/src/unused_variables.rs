@@ -52,6 +52,7 @@ fn note(name: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
     if value.is_empty() || known.contains(name) || HARMLESS.contains(&name) || is_from_kubelet(name, value) {
         return None;
     }
+    // This variable of Weave Net needs a warning only if it is off, because hairpin mode is always on.
     if name == "HAIRPIN_MODE" && parse_switch(value) == Ok(false) {
         return Some(
             "HAIRPIN_MODE=false has no effect: a pod can always reach itself through its Service".to_owned(),
@@ -75,15 +76,17 @@ fn has_own_prefix(name: &str) -> bool {
     OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Returns whether [`notes`] decides on a variable. It ignores all others, because they may be for other programs.
+/// Returns whether a variable has a prefix of this agent, or is one of Weave Net's that never have an effect.
+///
+/// The agent itself warns about these where needed, so a check of its settings file can skip them.
 pub fn is_judged(name: &str) -> bool {
     has_own_prefix(name)
         || HARMLESS.contains(&name)
         || WITHOUT_EFFECT.iter().any(|(names, _)| names.contains(&name))
 }
 
-/// Returns whether the kubelet set the variable. It sets some for every Service of the namespace, and a Service's name can
-/// begin with one of our prefixes.
+/// Returns whether a variable has the form of those that the kubelet sets for every Service of the namespace.
+/// A Service's name can begin with one of our prefixes.
 fn is_from_kubelet(name: &str, value: &str) -> bool {
     name.contains("_SERVICE_")
         || (name.ends_with("_PORT") && value.contains("://"))

@@ -48,6 +48,8 @@ pub fn parse_switch(text: &str) -> Result<bool, ValueError> {
 }
 
 /// Parses a switch that Weave Net turns on by any value. So an unknown word turns it on here, too.
+///
+/// It cannot fail, but clap needs a parser that returns a `Result`.
 pub fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
     Ok(parse_switch(text).unwrap_or(!text.is_empty()))
 }
@@ -75,7 +77,9 @@ pub fn parse_peer(text: &str) -> Result<Target, ValueError> {
     }
 
     let address = match Url::parse(text) {
+        // `Target` parses this scheme itself.
         Some(url) if url.scheme == "tcp" => trim(text),
+        // Any other URL names a host. Its port could mean UDP or TCP, unless the scheme says so.
         Some(url) if url.scheme == "udp" || url.port.is_none() => url.authority,
         Some(Url { authority, .. }) => {
             return Err(ValueError::PeerScheme { authority: authority.to_owned() });
@@ -113,7 +117,7 @@ pub(super) fn forward_accept() -> impl TypedValueParser<Value = ForwardAccept> {
     })
 }
 
-/// Parses the peers in a request to the agent.
+/// Parses the peers in a request to the agent. Unlike [`parse_peer`], it takes only the spelling of [`Target`].
 pub fn parse_targets(peers: &[String]) -> Result<Vec<Target>, Failure> {
     let parse = |peer: &String| {
         peer.parse::<Target>().map_err(|error| Failure::new(FailureCode::Invalid, error.to_string()))

@@ -53,7 +53,9 @@ pub(super) fn helm_options(name: &str, variable: &str, value: &str) -> String {
         return format!("--set-literal env.{variable}={value}");
     };
 
-    // The chart passes no default on, and only an explicit value confirms the end of a protection.
+    // `null` deletes a variable that the release has set earlier. But an agent that loses a protection, such as
+    // encryption, warns until it gets the default explicitly. The chart omits keys that have their default, so
+    // in that case the variable must carry the value.
     let ends_protection =
         Setting::named(name).is_some_and(|setting| setting.protection.is_some() && setting.default == value);
     let in_env = if ends_protection { value } else { "null" };

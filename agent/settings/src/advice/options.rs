@@ -1,7 +1,7 @@
 //! Says by which means each option can be changed.
 
 use crate::OptionSpec;
-use crate::table::{RANGE, SECOND_NAMES, Setting, Sharing};
+use crate::table::{OUTSIDE_CLUSTER, POLICY_DIR, RANGE, SECOND_NAMES, Setting, Sharing};
 
 /// The list of peers on the command line.
 const PEERS: &str = "peers";
@@ -15,14 +15,14 @@ const FIXED_IN_KUBERNETES: &[&str] = &[
     "handover",
     "node-name",
     "proc-sys",
-    "peers",
+    PEERS,
     "token",
     "token-file",
-    "locked",
+    OptionSpec::LOCKED.name,
     "open-to-anyone",
-    "outside-cluster",
-    "policy-dir",
-    "no-policies",
+    OUTSIDE_CLUSTER.name,
+    POLICY_DIR.name,
+    OptionSpec::NO_POLICIES.name,
 ];
 
 /// How an option can be changed.

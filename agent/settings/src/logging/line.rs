@@ -3,8 +3,7 @@
 use std::fmt;
 
 use jiff::Timestamp;
-use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tracing::Level;
 use tracing::field::{Field, Visit};
 
@@ -76,18 +75,6 @@ pub(super) fn text_line(now: Timestamp, level: Level, module: &str, fields: &Fie
     line
 }
 
-/// A line of the log as JSON. Its keys are in alphabetical order.
-#[derive(Serialize)]
-struct JsonLine<'a> {
-    fields: Map<String, Value>,
-    level: String,
-    message: String,
-    module: &'a str,
-    /// The name of `module` in an earlier release.
-    room: &'a str,
-    time: String,
-}
-
 pub(super) fn json_line(now: Timestamp, level: Level, module: &str, fields: Fields) -> String {
     // The event's own fields come first. Fields of spans do not replace them.
     let mut values = Map::new();
@@ -95,16 +82,16 @@ pub(super) fn json_line(now: Timestamp, level: Level, module: &str, fields: Fiel
         values.entry(name).or_insert(value);
     }
 
-    let line = JsonLine {
-        fields: values,
-        level: level.as_str().to_ascii_lowercase(),
-        message: fields.message,
-        module,
-        room: module,
-        time: format!("{now:.6}"),
-    };
-    // Texts and JSON values can always be serialised.
-    serde_json::to_string(&line).unwrap_or_default() + "\n"
+    let line = json!({
+        "fields": values,
+        "level": level.as_str().to_ascii_lowercase(),
+        "message": fields.message,
+        "module": module,
+        // Log queries that were written for an earlier release know the module by this key.
+        "room": module,
+        "time": format!("{now:.6}"),
+    });
+    format!("{line}\n")
 }
 
 fn escaped(text: &str) -> String {

@@ -23,23 +23,22 @@ struct Lines {
     lines: VecDeque<String>,
     bytes: usize,
     /// How many lines at the front are never removed.
-    first: usize,
+    pinned: usize,
 }
 
 impl Lines {
     const fn new() -> Self {
-        Self { lines: VecDeque::new(), bytes: 0, first: 0 }
+        Self { lines: VecDeque::new(), bytes: 0, pinned: 0 }
     }
 
     fn push(&mut self, line: String) {
         self.bytes += line.len();
         self.lines.push_back(line);
         if self.bytes <= FIRST_BYTES {
-            self.first = self.lines.len();
+            self.pinned = self.lines.len();
         }
-        while self.bytes > MAX_BYTES
-            && let Some(oldest) = self.lines.remove(self.first)
-        {
+        while self.bytes > MAX_BYTES {
+            let Some(oldest) = self.lines.remove(self.pinned) else { break };
             self.bytes -= oldest.len();
         }
     }

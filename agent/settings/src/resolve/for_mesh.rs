@@ -1,13 +1,18 @@
 //! Derives from a node's resolved settings what it passes on to its mesh: the values in a join token, and those
 //! with which it locks the mesh. Also decides whether new values of the mesh need a restart.
+//!
+//! A *protection* is the safe value of a setting, such as `encrypt=true`: see [`Setting::protection`].
 
 use super::Resolved;
 use crate::sources::Source;
 use crate::table::{DNS_DOMAIN, ENCRYPT, GATEWAYS, OUTSIDE_CLUSTER, Setting, Sharing, TABLE, Values};
 use crate::values::SWITCH_ON;
 
+/// In a change of the member list, this value removes its key, as in `weave set KEY=`.
+const REMOVE_KEY: String = String::new();
+
 impl Resolved {
-    /// Returns the values that the node has from a source, whether they are overruled or not.
+    /// Returns the values of `source` for the settings with [`Sharing::Restart`], even the overruled ones.
     pub fn values_from(&self, source: Source) -> Values {
         let mut values = Values::new();
         for setting in TABLE.iter().filter(|setting| setting.sharing == Sharing::Restart) {
@@ -52,14 +57,15 @@ impl Resolved {
         lacks_engine || shared.any(|setting| self.chosen(setting).value != wanted.chosen(setting).value)
     }
 
-    /// Returns the changes of the member list with which this node locks its mesh. They keep this node's
-    /// options, and no value that opens a node. `shared` are the values from an earlier lock. An empty value
-    /// removes a key.
+    /// Returns the changes of the member list with which this node locks its mesh.
+    ///
+    /// `shared` are the values from an earlier lock. The changes remove those that this node's options overrule,
+    /// and those that would end a protection. If all nodes encrypt already, they make encryption mandatory.
     pub fn changes_for_lock(&self, shared: Values, all_nodes_encrypt: bool) -> Values {
         let mut changes = Values::new();
         for (name, value) in shared {
             if Setting::named(&name).is_some_and(|setting| self.drops_at_lock(setting, &value)) {
-                changes.insert(name, String::new());
+                changes.insert(name, REMOVE_KEY);
             }
         }
         if all_nodes_encrypt {
@@ -70,7 +76,7 @@ impl Resolved {
 
     /// Returns whether a new lock removes a value of an earlier one.
     fn drops_at_lock(&self, setting: &Setting, earlier: &str) -> bool {
-        // Nodes may have protected themselves since.
+        // While the mesh was unlocked, a node may have got a safer option. The old value would overrule it.
         let opens_nodes =
             setting.name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != earlier);
         let own = self.chosen(setting);

@@ -84,7 +84,7 @@ fn released_options_of_tokens_are_all_inherited() {
 fn plain_start_misses_each_option_that_a_release_has_saved() {
     for text in stored_texts(EXPECTED_OPTIONS.name) {
         let mut expected: Values = serde_json::from_str(&text).unwrap();
-        let warnings = resolved(&[], None).lost_values(&mut expected, Deployment::Manual);
+        let warnings = resolved(&[], None).track_losses(&mut expected, Deployment::Manual);
         assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:#?}");
         assert_eq!(serde_json::to_string(&expected).unwrap(), text);
     }
@@ -94,8 +94,8 @@ fn plain_start_misses_each_option_that_a_release_has_saved() {
 fn cluster_misses_only_its_protections() {
     let mut expected = Values::new();
     resolved(&["--kubernetes", "--encrypt", "--tcp-port=443"], None)
-        .lost_values(&mut expected, Deployment::Helm);
-    let warnings = resolved(&["--kubernetes"], None).lost_values(&mut expected, Deployment::Helm);
+        .track_losses(&mut expected, Deployment::Helm);
+    let warnings = resolved(&["--kubernetes"], None).track_losses(&mut expected, Deployment::Helm);
     assert!(
         matches!(&warnings[..], [only] if only.contains("--set encryption.enabled=true")),
         "{warnings:?}"

@@ -11,6 +11,9 @@ use super::{Decision, SECRETS, Source, option_marker};
 use crate::Settings;
 use crate::table::{RANGE, Setting};
 
+/// The options that choose what `weave launch` does, and are no settings of the agent.
+const ACTIONS: [&str; 2] = ["help", "check"];
+
 /// What the command line and the environment give to `weave launch`.
 #[derive(Debug, Clone)]
 pub struct Invocation {
@@ -24,8 +27,8 @@ impl Invocation {
     pub fn new(settings: Settings, launch: &Command, matches: &ArgMatches) -> Self {
         let mut options = BTreeMap::new();
         for arg in launch.get_arguments().filter(|arg| !arg.is_hide_set()) {
-            let name = arg.get_long().unwrap_or_else(|| arg.get_id().as_str());
-            if !["help", "check"].contains(&name) {
+            let name = option_name(arg);
+            if !ACTIONS.contains(&name) {
                 options.insert(name.to_owned(), own_decision(&settings, arg, matches));
             }
         }
@@ -73,14 +76,27 @@ impl Invocation {
     }
 }
 
+/// Returns the long name of an option, or the ID of a positional argument.
+fn option_name(arg: &Arg) -> &str {
+    arg.get_long().unwrap_or_else(|| arg.get_id().as_str())
+}
+
+/// Returns the decision about an option that is not given. Its value is empty if the option has no default.
+fn default_decision(arg: &Arg, row: Option<&Setting>) -> Decision {
+    let default = match (row, arg.get_default_values().first()) {
+        (Some(row), _) => row.default.into(),
+        (None, Some(declared)) => declared.to_string_lossy(),
+        (None, None) => "".into(),
+    };
+    let variable = arg.get_env().and_then(OsStr::to_str);
+    Decision { is_flag: !arg.get_action().takes_values(), ..Decision::new(&default, variable) }
+}
+
 /// Returns the values of one option: its default, its variable's, and that of the command line.
 fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decision {
-    let name = arg.get_long().unwrap_or_default();
+    let name = option_name(arg);
     let row = Setting::named(name);
-    let declared = arg.get_default_values().first().and_then(|text| text.to_str()).unwrap_or_default();
-    let mut decision =
-        Decision::new(row.map_or(declared, |row| row.default), arg.get_env().and_then(OsStr::to_str));
-    decision.is_flag = !arg.get_action().takes_values();
+    let mut decision = default_decision(arg, row);
 
     let source = match matches.value_source(arg.get_id().as_str()) {
         Some(ValueSource::CommandLine) => Source::Option,
@@ -101,8 +117,10 @@ fn own_decision(settings: &Settings, arg: &Arg, matches: &ArgMatches) -> Decisio
 
     // clap ignores the variable of an option that is given, but the operator should see that it is overruled.
     if source == Source::Option
-        && let Some(text) = arg.get_env().and_then(|name| std::env::var_os(name)?.into_string().ok())
+        && let Some(text) = arg.get_env().and_then(std::env::var_os)
     {
+        let text = text.to_string_lossy().into_owned();
+        // The value has no effect, so an invalid one is no error. It is shown as it was written.
         let normal = row.and_then(|row| (row.normalise)(&text).ok());
         decision.add(&normal.unwrap_or(text), Source::Variable);
     }

@@ -27,11 +27,12 @@ impl<P: TypedValueParser> TypedValueParser for ListOf<P> {
         arg: Option<&Arg>,
         word: &OsStr,
     ) -> Result<Self::Value, clap::Error> {
-        let mut items: Vec<_> = word.to_str().into_iter().flat_map(list_items).map(OsStr::new).collect();
-        if items.is_empty() {
-            // The parser for an item says what it expects instead.
-            items.push(word);
-        }
+        let items: Vec<&OsStr> = match word.to_str() {
+            Some(text) if list_items(text).next().is_some() => list_items(text).map(OsStr::new).collect(),
+            // The word has no item, or is not UTF-8. The parser for an item gets all of it, and so reports what
+            // it expects.
+            Some(_) | None => vec![word],
+        };
         items.into_iter().map(|item| self.0.parse_ref(command, arg, item)).collect()
     }
 

@@ -23,7 +23,9 @@ impl<'a> Url<'a> {
     /// Splits a URL. `None` if the text has no scheme.
     pub fn parse(text: &'a str) -> Option<Self> {
         let (scheme, rest) = trim(text).split_once("://")?;
-        let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+        let with_login = rest.split_once(['/', '?', '#']).map_or(rest, |(before_path, _)| before_path);
+        let authority = with_login.rsplit_once('@').map_or(with_login, |(_, after_login)| after_login);
+        // In `[::1]`, the last colon belongs to the address.
         let (host, port) = match authority.rsplit_once(':') {
             Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
             Some(_) | None => (authority, None),
@@ -43,9 +45,15 @@ pub fn plain_name(text: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 
-/// Returns the end of a message that offers the name nearest to `text`. It is empty unless one name is near, and nearer than all
-/// others.
+/// Returns a suffix for an error message that suggests the name nearest to `text`. Without a suggestion it is
+/// empty, so callers can always append it.
 pub fn did_you_mean(text: &str, names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    nearest_name(text, names).map_or_else(String::new, |name| format!(". Did you mean {name}?"))
+}
+
+/// Returns the name that differs from `text` by the fewest typos. `None` if none is near, or several are
+/// equally near. A name without any typo is left out, because the operator has just tried it.
+fn nearest_name(text: &str, names: impl IntoIterator<Item = impl AsRef<str>>) -> Option<String> {
     let text = plain_name(text);
     let max_typos = (text.len() / LETTERS_PER_TYPO).clamp(1, MAX_TYPOS);
     let mut near = BTreeSet::new();
@@ -55,10 +63,7 @@ pub fn did_you_mean(text: &str, names: impl IntoIterator<Item = impl AsRef<str>>
             near.insert((typos, name.as_ref().to_owned()));
         }
     }
-    match near.pop_first() {
-        Some((typos, name)) if near.iter().all(|(others, _)| *others > typos) => {
-            format!(". Did you mean {name}?")
-        }
-        Some(_) | None => String::new(),
-    }
+    let (fewest, name) = near.pop_first()?;
+    let is_tied = near.iter().any(|(typos, _)| *typos == fewest);
+    if is_tied { None } else { Some(name) }
 }

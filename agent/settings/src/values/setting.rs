@@ -92,6 +92,8 @@ impl SettingValue for Vec<List<Cidr>> {
     }
 }
 
+/// 0 lets the agent derive the MTU. [`Mtu::MAX_JUMBO`] binds only the value of a whole mesh, which
+/// [`crate::shared`] checks.
 impl SettingValue for Mtu {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
         match trim(text).parse::<u16>() {
@@ -116,7 +118,9 @@ pub fn check_pod_cidr(range: Cidr) -> Result<(), ValueError> {
     if !RANGE_PREFIXES.contains(&range.prefix()) {
         return Err(ValueError::RangeSize);
     }
-    if first.is_loopback() || first.is_multicast() || first.is_link_local() || first.octets()[0] == 0 {
+    // 0.0.0.0/8 means "this network" (RFC 1122).
+    let is_this_network = first.octets()[0] == 0;
+    if first.is_loopback() || first.is_multicast() || first.is_link_local() || is_this_network {
         return Err(ValueError::ReservedRange);
     }
     if first >= CLASS_E_START {
@@ -172,15 +176,21 @@ impl SettingValue for OrOff<NonZeroU16> {
     }
 }
 
-/// A directory. Its text is absolute, so that it means the same at the next start.
+/// A directory. Its text is absolute if possible, so that it means the same at the next start.
 impl SettingValue for Option<PathBuf> {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
         Ok(Some(trim(text).into()))
     }
 
     fn text(&self) -> String {
-        let absolute = self.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
-        text_or_off(absolute.as_ref().map(|path| path.display()))
+        let Some(path) = self else { return OFF.to_owned() };
+        match std::path::absolute(path) {
+            Ok(absolute) => absolute.display().to_string(),
+            Err(error) => {
+                tracing::debug!(%error, path = %path.display(), "cannot make the path absolute");
+                path.display().to_string()
+            }
+        }
     }
 }
 

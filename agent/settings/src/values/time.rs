@@ -60,7 +60,8 @@ pub struct Since {
 }
 
 impl Since {
-    /// Parses a duration with a unit, or a date. A date is in UTC unless it has an offset, like all times that weave prints.
+    /// Parses a duration with a unit, or a date. A date is in UTC unless it has an offset, like all
+    /// times that weave prints. `now` is in seconds since 1970.
     pub fn parse(text: &str, now: u64) -> Result<Self, TimeError> {
         let text = trim(text).to_ascii_lowercase();
         // A number alone could be seconds, a year or a time of Unix.
@@ -71,25 +72,32 @@ impl Since {
             return Ok(Self { seconds_ago, assumes_utc: false });
         }
 
-        let (time, assumes_utc) = parse_date(&text).ok_or(TimeError::DurationOrDate)?;
-        match now.checked_sub(time.as_second().try_into().unwrap_or(0)) {
-            Some(seconds) => Ok(Self { seconds_ago: seconds.max(1), assumes_utc }),
-            None => Err(TimeError::Future(time)),
-        }
+        let Date { time, assumes_utc } = parse_date(&text).ok_or(TimeError::DurationOrDate)?;
+        // A date before 1970 counts as 1970.
+        let start = time.as_second().max(0).unsigned_abs();
+        let elapsed = now.checked_sub(start).ok_or(TimeError::Future(time))?;
+        // A period that begins in the present second includes that second.
+        Ok(Self { seconds_ago: elapsed.max(1), assumes_utc })
     }
 }
 
-/// Parses a date in lower case. Returns the time, and whether the text lacks a time zone.
-fn parse_date(text: &str) -> Option<(Timestamp, bool)> {
-    // weave prints dates with slashes.
+struct Date {
+    time: Timestamp,
+    /// Whether the text lacks a time zone.
+    assumes_utc: bool,
+}
+
+/// Parses a date in lower case. `None` if it has none of the forms that [`TimeError::DurationOrDate`] lists.
+fn parse_date(text: &str) -> Option<Date> {
+    // weave prints dates with slashes, and other programs put a blank before the offset. jiff takes neither.
     let text = text.replacen('/', "-", 2).replace(" +", "+").replace(" -", "-");
     if let Ok(time) = text.parse() {
-        return Some((time, false));
+        return Some(Date { time, assumes_utc: false });
     }
     // jiff would ignore the name of a time zone in brackets.
     if text.contains('[') {
         return None;
     }
     let time: civil::DateTime = text.trim_end_matches(" utc").parse().ok()?;
-    Some((Offset::UTC.to_timestamp(time).ok()?, !text.ends_with(" utc")))
+    Some(Date { time: Offset::UTC.to_timestamp(time).ok()?, assumes_utc: !text.ends_with(" utc") })
 }

@@ -10,10 +10,11 @@ use crate::sources::{Source, SourcedValue};
 use crate::table::{Setting, Sharing, TABLE, Values};
 use crate::values::SWITCH_ON;
 
-/// The expected value of a switch that only the store of 0.2.0 suggests.
+/// Stands among the saved values for a switch that was probably on. 0.2.0 saved no expected values, so after an
+/// upgrade the agent infers `--encrypt` from the stored paths.
 pub const GUESSED: &str = "guessed";
 
-/// A folder for policies that the unit can read.
+/// A folder for policies that the sandbox of the systemd unit does not hide.
 const READABLE_FOLDER: &str = "/etc/weave/policies";
 
 /// What the value of a setting means for the expected one.
@@ -30,7 +31,7 @@ enum Finding<'a> {
 
 impl Resolved {
     /// Updates the expected values. Returns a warning for each that these settings have lost.
-    pub fn lost_values(&self, expected: &mut Values, deployment: Deployment) -> Vec<String> {
+    pub fn track_losses(&self, expected: &mut Values, deployment: Deployment) -> Vec<String> {
         let mut warnings = Vec::new();
         for setting in TABLE {
             let Some(effect) = setting.loss else { continue };

@@ -1,7 +1,7 @@
 //! Predicts what a change of a locked mesh's settings means for one node, before the operator confirms it.
 
 use crate::sources::{Decision, Source};
-use crate::table::{POLICY_DIR, Setting, Sharing};
+use crate::table::{Setting, Sharing};
 
 /// A planned change of the value that a locked mesh has for one node. `None` leaves the setting to the node.
 #[derive(Debug, Clone, Copy)]
@@ -13,8 +13,8 @@ pub struct MeshChange<'a> {
 }
 
 impl MeshChange<'_> {
-    /// Says whether a protection ends on the node, and whether its own value counts. `present` is `None` if
-    /// it does not answer.
+    /// Returns notes on a protection that ends on the node, and on its own value if that starts or stops to
+    /// apply. `present` is the node's current decision, or `None` if the node has not answered.
     pub fn notes(self, setting: &Setting, present: Option<&Decision>) -> Vec<String> {
         if self.has_no_effect() {
             return Vec::new();
@@ -22,18 +22,20 @@ impl MeshChange<'_> {
         let Some(present) = present else { return Vec::from_iter(self.note_for_unknown_node(setting)) };
 
         let own = present.without_mesh();
+        // The mesh's new value applies only if it outranks the node's own.
         let shared = if self.source > own.source { self.after } else { None };
         let value = shared.unwrap_or(&own.value);
-        let ends = !is_safe(setting, value) && value != present.chosen.value;
+        let becomes_unsafe = !is_safe(setting, value) && value != present.chosen.value;
 
         let mut notes = Vec::new();
-        if ends && let Some(loss) = lost_protection(setting) {
+        if becomes_unsafe && let Some(loss) = lost_protection(setting) {
             notes.push(loss.to_owned());
         }
 
         let name = setting.name;
         let origin = own.source.description();
-        if shared.is_none() && self.after != Some(value) {
+        let deviates_from_mesh = shared.is_none() && self.after != Some(value);
+        if deviates_from_mesh {
             notes.push(format!("{name}={value} applies, from {origin}"));
         } else if own.source.is_explicit() && own.value != value {
             notes.push(format!("{origin} with {name}={} has no effect any more, so remove it", own.value));
@@ -66,9 +68,12 @@ fn lost_protection(setting: &Setting) -> Option<&'static str> {
     if protects { setting.loss } else { None }
 }
 
+/// Returns false if `value` switches off a protection of containers.
 fn is_safe(setting: &Setting, value: &str) -> bool {
     match setting.protection {
         Some(protection) => value == protection,
-        None => value != POLICY_DIR.default,
+        // Any source of policies protects. By default there is none.
+        None if setting.sharing == Sharing::Policies => value != setting.default,
+        None => true,
     }
 }

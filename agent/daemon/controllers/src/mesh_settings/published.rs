@@ -100,7 +100,7 @@ impl PublishedSettings {
     /// Makes these settings the expected ones. Returns a warning for each expected value that they lack.
     fn update_expected(&mut self, resolved: &Resolved) -> Vec<String> {
         let last_port = self.expected.get(TCP_PORT.name).cloned();
-        let warnings = Vec::from_iter(resolved.lost_values(&mut self.expected, Deployment::of_this_node()));
+        let warnings = Vec::from_iter(resolved.track_losses(&mut self.expected, Deployment::of_this_node()));
 
         // A new port is expected only after `confirm_tcp_port`.
         if resolved.settings.network.tcp_port.is_some() && !self.is_tcp_port_confirmed {

@@ -193,7 +193,7 @@ fn check_losses(setting: &Setting, loss: &str, cases: &[Case]) {
         // A joining node has no containers yet.
         if source != Source::Joining && (setting.protection.is_some() || !OF_MESH.contains(&source)) {
             let mut expected = Values::new();
-            before.found.lost_values(&mut expected, Deployment::Manual);
+            before.found.track_losses(&mut expected, Deployment::Manual);
             files.insert(expected);
         }
     }
@@ -203,7 +203,7 @@ fn check_losses(setting: &Setting, loss: &str, cases: &[Case]) {
             let is_lost = !is_safe(setting, after) && [Source::Default, Source::Token].contains(&source);
             let mut expected = file.clone();
             for _ in 0..2 {
-                let warnings = after.found.lost_values(&mut expected, Deployment::Manual).concat();
+                let warnings = after.found.track_losses(&mut expected, Deployment::Manual).concat();
                 assert_eq!(warnings.contains(loss), is_lost, "from {file:?} to {:?}", after.offers);
             }
             assert!(source != Source::Joining || expected == file, "an invitation confirms no loss");
