@@ -71,23 +71,26 @@ fn items<'a>(mesh: &'a MembershipStatus, setting: &Setting) -> Vec<&'a str> {
 #[derive(Default)]
 struct MarkSettings<'a> {
     often_off_peers: BTreeSet<PeerName>,
-    /// All items of that setting. Its peer names match no invitation.
+    /// The items of [`OFTEN_OFF`] that are no peer names.
     often_off_invitations: BTreeSet<&'a str>,
-    /// The seconds of each temporary invitation, as they are written.
-    temporary_invitations: BTreeMap<&'a str, &'a str>,
+    /// The longest absence in seconds, by the ID of the invitation.
+    temporary_invitations: BTreeMap<&'a str, u32>,
 }
 
 impl<'a> MarkSettings<'a> {
     fn parse(mesh: &'a MembershipStatus) -> Self {
         let mut settings = Self::default();
         for item in items(mesh, &OFTEN_OFF) {
-            settings.often_off_invitations.insert(item);
             if let Ok(peer) = item.parse() {
                 settings.often_off_peers.insert(peer);
+            } else {
+                settings.often_off_invitations.insert(item);
             }
         }
         for item in items(mesh, &TEMPORARY) {
-            if let Some((invitation, seconds)) = item.split_once(':') {
+            if let Some((invitation, seconds)) = item.split_once(':')
+                && let Ok(seconds) = seconds.parse()
+            {
                 settings.temporary_invitations.insert(invitation, seconds);
             }
         }
@@ -104,7 +107,7 @@ impl<'a> MarkSettings<'a> {
         if self.often_off_invitations.contains(invitation) {
             return Some(AbsenceMark::OftenOff);
         }
-        let seconds = self.temporary_invitations.get(invitation)?.parse().ok()?;
+        let seconds = *self.temporary_invitations.get(invitation)?;
         Some(AbsenceMark::Temporary(seconds))
     }
 }
@@ -155,7 +158,8 @@ pub fn excused(status: &Status) -> BTreeMap<PeerName, Excuse> {
         excused.extend(mesh.revoked.iter().map(|peer| (peer.name, Excuse::Revoked)));
     }
 
-    // A brief status has only the shares.
+    // A reachable node needs no excuse. The brief status of a large mesh lists no peers, so the shares of the
+    // pod CIDR are checked as well.
     for share in status.ipam.iter().flat_map(|ipam| &ipam.shares) {
         if share.reachable {
             excused.remove(&share.peer);

@@ -75,7 +75,7 @@ impl AppliedHandle {
         self.last.send_replace(Some(Outcome { parts: list.into(), result }));
     }
 
-    /// Holds new containers for a reason, or releases them. The node is not ready meanwhile.
+    /// Holds new containers for `reason`, which makes the node not ready. `None` releases them.
     pub fn hold(&self, reason: Option<&str>) {
         self.notes.show(ProblemKind::AwaitedSettings, reason.map(str::to_owned));
     }
@@ -84,11 +84,13 @@ impl AppliedHandle {
     pub async fn wait_for_release(&self) -> Result<(), HoldError> {
         let mut notes = self.notes.subscribe();
         let released = notes.wait_for(|notes| !HOLDS.iter().any(|kind| notes.contains_key(kind)));
-        // However the wait ends, the notes decide below.
-        drop(tokio::time::timeout(HOLD_TIMEOUT, released).await);
+        if let Ok(Ok(_)) = tokio::time::timeout(HOLD_TIMEOUT, released).await {
+            return Ok(());
+        }
 
         match HOLDS.into_iter().find_map(|kind| self.note(kind)) {
             Some(reason) => Err(HoldError(reason)),
+            // The hold has ended together with the time limit.
             None => Ok(()),
         }
     }

@@ -23,6 +23,7 @@ pub fn id(allocation: &AllocationStatus) -> &str {
 /// Returns the ID as `weave ps` shows it.
 pub fn short_id(allocation: &AllocationStatus) -> String {
     let id = id(allocation);
+    // The agent's own IDs are readable names, which would lose their meaning if they were cut short.
     let length = if id.starts_with(RESERVED_ID_PREFIX) { FULL_ID_LEN } else { SHORT_ID_LEN };
     id.chars().take(length).collect()
 }
@@ -63,7 +64,8 @@ pub enum Match {
     IdPrefix,
     /// A name without its namespace.
     Short,
-    /// A name with its namespace, in any letter case. The namespace `default` may be left out.
+    /// A name with its namespace, in any letter case. The namespace `default` may be left out. The short
+    /// ID that `weave ps` shows has this rank, too.
     Qualified,
     /// A name, ID or address under which the object is listed.
     Exact,
@@ -90,12 +92,13 @@ pub fn without_kind(workload: &str) -> &str {
 pub fn match_names(text: &str, namespace: &str, names: &[&str]) -> Option<Match> {
     let is_name = |text: &str| names.iter().any(|name| name.eq_ignore_ascii_case(text));
     // The namespace of a project of Compose has hyphens in place of its underscores.
-    let is_qualified = |(space, name): (&str, &str)| {
-        is_name(name) && space.replace('_', "-").eq_ignore_ascii_case(namespace)
-    };
-    if is_qualified(split_name(text))
-        || text.rsplit_once('.').is_some_and(|(name, space)| is_qualified((space, name)))
-    {
+    let is_namespace = |text: &str| text.replace('_', "-").eq_ignore_ascii_case(namespace);
+
+    let (before_slash, after_slash) = split_name(text);
+    let matches_with_slash = is_name(after_slash) && is_namespace(before_slash);
+    let matches_with_dot =
+        text.rsplit_once('.').is_some_and(|(name, suffix)| is_name(name) && is_namespace(suffix));
+    if matches_with_slash || matches_with_dot {
         return Some(Match::Qualified);
     }
     if is_name(text) { Some(Match::Short) } else { None }
@@ -117,7 +120,9 @@ pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
 /// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names,
 /// which is cheap.
 pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
-    let stem = split_name(text).1.split(['.', '[']).next().unwrap_or_default();
+    // The stem is the name without `NAMESPACE/`, `.NAMESPACE` and `[KIND]`.
+    let (_, name) = split_name(text);
+    let stem = name.split_once(['.', '[']).map_or(name, |(stem, _)| stem);
     let has_stem =
         move |name: &str| name.get(..stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(stem));
     move |pod: &Pod| {

@@ -12,6 +12,7 @@ const MAX_NAMED: usize = 5;
 pub fn summary(router: &RouterStatus) -> String {
     let plaintext = router.plaintext_peers.as_ref();
     if router.encryption.data == DataEncryption::Disabled {
+        // The status lists the peers without encryption only if some other node encrypts.
         let exception = if plaintext.is_some() { ", except to and from nodes that encrypt" } else { "" };
         return format!("disabled (packets of pods travel unencrypted{exception})");
     }
@@ -31,6 +32,7 @@ pub fn summary(router: &RouterStatus) -> String {
 /// Returns whether packets to a peer travel unencrypted because it is in a trusted subnet.
 fn is_trusted(peer: &PeerStatus) -> bool {
     let Some(method) = &peer.method else { return false };
+    // Only a path that carries packets has an MTU.
     let is_in_use = method.mtu.is_some();
     is_in_use && !method.encrypted && !method.encryption_required
 }

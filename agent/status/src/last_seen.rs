@@ -20,11 +20,14 @@ pub struct LastSeen {
     reachable: BTreeSet<PeerName>,
     /// When the other peers became unreachable, in seconds since 1970.
     times: watch::Sender<BTreeMap<PeerName, u64>>,
+    /// Ends when it is dropped. `None` for the default value, which has no file.
     _saving: Option<Task>,
 }
 
 impl LastSeen {
     /// Reads the saved times. Starts a task that saves each change, and repeats a failed write.
+    ///
+    /// The file reports its errors to `notes`, which the status shows. If it cannot be read, no time is known.
     pub fn open(folder: &Path, notes: &Notes) -> Self {
         let file = data_dir::LAST_SEEN.at(folder).reporting_to(notes);
         let saved: BTreeMap<PeerName, u64> = file.load(data_dir::json).unwrap_or_default();
@@ -33,6 +36,7 @@ impl LastSeen {
             while changes.changed().await.is_ok() {
                 let times = changes.borrow_and_update().clone();
                 if file.write_json_async(&times).await.is_err() {
+                    // The error is in `notes`. Retry after the pause, even without a new change.
                     changes.mark_changed();
                 }
                 tokio::time::sleep(SAVE_INTERVAL).await;
@@ -59,6 +63,7 @@ impl LastSeen {
         self.reachable = shares.iter().filter(|share| share.reachable).map(|share| share.peer).collect();
     }
 
+    /// Returns when a peer became unreachable. `None` unless it is away, and this node has seen it go.
     pub fn of(&self, peer: PeerName) -> Option<u64> {
         self.times.borrow().get(&peer).copied()
     }

@@ -8,6 +8,7 @@ use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::{EndReason, Member, MemberList, RevokedPeer};
 use weave_proto::{Nickname, PeerName};
 use weave_settings::table::{FLOW_READERS, GATEWAYS};
+use weave_settings::values::list_items;
 
 /// The settings that list the nodes with a certain role. If such a node is lost, no other takes its place.
 const ROLE_SETTINGS: [&str; 2] = [GATEWAYS.name, FLOW_READERS.name];
@@ -15,9 +16,9 @@ const ROLE_SETTINGS: [&str; 2] = [GATEWAYS.name, FLOW_READERS.name];
 /// Returns the names of the settings that give `peer` a role, such as that of a gateway.
 pub fn settings_naming(mesh: &MembershipStatus, peer: PeerName) -> impl Iterator<Item = &'static str> {
     let peer = peer.to_string();
-    ROLE_SETTINGS
-        .into_iter()
-        .filter(move |&key| mesh.settings.get(key).is_some_and(|value| value.contains(&peer)))
+    ROLE_SETTINGS.into_iter().filter(move |&key| {
+        mesh.settings.get(key).is_some_and(|value| list_items(value).any(|item| item == peer))
+    })
 }
 
 /// Returns whether only members are admitted. That includes a node that waits for its first list.
@@ -98,7 +99,8 @@ fn invitations(list: &MemberList) -> Vec<InvitationStatus> {
     statuses
 }
 
-/// Returns the value of the line `Members` in `weave status`.
+/// Returns the value of the line `Members` in `weave status`. `admin_name` is `None` until the node has its
+/// first list.
 pub(super) fn summary(status: &MembershipStatus, admin_name: Option<String>) -> String {
     let Some(admin) = admin_name else { return "unknown (this node waits to be admitted)".to_owned() };
     if !status.locked {

@@ -70,7 +70,7 @@ pub fn host_names(status: &Status) -> BTreeMap<PeerName, String> {
 }
 
 /// Returns the owners that are revoked, or whose Kubernetes Nodes are deleted.
-fn deleted_nodes(status: &Status) -> BTreeSet<PeerName> {
+fn revoked_or_deleted(status: &Status) -> BTreeSet<PeerName> {
     let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
     let is_locked = locked_membership(status).is_some();
     shares
@@ -79,10 +79,10 @@ fn deleted_nodes(status: &Status) -> BTreeSet<PeerName> {
         .collect()
 }
 
-/// Returns the nodes that should answer a query: those of [`host_names`] that are not deleted.
+/// Returns the nodes that should answer a query: those of [`host_names`] that are neither revoked nor deleted.
 pub fn expected_nodes(status: &Status) -> BTreeMap<PeerName, String> {
-    let deleted = deleted_nodes(status);
-    host_names(status).into_iter().filter(|(peer, _)| !deleted.contains(peer)).collect()
+    let gone = revoked_or_deleted(status);
+    host_names(status).into_iter().filter(|(peer, _)| !gone.contains(peer)).collect()
 }
 
 /// Adds the peer name to each host name that several nodes have.
@@ -110,7 +110,8 @@ pub(crate) fn has_left(status: &Status, peer: &PeerStatus) -> bool {
     !peer.reachable && owns_nothing(status, peer.name)
 }
 
-/// Returns whether the range is split, and the peer has no share. That of a deleted Node does not count.
+/// Returns whether the peer has no share of the pod CIDR, or its Kubernetes Node is deleted. Before the initial
+/// allocation any peer may still get a share, so the result is false.
 pub(crate) fn owns_nothing(status: &Status, peer: PeerName) -> bool {
     let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
     !shares.is_empty() && shares.iter().all(|share| share.peer != peer || share.node_deleted)

@@ -46,7 +46,8 @@ pub struct ProblemTracker {
     drops: BTreeMap<&'static str, DropCounter>,
     /// The problems that [`Self::update_readiness`] keeps from the last update.
     periodic: Arc<[Problem]>,
-    /// The first targets of this run. Only these can come from an invitation.
+    /// The first targets of this run. Only these can come from an invitation, which may name nodes that have
+    /// left since. A failed dial to such a node is no problem.
     first_targets: BTreeSet<String>,
 }
 
@@ -58,15 +59,21 @@ impl ProblemTracker {
     /// Returns the problems of a complete status, and writes them into it. `raised` are those that other
     /// modules have found.
     pub fn update(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
-        self.start_times.restore_complete();
-        let problems = self.update_brief(status, raised, now);
-        self.start_times.save_complete();
+        let problems = self.update_undated(status, raised, now);
+        status.problems = self.start_times.date_complete(problems.lines(), status.started_at, now);
         problems
     }
 
     /// Like [`Self::update`], for a brief status. It lists no peers, but its shares and connections show most
     /// problems with peers.
     pub fn update_brief(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
+        let problems = self.update_undated(status, raised, now);
+        status.problems = self.start_times.date(problems.lines(), status.started_at, now);
+        problems
+    }
+
+    /// Finds all problems, but leaves `status.problems` as it is.
+    fn update_undated(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
         self.note_first_targets(status);
         let targets = &status.router.targets;
         let has_new_targets = targets.iter().any(|target| !self.first_targets.contains(&target.target));
@@ -75,9 +82,7 @@ impl ProblemTracker {
         periodic.extend(self.track_drops(&status.node, now));
         self.periodic = periodic.into();
 
-        let problems = self.update_readiness(status, raised);
-        status.problems = self.start_times.date(problems.lines(), status.started_at, now);
-        problems
+        self.update_readiness(status, raised)
     }
 
     /// Remembers the targets of the first status that has any.

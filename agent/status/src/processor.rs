@@ -38,14 +38,22 @@ enum Shortage {
 }
 
 impl ProcessorTimes {
-    /// Reads the current values.
+    /// Reads the current values. Those that cannot be read are zero.
     pub fn observe() -> Self {
-        let mut times = Self { throttled: kernel::throttled_time(), ..Self::default() };
-        for thread in kernel::packet_thread_times() {
-            times.running += thread.running;
-            times.waiting += thread.waiting;
+        Self::default().refreshed()
+    }
+
+    /// Reads the values again. One that cannot be read stays as it is, whatever the cause. If it fell to zero,
+    /// the next reading would count the whole sum for one interval, and warn without a reason.
+    fn refreshed(mut self) -> Self {
+        if let Ok(throttled) = kernel::throttled_time() {
+            self.throttled = throttled;
         }
-        times
+        if let Ok(threads) = kernel::packet_thread_times() {
+            self.running = threads.iter().map(|thread| thread.running).sum();
+            self.waiting = threads.iter().map(|thread| thread.waiting).sum();
+        }
+        self
     }
 
     fn shortage_since(self, earlier: Self, elapsed: Duration) -> Option<Shortage> {
@@ -69,7 +77,7 @@ pub async fn watch(notes: Notes, in_kubernetes: bool) {
     loop {
         let start = Instant::now();
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let times = ProcessorTimes::observe();
+        let times = earlier.refreshed();
         if let Some(shortage) = times.shortage_since(earlier, start.elapsed()) {
             notes.set(ProblemKind::Processor, Some(shortage.warning(in_kubernetes)));
             warn_until = Instant::now() + WARNING_DURATION;

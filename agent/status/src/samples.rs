@@ -167,7 +167,7 @@ fn flow_log() -> FlowLogStatus {
     FlowLogStatus { flows: 12, unlisted: 0, connections }
 }
 
-/// Returns the status of a node with three peers, one of them unreachable, and two pods.
+/// Returns the status of a node with two pods, in a mesh of three peers. The third is unreachable.
 pub fn sample() -> Status {
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
     status.version = "0.2.0".to_owned();
@@ -252,6 +252,7 @@ fn flow_cache() -> FlowCacheStatus {
 pub(crate) fn with_problems(mut status: Status) -> Status {
     let mut tracker = ProblemTracker::default();
     let start = status.started_at;
+    // The tracker dates the problems of its first update from the agent's start, so that one gets no peers.
     tracker.update(&mut Status::starting(peer(1), nickname(1), PeerUid(4)), Vec::new(), start);
     tracker.update(&mut status, Vec::new(), start + 3600);
     status

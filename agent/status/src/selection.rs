@@ -104,17 +104,18 @@ fn most_active(status: &Status, peers: &[&PeerStatus]) -> Vec<PeerName> {
     let mut ranked = Vec::new();
     for peer in peers {
         let is_linked = linked.contains(&peer.name);
-        let bytes = received_bytes(status, peer.name);
-        if is_linked || bytes > 0 {
-            ranked.push((Reverse((is_linked, bytes)), peer.name));
+        let activity = activity(status, peer.name);
+        if is_linked || activity > 0 {
+            ranked.push((Reverse((is_linked, activity)), peer.name));
         }
     }
     ranked.sort_unstable();
     ranked.into_iter().take(MAX_SELECTED).map(|(_, peer)| peer).collect()
 }
 
-/// Returns the bytes received from a peer, by VXLAN and by tunnels. Each dropped packet counts as one byte.
-fn received_bytes(status: &Status, peer: PeerName) -> u64 {
+/// Returns a score for a peer's traffic by VXLAN and by tunnels: the received bytes, plus the dropped packets.
+/// So a peer counts as active even if all of its packets are dropped.
+fn activity(status: &Status, peer: PeerName) -> u64 {
     let by_tunnel = status.tunnels.as_ref().and_then(|tunnels| tunnels.peers.get(&peer));
     let transports = status.node.vxlan_peers.get(&peer).into_iter().chain(by_tunnel);
     let counts = transports.flat_map(|traffic| traffic.drops.values().chain([&traffic.received_bytes]));
@@ -142,7 +143,8 @@ pub fn excerpt(status: &Status, traced: Option<IpAddr>) -> Status {
     excerpt
 }
 
-/// Removes all that concerns other peers than the `listed` ones, and the targets that have no problem.
+/// Keeps the entries, traffic and addresses of only the `listed` peers, and only the targets with a problem.
+/// All connections stay.
 fn shorten(excerpt: &mut Status, listed: &BTreeSet<PeerName>) {
     let is_listed = |peer: &PeerName| listed.contains(peer);
     let all_peers = excerpt.router.peers.len();
@@ -162,8 +164,8 @@ fn shorten(excerpt: &mut Status, listed: &BTreeSet<PeerName>) {
 
 /// Returns the status for the web page. `open` is the peer whose details the page shows.
 ///
-/// Above `MAX_ALL_PAIRS` nodes, all peers stay listed, but only this peer and `open` keep their links and
-/// unused methods.
+/// Above `MAX_ALL_PAIRS` nodes, all peers stay listed, but only this peer and `open` keep their links, VXLAN
+/// counters, and the reasons for their transports. The targets and the entries of the ring are left out.
 pub fn overview(status: &Status, open: Option<PeerName>) -> Status {
     let mut overview = status.clone();
     if !has_many_nodes(status) {

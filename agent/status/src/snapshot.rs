@@ -60,10 +60,11 @@ impl StatusSnapshot {
 
     /// Like [`Self::waiting`], with the reason that the status itself gives.
     pub fn starting(status: Status) -> Self {
-        let problem = Problem::new(ProblemKind::Starting, status.waiting_for.concat());
+        let problem = Problem::new(ProblemKind::Starting, status.waiting_for.join("; "));
         Self::waiting(status, problem)
     }
 
+    /// Sets where [`complete_status`] gets the names of containers. With `None`, it adds none.
     pub fn with_names(self, names: Option<Arc<dyn AllocationNamer>>) -> Self {
         Self { names, ..self }
     }

@@ -17,6 +17,7 @@ impl TrafficTotal {
     /// Adds what the counters have grown since the last call. Returns the total.
     pub fn update(&mut self, peers: &BTreeMap<PeerName, PeerTraffic>) -> ReceivedTraffic {
         let before = std::mem::take(&mut self.last);
+        // A missing entry counts as zero, so idle peers need none.
         for (&peer, traffic) in peers.iter().filter(|(_, traffic)| traffic.received_packets > 0) {
             let now = ReceivedTraffic { packets: traffic.received_packets, bytes: traffic.received_bytes };
             let last = match before.get(&peer) {

@@ -53,7 +53,8 @@ pub struct UnansweredNode {
 }
 
 impl Fleet {
-    /// Starts with the containers of this node.
+    /// Starts with the containers of this node. Each other node counts as unreachable until its answer is
+    /// added. The result is complete only after [`Self::finish`].
     pub fn new(own: &Status) -> Self {
         let mut fleet = Self::default();
         let nodes = if locked_membership(own).is_some() { member_names(own) } else { host_names(own) };
@@ -80,6 +81,7 @@ impl Fleet {
         };
 
         self.unanswered.retain(|node| node.peer != peer);
+        // An address without an interface, such as the node's own, belongs to no container.
         for allocation in ipam.allocations.iter().filter(|allocation| allocation.host_interface.is_some()) {
             let (namespace, name) = namespace_and_name(allocation);
             self.containers.push(FleetContainer {
@@ -87,6 +89,7 @@ impl Fleet {
                 name,
                 node: status.nickname.to_string(),
                 address: allocation.address,
+                // This holds without policies. If there are any, `finish` replaces it.
                 isolated: Some(Vec::new()),
             });
         }

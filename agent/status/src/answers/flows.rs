@@ -31,8 +31,8 @@ impl FlowCollector {
             }
             Err(failure) => Err(failure),
         };
-        // The flows of a node that was not expected still count, although it has no host name here.
-        let node = self.unanswered.remove(&peer).unwrap_or_default();
+        // The flows of a node that was not expected still count. Its peer name stands in for its host name.
+        let node = self.unanswered.remove(&peer).unwrap_or_else(|| peer.to_string());
         self.report.add(&node, flows);
     }
 

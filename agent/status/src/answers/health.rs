@@ -15,8 +15,8 @@ pub const QUERY: Query = Query::Status { brief: true };
 pub const NODE_TIMEOUT: u32 = 3;
 /// The number of nodes that are asked at the same time.
 pub const MAX_PARALLEL: u32 = 32;
-/// How the only warning begins if the asking node may not read the problems. Agents of 0.4.0 compare this
-/// text.
+/// The beginning of the warning that a node sends in place of its problems, if the asking node may not read
+/// them. It must not change, because agents of 0.4.0 recognise such an answer by this text.
 pub const ONLY_PATHS: &str = "this status has only the paths to other nodes";
 /// Limits what one node can add to a report: its problems, and the characters of each text.
 const MAX_PROBLEMS: usize = 16;
@@ -89,7 +89,7 @@ impl NodeHealth {
         let is_restricted = answer.is_restricted();
         let HealthAnswer { version, started_at, mut problems, waiting_for, .. } = answer;
 
-        // Every member may read why a node is not ready.
+        // Even a restricted answer says why the node is not ready, so that is shown as its problem.
         if problems.is_empty() && !waiting_for.is_empty() {
             let problem = Problem::new(ProblemKind::Starting, "no pod can be attached");
             problems.push(problem.into_status(started_at, Some(waiting_for.join("; "))));

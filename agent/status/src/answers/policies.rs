@@ -80,14 +80,16 @@ pub struct PolicyObjects {
     pub connectivity: Option<Connectivity>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resolved: Resolved,
-    /// Empty unless workloads were requested.
+    /// The ports of the pods' probes. Only an answer with workloads has them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub probes: ProbePorts,
 }
 
 impl PolicyObjects {
-    /// Removes the pods that are not selected. Keeps a node only if it has a selected address, or that of a
-    /// selected pod. All other objects stay.
+    /// Removes the pods that are not selected. A selection of workloads keeps all nodes. Any other keeps only
+    /// the nodes with a selected address, or that of a selected pod. All other objects stay.
+    ///
+    /// [`Self::probes`] is left empty for the caller to fill.
     pub fn select(
         mut cluster: ClusterState,
         mut resolved: Resolved,
@@ -118,7 +120,7 @@ impl PolicyObjects {
         Self { cluster, connectivity, resolved, probes: ProbePorts::new() }
     }
 
-    /// Keeps one pod of each workload and set of labels in these namespaces, or in all if the list is empty.
+    /// Keeps one unfinished pod per workload and set of labels. An empty list selects all namespaces.
     fn select_workloads(mut cluster: ClusterState, namespaces: &[String]) -> Self {
         cluster.pods.retain(|_, pod| {
             let is_selected = namespaces.is_empty() || namespaces.iter().any(|name| *name == *pod.namespace);

@@ -29,6 +29,7 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
     }
 
     let Some(list) = list.filter(|list| list.locked.value) else { return settings };
+    // Each setting without an option is a list of members.
     for setting in TABLE.iter().filter(|setting| !setting.has_option()) {
         let mut decision = Decision::new(setting.default, None);
         if let Some(value) = list.settings.value.get(setting.name) {
@@ -40,7 +41,8 @@ pub fn describe(resolved: &Resolved, list: Option<&MemberList>, deployment: Depl
     settings
 }
 
-/// Replaces the peer names in a list of members by their host names.
+/// Replaces the peer names in a list of members by their host names. Other items stay as they are: keywords,
+/// invitations, and peers that are no longer members.
 fn with_host_names(value: &str, list: &MemberList) -> String {
     let mut names = Vec::new();
     for item in value.split(',') {

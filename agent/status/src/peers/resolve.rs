@@ -70,9 +70,11 @@ pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPee
     }
 
     match resolve_among(&known, text) {
-        // If the name selects no single revoked peer either, the first error is the useful one: it suggests
-        // the names of members.
-        Err(unknown @ NoSuchPeer::Unknown { .. }) => resolve_among(&revoked, text).map_err(|_| unknown),
+        Err(unknown @ NoSuchPeer::Unknown { .. }) => match resolve_among(&revoked, text) {
+            // The first error is the useful one: it suggests the names of members.
+            Err(NoSuchPeer::Unknown { .. } | NoSuchPeer::Ambiguous { .. }) => Err(unknown),
+            Ok(peer) => Ok(peer),
+        },
         result => result,
     }
 }
@@ -80,7 +82,7 @@ pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPee
 fn resolve_among(known: &KnownPeers<'_>, text: &str) -> Result<PeerName, NoSuchPeer> {
     let plain = plain_name(text);
     // `weave status` prints `NAME(HOST)`.
-    let before_host = plain.split('(').next().unwrap_or_default();
+    let before_host = plain.split_once('(').map_or(plain.as_str(), |(name, _)| name);
     if let Ok(name) = before_host.parse::<PeerName>() {
         return if known.contains_key(&name) { Ok(name) } else { Err(unknown_peer(known, text)) };
     }
@@ -139,6 +141,7 @@ pub fn split_lists(status: &Status, words: &[String]) -> Vec<String> {
     let mut names = Vec::new();
     for word in words {
         let is_unknown = matches!(resolve_peer(status, word), Err(NoSuchPeer::Unknown { .. }));
+        // A word without any item stays, so that it is reported as unknown.
         if is_unknown && list_items(word).next().is_some() {
             names.extend(list_items(word).map(str::to_owned));
         } else {

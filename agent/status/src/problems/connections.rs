@@ -13,13 +13,16 @@ use super::reachability::{OtherPeer, OtherPeers};
 use crate::absence::excused;
 use crate::peers::{locked_membership, owns_nothing};
 
+/// Reports the connections that fail without an explanation.
+///
+/// An invitation can have the addresses of nodes that have left since. Dials to these are *excused* while this
+/// node reaches its mesh. `has_new_targets` ends that, because a target of `weave connect` may be mistyped.
 pub(super) fn failed_connections(
     status: &Status,
     peers: &OtherPeers<'_>,
     has_new_targets: bool,
 ) -> Option<Problem> {
     let is_connected = peers.values().any(|peer| peer.is_reachable);
-    // A target of `weave connect` may be mistyped.
     let may_excuse = is_connected && !has_new_targets && may_all_be_excused(status);
 
     let mut affected = Vec::new();
@@ -94,7 +97,7 @@ fn is_explained(connection: &ConnectionStatus, status: &Status, peers: &OtherPee
 
 /// Returns whether the connection is a dial by UDP that NAT or a network without UDP keeps from the peer.
 fn is_silence_expected(connection: &ConnectionStatus, peer: &OtherPeer<'_>) -> bool {
-    // The method `quic` has the port of links.
+    // The transport `quic` shares its UDP port with the control connections, so the same obstacles stop both.
     let cannot_answer = peer.method.is_some_and(|method| method.is_silence_expected(MethodName::Quic));
     let is_udp_dial = connection.outbound && !connection.tcp;
     // A peer with another secret has answered.
@@ -111,17 +114,19 @@ fn is_dial_to_departed(connection: &ConnectionStatus, name: PeerName, status: &S
         && (is_listed || connection.other_secret || connection.unanswered)
 }
 
-/// Returns whether a dial to an unknown peer gets no answer, or reaches a revoked one. An invitation can have
-/// the addresses of nodes that have left since. A missing member is another problem.
+/// Returns whether a dial to an unknown peer in a locked mesh gets no answer, or reaches a revoked node.
 fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> bool {
     let is_locked = locked_membership(status).is_some();
     if !is_locked || !connection.outbound || connection.peer.is_some() || !has_error(connection) {
         return false;
     }
+    // `unanswered` is only about UDP, so every failed dial by TCP counts.
     connection.unanswered || connection.tcp || connection.revoked
 }
 
-/// Returns whether revoked, reset and marked nodes can explain all such dials, while another target is left.
+/// Returns whether enough nodes are known to be absent to explain all dials of [`may_lead_to_former_member`].
+///
+/// Such a dial names no peer, so only the numbers can be compared. Nothing is excused if every target fails.
 fn may_all_be_excused(status: &Status) -> bool {
     let Some(mesh) = &status.membership else { return false };
     let failing = Vec::from_iter(
@@ -139,5 +144,6 @@ fn reset_nodes(mesh: &MembershipStatus) -> usize {
         BTreeSet::from_iter(mesh.members.iter().filter_map(|member| member.invitation.as_deref()));
     let used = mesh.invitations.iter().filter(|invitation| invitation.state == InvitationState::Used);
     let departed = used.filter(|invitation| !of_members.contains(invitation.id.as_str())).count();
+    // A revoked node leaves a used invitation too, but `excused` counts it already.
     departed.saturating_sub(mesh.revoked.len())
 }

@@ -88,8 +88,12 @@ struct DropPeriod {
 }
 
 impl DropCounter {
+    /// Records the total `count` of drops at `now`, in seconds since 1970. A lower count than before means that
+    /// the kernel's counter was reset.
     pub(super) fn update(&mut self, count: u64, now: u64) {
-        self.period.take_if(|period| now > period.latest + DROPS_PAUSE);
+        if self.period.is_some_and(|period| now > period.latest + DROPS_PAUSE) {
+            self.period = None;
+        }
         if count > self.count {
             let first = self.period.map_or(now, |period| period.first);
             self.period = Some(DropPeriod { first, latest: now });

@@ -32,7 +32,7 @@ impl Problem {
     /// Returns the problem for readers that show only text.
     pub fn sentences(&self) -> Vec<String> {
         if self.kind.category() == ProblemCategory::NodeNotConfigured && !self.affected.is_empty() {
-            // Each of these objects comes with its own error.
+            // Here each object's text is a whole error message, which says more than the summary.
             return self.affected.iter().filter_map(|affected| affected.object.clone()).collect();
         }
         vec![self.summary.clone()]
@@ -158,7 +158,7 @@ impl Problems {
         lines
     }
 
-    /// Joins all problems of the category `NotReady`. Their causes come first.
+    /// Joins all problems of the category `NotReady`. The reasons of their objects precede their summaries.
     fn not_ready_line(&self) -> Option<Problem> {
         let problems: Vec<&Problem> = self.of(ProblemCategory::NotReady).collect();
         let first = problems.first()?;

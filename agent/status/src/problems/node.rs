@@ -24,10 +24,12 @@ pub(super) fn no_address(names: &Names, status: &Status) -> Option<Problem> {
         return Some(Problem::new(ProblemKind::Starting, "waiting for the bridge and the node's address"));
     }
 
-    let lacks_an_owner = ipam.shares.iter().any(|share| share.addresses > 0 && !share.reachable);
+    // The pod CIDR counts as exhausted only if it has been divided, and every owner can be asked for addresses.
+    let awaits_initial_allocation = ipam.entries.is_empty();
+    let has_unreachable_owner = ipam.shares.iter().any(|share| share.addresses > 0 && !share.reachable);
     let kind = if ipam.removed.iter().any(|removed| removed.peer == status.name) {
         ProblemKind::Removed
-    } else if ipam.entries.is_empty() || lacks_an_owner {
+    } else if awaits_initial_allocation || has_unreachable_owner {
         ProblemKind::NoQuorum
     } else {
         ProblemKind::RangeExhausted
@@ -46,10 +48,11 @@ struct UnansweredDials {
     remedy: String,
 }
 
-/// Returns the cause and the remedy if the node waits for addresses while its dials get no answer.
+/// Returns the cause and the remedy if dials get no answer, which can explain why the node has no addresses.
 fn unanswered_dials(names: &Names, status: &Status) -> Option<UnansweredDials> {
     let ipam = status.ipam.as_ref()?;
-    // An outside machine with a share needs only one Node. Its token may name others that no longer exist.
+    // A machine outside the Kubernetes cluster that owns addresses needs to reach only one Node of it. Its
+    // token may name other Nodes that no longer exist.
     let is_outside = ipam.shares.iter().any(|share| share.peer == status.name && share.outside);
     let reaches_node = ipam.shares.iter().any(|share| share.reachable && !share.outside);
     if is_outside && reaches_node {

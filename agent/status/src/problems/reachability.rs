@@ -98,9 +98,10 @@ pub(super) fn other_peers(status: &Status) -> OtherPeers<'_> {
 pub fn reached_peers(status: &Status) -> BTreeSet<PeerName> {
     let mut peers = other_peers(status);
     peers.retain(|_, peer| peer.is_reachable);
-    // A brief status has only the methods of linked peers. If all of those lack a path, so do the others.
-    let mut methods = peers.values().filter_map(|peer| peer.method).peekable();
-    let is_path_likely = methods.peek().is_none() || methods.any(MethodStatus::has_path);
+    // The brief status of a large mesh has the paths of only the peers with a control connection. The others are
+    // assumed to have a path, unless all of those lack one.
+    let known: Vec<_> = peers.values().filter_map(|peer| peer.method).collect();
+    let is_path_likely = known.is_empty() || known.into_iter().any(MethodStatus::has_path);
     peers.retain(|_, peer| peer.method.map_or(is_path_likely, MethodStatus::has_path));
     peers.into_keys().collect()
 }
@@ -158,7 +159,7 @@ fn unreachable_remedy(names: &Names, status: &Status) -> String {
     )
 }
 
-/// Returns why the last connection to a peer has failed.
+/// Returns the last error of the first listed connection to an unreachable peer that has one.
 fn last_error(status: &Status, peer: PeerName) -> Option<&str> {
     let mut connections = status.router.connections.iter();
     let failed =
@@ -194,7 +195,7 @@ impl Detour {
     }
 
     /// Returns whether the port of a method may be closed.
-    fn avoids(&self, name: MethodName) -> bool {
+    fn suspects_port_of(&self, name: MethodName) -> bool {
         match self {
             // A relayed peer may never have been probed directly, so all methods count as blocked for it.
             Self::Relay(_) => true,
@@ -227,7 +228,7 @@ pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) 
         let Some(detour) = Detour::find(method, status) else { continue };
         affected.push(Affected::new(&peer.label, detour.describe(method, peers)));
         for (name, port) in methods(names) {
-            if detour.avoids(name) {
+            if detour.suspects_port_of(name) {
                 blocked_ports.insert(port.to_string());
             }
         }
@@ -241,7 +242,7 @@ pub(super) fn slow_path(names: &Names, status: &Status, peers: &OtherPeers<'_>) 
     if_affected(ProblemKind::SlowPath, summary, affected, Some(&remedy))
 }
 
-/// Reports the paths that work only until an agent restarts.
+/// Reports the paths whose MTU is too small for a new control connection. They work until an agent restarts.
 pub(super) fn narrow_path(status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {
     let pod_mtu = status.node.mtu?;
     let mut affected = Vec::new();

@@ -1,4 +1,6 @@
 //! Remembers since when each problem exists, and since when it affects each of its objects.
+//!
+//! Times are seconds since 1970. A *complete* status lists all peers, and a *brief* one lists none.
 
 use std::collections::BTreeMap;
 
@@ -37,16 +39,20 @@ pub(super) struct StartTimes {
 }
 
 impl StartTimes {
-    /// Saves the times of a complete status.
-    pub(super) fn save_complete(&mut self) {
-        self.of_complete = self.current.clone();
-    }
-
-    /// Restores the saved times of problems that the brief statuses since then could not show.
-    pub(super) fn restore_complete(&mut self) {
+    /// Like [`Self::date`], for a complete status. A problem of the last complete status keeps its time, even if
+    /// the brief ones in between could not show it.
+    pub(super) fn date_complete(
+        &mut self,
+        lines: Vec<Problem>,
+        agent_started: u64,
+        now: u64,
+    ) -> Vec<ProblemStatus> {
         for (key, began) in std::mem::take(&mut self.of_complete) {
             self.current.entry(key).or_insert(began);
         }
+        let dated = self.date(lines, agent_started, now);
+        self.of_complete = self.current.clone();
+        dated
     }
 
     /// Lets a problem and its objects begin at `began`, unless they have a time already.

@@ -1,11 +1,13 @@
 //! Reads the kernel's statistics on the agent's CPU time, from /proc and from its control group.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use weave_dataplane::sleeve::THREAD_PREFIX;
 
+/// The error of a read from /proc if the thread has ended since the file was opened. It has no `ErrorKind`.
+const ESRCH: i32 = 3;
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The name of the hierarchy that limits CPU time in version 1 of control groups.
 const V1_HIERARCHY: &str = "cpu";
@@ -20,44 +22,52 @@ pub(super) struct ThreadTimes {
 }
 
 /// Returns how long the limit of its control group has stopped the agent. Zero if the kernel does not report it.
-pub(super) fn throttled_time() -> Duration {
-    for folder in cgroup_folders(&read_or_empty("/proc/self/cgroup")) {
-        if let Some(time) = parse_throttled_time(&read_or_empty(folder.join("cpu.stat"))) {
-            return time;
+pub(super) fn throttled_time() -> io::Result<Duration> {
+    let Some(memberships) = read_if_present(Path::new("/proc/self/cgroup"))? else {
+        return Ok(Duration::ZERO);
+    };
+    for folder in cgroup_folders(&memberships) {
+        let stat = read_if_present(&folder.join("cpu.stat"))?;
+        if let Some(time) = stat.as_deref().and_then(parse_throttled_time) {
+            return Ok(time);
         }
     }
-    Duration::ZERO
+    Ok(Duration::ZERO)
 }
 
-/// Returns the times of each thread that carries packets.
-pub(super) fn packet_thread_times() -> Vec<ThreadTimes> {
-    packet_threads().iter().map(|thread| parse_schedstat(&read_or_empty(thread.join("schedstat")))).collect()
+/// Returns the times of each thread that carries packets. There are none if the kernel lacks these statistics.
+pub(super) fn packet_thread_times() -> io::Result<Vec<ThreadTimes>> {
+    let mut times = Vec::new();
+    for entry in fs::read_dir("/proc/self/task")? {
+        let thread = entry?.path();
+        let name = read_if_present(&thread.join("comm"))?;
+        if !name.is_some_and(|name| name.starts_with(THREAD_PREFIX)) {
+            continue;
+        }
+        if let Some(schedstat) = read_if_present(&thread.join("schedstat"))? {
+            times.push(parse_schedstat(&schedstat)?);
+        }
+    }
+    Ok(times)
 }
 
-/// Parses a thread's `schedstat`, which begins with the nanoseconds of running and of waiting. Missing times
-/// are zero.
-fn parse_schedstat(schedstat: &str) -> ThreadTimes {
-    let mut fields = schedstat.split(' ').flat_map(str::parse).map(Duration::from_nanos);
-    let running = fields.next().unwrap_or(Duration::ZERO);
-    let waiting = fields.next().unwrap_or(Duration::ZERO);
-    ThreadTimes { running, waiting }
+/// Parses a thread's `schedstat`, which begins with the nanoseconds of running and of waiting.
+fn parse_schedstat(schedstat: &str) -> io::Result<ThreadTimes> {
+    let fields: Vec<_> = schedstat.split_whitespace().collect();
+    let [running, waiting, ..] = fields[..] else { return Err(io::ErrorKind::UnexpectedEof.into()) };
+    let parse = |field: &str| field.parse().map(Duration::from_nanos).map_err(io::Error::other);
+    Ok(ThreadTimes { running: parse(running)?, waiting: parse(waiting)? })
 }
 
-/// Returns the directories in /proc of the threads that carry packets.
-///
-/// Threads that cannot be listed are left out, for the reasons that [`read_or_empty`] gives.
-fn packet_threads() -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir("/proc/self/task") else { return Vec::new() };
-    let threads = entries.filter_map(Result::ok).map(|entry| entry.path());
-    threads.filter(|thread| read_or_empty(thread.join("comm")).starts_with(THREAD_PREFIX)).collect()
-}
-
-/// Returns the text of a file of the kernel, or an empty text if it cannot be read.
-///
-/// That is normal: a thread can end meanwhile, and a kernel or a container may lack these statistics. The times
-/// then stay zero, and cause no warning.
-fn read_or_empty(path: impl AsRef<Path>) -> String {
-    fs::read_to_string(path).unwrap_or_default()
+/// Returns the text of a file of the kernel. `None` if the kernel lacks the file, or its thread has ended.
+fn read_if_present(path: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ESRCH) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the folders that can be the agent's control group for processors, given the text of
@@ -98,6 +108,14 @@ fn parse_throttled_time(stat: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn schedstat_must_begin_with_two_numbers() {
+        let times = parse_schedstat("5 7 1\n").unwrap();
+        assert_eq!([times.running, times.waiting], [5, 7].map(Duration::from_nanos));
+        assert!(parse_schedstat("x 7 1\n").is_err());
+        assert!(parse_schedstat("5\n").is_err());
+    }
 
     #[test]
     fn both_versions_of_control_groups_are_read() {

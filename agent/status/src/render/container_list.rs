@@ -12,7 +12,8 @@ use crate::containers::{find, label, short_id};
 /// Stands in the table for an unknown MAC address.
 const NO_MAC: &str = "-";
 
-/// Lists the node's address and the containers with theirs. `wanted` selects containers: see [`find`].
+/// Lists the node's address and the containers with theirs. `wanted` selects containers as in [`find`]. If it
+/// is empty, all are listed.
 pub fn ps(status: &Status, wanted: &[String]) -> String {
     let mut table = Table::default();
     for (container, allocations) in containers(status, wanted) {
@@ -71,7 +72,7 @@ pub fn with_prefix(status: &Status, address: IpAddr) -> String {
     format!("{address}/{}", ipam.range.prefix())
 }
 
-/// Returns the allocations that [`ps`] lists, by container.
+/// Returns the allocations of the `wanted` containers, grouped by their IDs. Lost ones are left out.
 pub fn containers<'a>(status: &'a Status, wanted: &[String]) -> Vec<(&'a str, Vec<&'a AllocationStatus>)> {
     let mut containers = Vec::new();
     for group in allocations(status, wanted).chunk_by(|a, b| a.container == b.container) {

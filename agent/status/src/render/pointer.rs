@@ -53,19 +53,19 @@ pub fn value_at(status: &Status, pointer: &str) -> Result<String, PointerError> 
 
 /// Describes the value at the longest part of `pointer` that exists.
 fn what_is_there(document: &Value, pointer: &str) -> String {
-    let mut known = pointer;
-    while let Some((parent, _)) = known.rsplit_once('/') {
-        known = parent;
-        match document.pointer(known) {
-            Some(Value::Object(fields)) => {
-                let names: Vec<_> = fields.keys().map(String::as_str).collect();
-                return format!("at {known:?} there are {}", names.join(", "));
-            }
-            Some(Value::Array(items)) => return format!("the list at {known:?} has {} items", items.len()),
-            Some(Value::Null) => return format!("the value at {known:?} is not set"),
-            Some(_) => return format!("the value at {known:?} has no parts"),
-            None => {}
+    let mut ancestors = pointer.rmatch_indices('/').map(|(slash, _)| &pointer[..slash]);
+    let nearest = ancestors.find_map(|ancestor| Some((ancestor, document.pointer(ancestor)?)));
+    // The empty pointer selects the whole document.
+    let (known, value) = nearest.unwrap_or(("", document));
+    match value {
+        Value::Object(fields) => {
+            let names: Vec<_> = fields.keys().map(String::as_str).collect();
+            format!("at {known:?} there are {}", names.join(", "))
+        }
+        Value::Array(items) => format!("the list at {known:?} has {} items", items.len()),
+        Value::Null => format!("the value at {known:?} is not set"),
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+            format!("the value at {known:?} has no parts")
         }
     }
-    "a pointer begins with a slash".to_owned()
 }

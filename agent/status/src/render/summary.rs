@@ -1,6 +1,5 @@
 //! Prints the summary of `weave status`: the problems, and then one section per service, as in Weave Net.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use weave_os::time::timestamp;
@@ -26,7 +25,7 @@ impl Summary {
     const LABEL_WIDTH: usize = 15;
 
     fn line(&mut self, label: &str, value: &str) {
-        let _ = writeln!(self.0, "{label:>width$}: {}", clean(value), width = Self::LABEL_WIDTH);
+        self.0 += &format!("{label:>width$}: {}\n", clean(value), width = Self::LABEL_WIDTH);
     }
 
     fn empty_line(&mut self) {
@@ -68,7 +67,7 @@ pub(super) fn summary(status: &Status) -> String {
     out.0
 }
 
-/// Adds one line per problem, or a line that says that there is none. An empty line follows.
+/// Adds one line per problem. For a ready node without any, adds a line that says so.
 fn problems(status: &Status, out: &mut Summary) {
     for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
         let label = match severity {
@@ -77,15 +76,15 @@ fn problems(status: &Status, out: &mut Summary) {
         };
         let mut text = format!("{summary} ({})", since_text(status, *since));
         if let Some(detail) = detail {
-            let _ = write!(text, ": {detail}");
+            text += &format!(": {detail}");
         }
         if let Some(remedy) = remedy {
-            let _ = write!(text, "; next: {remedy}");
+            text += &format!("; next: {remedy}");
         }
         out.line(label, &text);
     }
     if status.problems.is_empty() && status.is_ready() {
-        let _ = writeln!(out.0, "No problems: {}.", health_text(status));
+        out.0 += &format!("No problems: {}.\n", health_text(status));
     }
     if !out.0.is_empty() {
         out.empty_line();
@@ -105,6 +104,7 @@ pub fn since_text(status: &Status, since: u64) -> String {
 pub fn health_text(status: &Status) -> String {
     let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
     let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
+    // The list of peers includes this node.
     let peers = match present.count().saturating_sub(1) {
         _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
         0 => "no other peer is known".to_owned(),
@@ -194,6 +194,7 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
     out.line("Service", "ipam");
     out.line("Status", &ipam.state);
     out.line("Range", &ipam.range.to_string());
+    // Weave Net's format has this line. Here, pods always get their addresses from the whole range.
     out.line("DefaultSubnet", &ipam.range.to_string());
 
     let outside = ipam.shares.iter().filter(|share| share.outside);
@@ -228,8 +229,10 @@ fn removed_peers(ipam: &IpamStatus, out: &mut Summary) {
     }
 }
 
-/// Returns the text of a pending request, without its reason if the line `Status` shows the same `state`
-/// already. In that case, returns `None` for the request for the node's own address.
+/// Shortens a pending request, which the status has as the text `OBJECT: REASON`.
+///
+/// The reason is left out if it is the `state` that the line `Status` shows. The request for the node's own
+/// address then adds nothing to that line, so the result is `None`.
 fn without_repetition<'a>(pending: &'a str, state: &str) -> Option<&'a str> {
     let Some(object) = pending.strip_suffix(state) else { return Some(pending) };
     let object = object.trim_end_matches([':', ' ']);

@@ -1,6 +1,7 @@
 //! Validates status documents with `docs/status.schema.json`, which a test of `proto` generates from the types.
 //!
-//! This knows only the keywords of JSON Schema that the file has, and refuses others.
+//! This knows only the keywords of JSON Schema that the file has, and refuses others. It matches no regular
+//! expressions, and treats `oneOf` like `anyOf`.
 
 use serde_json::Value;
 use weave_proto::local::status::Status;
