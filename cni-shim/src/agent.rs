@@ -93,6 +93,8 @@ impl fmt::Display for AgentUnavailable {
     }
 }
 
+impl std::error::Error for AgentUnavailable {}
+
 impl From<AgentUnavailable> for CniError {
     fn from(unavailable: AgentUnavailable) -> Self {
         Self::new(unavailable.code, unavailable.to_string())
@@ -228,6 +230,7 @@ fn send(
                 control.clear();
             }
             Err(Errno::INTR) => {}
+            Err(Errno::AGAIN) => return Err(ExchangeError::TimedOut),
             Err(error) => return Err(ExchangeError::Send(error.into())),
         }
     }
@@ -272,8 +275,8 @@ impl Deadline {
 
 /// Returns the current time since boot, by which the agent orders the calls for an attachment.
 ///
-/// If the boot id cannot be read, this warns and leaves the id empty. The time then counts as one of another
-/// boot.
+/// If the boot id cannot be read, this warns and leaves the id empty, so that the call can go on. The agent
+/// then cannot order this call against those that have an id: see [`BootTime::is_after`].
 pub fn now() -> BootTime {
     let boot = match std::fs::read_to_string(BOOT_ID_FILE) {
         Ok(line) => line.trim().to_owned(),

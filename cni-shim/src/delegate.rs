@@ -146,6 +146,7 @@ impl<'a> Delegate<'a> {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
+        // A plugin reads its configuration before it prints a result, so the two pipes cannot block each other.
         let written = match child.stdin.take() {
             Some(mut stdin) => stdin.write_all(self.input),
             None => Ok(()),
@@ -166,6 +167,7 @@ impl<'a> Delegate<'a> {
     }
 }
 
+/// Returns false also if the path cannot be examined, so that the search goes on in the next directory.
 fn is_executable(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & EXECUTE_BITS != 0)
 }

@@ -212,14 +212,14 @@ fn check_interface_name(name: &str) -> Result<(), CniError> {
     Err(environment_error(format!("invalid CNI_IFNAME: {name:?} {problem}")))
 }
 
-/// Parses `KEY=VALUE;KEY=VALUE`. DEL ignores invalid pairs, because an error would keep the pod's network
-/// alive.
+/// Parses `KEY=VALUE;KEY=VALUE`. DEL only warns of invalid pairs, because an error would keep the pod's
+/// network alive.
 fn parse_args(text: &str, verb: Verb) -> Result<Vec<(String, String)>, CniError> {
     let mut args = Vec::new();
     for pair in text.split(';').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=') {
             Some((key, value)) => args.push((key.to_owned(), value.to_owned())),
-            None if verb == Verb::Del => {}
+            None if verb == Verb::Del => warn(format_args!("ignoring {pair:?} in CNI_ARGS: no '='")),
             None => return Err(environment_error(format!("invalid pair {pair:?} in CNI_ARGS: no '='"))),
         }
     }

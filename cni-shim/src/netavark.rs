@@ -24,10 +24,9 @@ use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
 use crate::conf::{self, Conf};
 use crate::env::{DNS_NAMES, Environment, Verb};
-use crate::result::CniResult;
 use crate::{print, verbs};
 use network::Network;
-use ports::{PortMapping, call_portmap};
+use ports::PortMapping;
 use status::StatusBlock;
 
 /// The version of netavark's interface for plugins.
@@ -45,9 +44,6 @@ const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cn
 
 /// podman adds this many characters of the container's ID as an alias.
 const SHORT_ID_LEN: usize = 12;
-
-/// The input for another IPAM plugin. A network of podman cannot name one.
-const NO_DELEGATE_INPUT: &[u8] = &[];
 
 /// What netavark passes for a container.
 #[derive(Debug, Deserialize)]
@@ -146,16 +142,18 @@ fn unsupported(what: &str) -> CniError {
 fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> {
     let environment = environment(container, Verb::Add, netns);
     let NetworkOptions { static_ips, static_mac, .. } = &container.network_options;
+    // `podman network reload` requests the MAC address that the container already has.
     if let Some(mac) = static_mac
         && !mac.is_empty()
-        && !environment.key.is_own_mac(mac)
+        && !environment.key.is_pod_mac(mac)
     {
         return Err(unsupported(&format!("a container with the fixed MAC address {mac}")));
     }
 
     let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..container.network.to_conf()? };
     let result = verbs::add(&environment, &conf, None)?;
-    if let Err(error) = call_portmap(container.port_mappings(), &environment, Some(&result)) {
+    let prev_result = result.to_json(conf.version);
+    if let Err(error) = ports::publish(container.port_mappings(), &environment, &prev_result) {
         // netavark calls no teardown after a failed setup.
         if let Err(teardown_error) = teardown(container, environment.netns) {
             warn(format_args!("cannot undo all of the failed setup: {teardown_error}"));
@@ -163,16 +161,17 @@ fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> 
         return Err(error);
     }
     let interface = &container.network_options.interface_name;
-    Ok(StatusBlock::new(interface, &container.network, CniResult::read(&result)?))
+    Ok(StatusBlock::new(interface, &container.network, result))
 }
 
 /// Removes the published ports and the attachment. An error of one step does not prevent the other. If both
 /// fail, the error is that of the attachment.
 fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
     let environment = environment(container, Verb::Del, netns);
-    let unpublished = call_portmap(container.port_mappings(), &environment, None);
-    verbs::run(&environment, &container.network.to_conf()?, NO_DELEGATE_INPUT)?;
-    unpublished
+    let unpublished = ports::unpublish(container.port_mappings(), &environment);
+    let detached =
+        container.network.to_conf().and_then(|conf| verbs::del_without_delegate(&environment, &conf));
+    verbs::first_error(detached, unpublished)
 }
 
 /// Returns the variables that a CNI runtime would set for this container.

@@ -6,6 +6,7 @@
 
 mod rtnetlink;
 
+use std::fmt;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -78,7 +79,7 @@ impl PodNetns {
         [self.namespace.as_fd(), self.netlink.as_fd()]
     }
 
-    /// Returns the MAC address of an interface. `None` if the pod has no such interface.
+    /// Returns the MAC address of an interface. `None` if the pod has no such interface, or it is not Ethernet.
     pub fn mac(&self, interface: &str) -> io::Result<Option<[u8; 6]>> {
         rtnetlink::mac(&self.netlink, interface)
     }
@@ -105,26 +106,35 @@ impl PodNetns {
     }
 }
 
+impl fmt::Display for NetnsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Gone { path, error } | Self::Inaccessible { path, error } => {
+                write!(f, "network namespace {path:?}: {error}")
+            }
+            Self::Own { path } => write!(f, "network namespace {path:?} is the node's own"),
+        }
+    }
+}
+
+impl std::error::Error for NetnsError {}
+
 impl From<NetnsError> for CniError {
     fn from(error: NetnsError) -> Self {
-        match error {
-            NetnsError::Gone { path, error } => {
-                Self::new(ErrorCode::UnknownContainer, format!("network namespace {path:?}: {error}"))
-            }
-            NetnsError::Own { path } => {
-                Self::new(ErrorCode::InvalidNetns, format!("network namespace {path:?} is the node's own"))
-            }
-            NetnsError::Inaccessible { path, error } => {
-                Self::new(ErrorCode::InvalidNetns, format!("network namespace {path:?}: {error}"))
-            }
-        }
+        let code = match error {
+            NetnsError::Gone { .. } => ErrorCode::UnknownContainer,
+            NetnsError::Own { .. } | NetnsError::Inaccessible { .. } => ErrorCode::InvalidNetns,
+        };
+        Self::new(code, error.to_string())
     }
 }
 
 /// Opens the socket in a separate thread, so that the main thread never leaves its own namespace.
 fn open_netlink_inside(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    std::thread::scope(|scope| scope.spawn(|| enter_and_open_netlink(namespace)).join())
-        .unwrap_or_else(|_panic| Err(io::Error::other("the thread that entered it panicked")))
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || enter_and_open_netlink(namespace))?;
+        thread.join().unwrap_or_else(|_panic| Err(io::Error::other("the thread that entered it panicked")))
+    })
 }
 
 fn enter_and_open_netlink(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {

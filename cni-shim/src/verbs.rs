@@ -24,14 +24,16 @@ use crate::{ShimOutput, pending_del};
 /// Performs the verb. `input` is the unparsed configuration, which the delegate gets.
 pub(crate) fn run(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<ShimOutput, CniError> {
     check_version(environment.verb, conf.version)?;
-    // DEL and GC do their own work even if the delegate is not found, so they get the error, too.
-    let delegate = conf.delegate.as_deref().map(|name| Delegate::find(name, environment, input)).transpose();
     match environment.verb {
-        Verb::Add => return add(environment, conf, delegate?.as_ref()).map(Some),
-        Verb::Del => del(environment, conf, delegate)?,
-        Verb::Check => check(environment, conf, delegate?.as_ref())?,
-        Verb::Gc => gc(conf, delegate)?,
-        Verb::Status => status(conf, delegate?.as_ref())?,
+        Verb::Add => {
+            let delegate = find_delegate(environment, conf, input)?;
+            let result = add(environment, conf, delegate.as_ref())?;
+            return Ok(Some(result.to_json(conf.version)));
+        }
+        Verb::Del => del(environment, conf, input)?,
+        Verb::Check => check(environment, conf, input)?,
+        Verb::Gc => gc(environment, conf, input)?,
+        Verb::Status => status(environment, conf, input)?,
         // `main` answers this verb before it reads a configuration.
         Verb::Version => {}
     }
@@ -62,7 +64,7 @@ fn refuse_unsupported(environment: &Environment, conf: &Conf) -> Result<(), CniE
     if let Some(error) = conf.unsupported_setting.as_ref().or(conf.unsupported_request.as_ref()) {
         return Err(error.clone());
     }
-    if let Some(mac) = environment.arg("MAC").filter(|mac| !environment.key.is_own_mac(mac)) {
+    if let Some(mac) = environment.arg("MAC").filter(|mac| !environment.key.is_pod_mac(mac)) {
         let msg = format!("unsupported field CNI_ARGS MAC with value {mac:?}");
         let remedy = "leave it out: the agent chooses MAC addresses";
         return Err(CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy));
@@ -75,7 +77,7 @@ pub(crate) fn add(
     environment: &Environment,
     conf: &Conf,
     delegate: Option<&Delegate<'_>>,
-) -> Result<serde_json::Value, CniError> {
+) -> Result<CniResult, CniError> {
     let begun = now();
     refuse_unsupported(environment, conf)?;
     let previous = conf.prev_result.as_ref().map(CniResult::read).transpose()?;
@@ -102,7 +104,7 @@ pub(crate) fn add(
     {
         result.dns = agent_dns(domain);
     }
-    Ok(result.to_json(conf.version))
+    Ok(result)
 }
 
 /// Returns the settings with which a pod uses the agent's DNS server.
@@ -153,23 +155,49 @@ fn attach(conf: &Conf, call: Add, netns: &PodNetns) -> Result<AddResult, CniErro
 
 /// Removes the pod's veth pair and the agent's attachment, then releases the address of another IPAM plugin.
 /// An error of one step does not prevent the other.
-fn del(environment: &Environment, conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
-    let begun = now();
+fn del(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<(), CniError> {
+    let call = del_call(environment, conf);
     // This fails before anything is removed, because a DEL for the node's own namespace is a mistake.
     let netns = pod_to_delete(&environment.netns)?;
-    let del = Del { key: environment.key.clone(), network: conf.network.clone(), begun };
-    let detached = detach(conf, del, netns.as_ref());
-    let released = forward(delegate, Verb::Del);
-    detached.and(released)
+    let detached = detach(conf, call, netns.as_ref());
+    let released = forward(environment, conf, input);
+    first_error(detached, released)
 }
 
-/// The other IPAM plugin, if the configuration names one, or why it cannot be called.
-type FoundDelegate<'a> = Result<Option<Delegate<'a>>, CniError>;
+/// Removes the pod's veth pair and the agent's attachment.
+pub(crate) fn del_without_delegate(environment: &Environment, conf: &Conf) -> Result<(), CniError> {
+    let call = del_call(environment, conf);
+    let netns = pod_to_delete(&environment.netns)?;
+    detach(conf, call, netns.as_ref())
+}
 
-/// Passes the verb to the other IPAM plugin, if there is one.
-fn forward(delegate: FoundDelegate<'_>, verb: Verb) -> Result<(), CniError> {
-    match delegate? {
-        Some(delegate) => delegate.forward(verb),
+fn del_call(environment: &Environment, conf: &Conf) -> Del {
+    Del { key: environment.key.clone(), network: conf.network.clone(), begun: now() }
+}
+
+/// Combines the results of two steps. The runtime takes only one error, so a second one becomes a warning.
+pub(crate) fn first_error(first: Result<(), CniError>, second: Result<(), CniError>) -> Result<(), CniError> {
+    if first.is_err()
+        && let Err(error) = &second
+    {
+        warn(error);
+    }
+    first.and(second)
+}
+
+/// Returns `None` if the configuration names no delegate.
+fn find_delegate<'a>(
+    environment: &'a Environment,
+    conf: &'a Conf,
+    input: &'a [u8],
+) -> Result<Option<Delegate<'a>>, CniError> {
+    conf.delegate.as_deref().map(|name| Delegate::find(name, environment, input)).transpose()
+}
+
+/// Passes the verb to the delegate, if there is one.
+fn forward(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<(), CniError> {
+    match find_delegate(environment, conf, input)? {
+        Some(delegate) => delegate.forward(environment.verb),
         None => Ok(()),
     }
 }
@@ -223,7 +251,8 @@ fn detach_without_agent(conf: &Conf, del: Del, netns: Option<&PodNetns>) -> Resu
     pending_del::save(&conf.data_dir, &PendingDel { del, host_interface, ipam_only: false })
 }
 
-fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {
+fn check(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<(), CniError> {
+    let delegate = find_delegate(environment, conf, input)?;
     let prev_result = conf.prev_result.as_ref().ok_or_else(|| {
         let msg = "CHECK needs the prevResult of ADD, and the configuration has none";
         CniError::new(ErrorCode::InvalidConfig, msg)
@@ -254,14 +283,15 @@ fn check(environment: &Environment, conf: &Conf, delegate: Option<&Delegate<'_>>
 }
 
 /// Removes what no container uses. Continues after an error, and returns the first one.
-fn gc(conf: &Conf, delegate: FoundDelegate<'_>) -> Result<(), CniError> {
+fn gc(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<(), CniError> {
     let gc = Gc { network: conf.network.clone(), begun: now(), valid: conf.valid_attachments.clone() };
     let collected = perform(&conf.run_dir, Call::Gc(gc), &[]);
-    let forwarded = forward(delegate, Verb::Gc);
-    collected.and(forwarded)
+    let forwarded = forward(environment, conf, input);
+    first_error(collected, forwarded)
 }
 
-fn status(conf: &Conf, delegate: Option<&Delegate<'_>>) -> Result<(), CniError> {
+fn status(environment: &Environment, conf: &Conf, input: &[u8]) -> Result<(), CniError> {
+    let delegate = find_delegate(environment, conf, input)?;
     perform(&conf.run_dir, Call::Status, &[])?;
     match delegate {
         Some(delegate) => delegate.forward(Verb::Status),

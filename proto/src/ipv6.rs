@@ -23,8 +23,9 @@ const UNIQUE_LOCAL: u128 = 0xfd << 120;
 const GLOBAL_ID_MASK: u64 = (1 << 40) - 1;
 const GLOBAL_ID_SHIFT: u32 = 80;
 
-/// The first three bits of a global unicast address: 2000::/3.
+/// The leading bits of a global unicast address (2000::/3), and their number.
 const GLOBAL_UNICAST: u128 = 0b001;
+const GLOBAL_UNICAST_BITS: u32 = 3;
 
 /// The advice in errors about a prefix.
 const PREFIX_HINT: &str = "write auto, or a prefix such as fd12:3456:789a::/64";
@@ -95,7 +96,7 @@ impl FromStr for Ipv6Prefix {
         if prefix.prefix() > PREFIX_BITS {
             return Err(Ipv6PrefixError::TooLong);
         }
-        let is_global = first.to_bits() >> (Ipv6Addr::BITS - 3) == GLOBAL_UNICAST;
+        let is_global = first.to_bits() >> (Ipv6Addr::BITS - GLOBAL_UNICAST_BITS) == GLOBAL_UNICAST;
         if !first.is_unique_local() && !is_global {
             return Err(Ipv6PrefixError::Scope);
         }

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use weave_cni::log::warn;
 use weave_proto::local::cni::{CniError, ErrorCode};
 
 use super::{CNI_VERSION, NETWORK, unsupported};
@@ -55,8 +56,7 @@ impl Network {
         conf.insert("cniVersion".to_owned(), CNI_VERSION.into());
         conf.insert("name".to_owned(), NETWORK.into());
 
-        let options = self.0.get("options").and_then(Value::as_object).cloned().unwrap_or_default();
-        for (key, value) in options {
+        for (key, value) in self.options() {
             if !OPTIONS.contains(&key.as_str()) {
                 let msg = format!("a network of weave has no option {key:?}, only {}", OPTIONS.join(", "));
                 return Err(CniError::new(ErrorCode::UnsupportedField, msg));
@@ -64,6 +64,18 @@ impl Network {
             conf.insert(key, with_number_parsed(value));
         }
         conf::parse(Value::Object(conf).to_string().as_bytes())
+    }
+
+    /// Returns the values of `podman network create --opt`.
+    fn options(&self) -> Map<String, Value> {
+        match self.0.get("options") {
+            Some(Value::Object(options)) => options.clone(),
+            None | Some(Value::Null) => Map::new(),
+            Some(other) => {
+                warn(format_args!("ignoring the network's options: {other} is not an object"));
+                Map::new()
+            }
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use weave_proto::local::cni::{CniError, ErrorCode};
 
 use super::{CNI_VERSION, NETWORK};
 use crate::delegate::Delegate;
-use crate::env::Environment;
+use crate::env::{Environment, Verb};
 
 /// Published ports, as netavark passes them.
 #[derive(Debug, Deserialize)]
@@ -67,9 +67,23 @@ impl PortMapping {
     }
 }
 
-/// Publishes the ports for ADD, or removes them for DEL. `prev_result` is the result of ADD, and `None` for
-/// DEL.
-pub(super) fn call_portmap(
+/// Publishes the ports. `portmap` finds the container's addresses in `prev_result`, the result of ADD.
+pub(super) fn publish(
+    mappings: &[PortMapping],
+    environment: &Environment,
+    prev_result: &Value,
+) -> Result<(), CniError> {
+    call_portmap(Verb::Add, mappings, environment, Some(prev_result))
+}
+
+/// Removes the published ports.
+pub(super) fn unpublish(mappings: &[PortMapping], environment: &Environment) -> Result<(), CniError> {
+    call_portmap(Verb::Del, mappings, environment, None)
+}
+
+/// Does nothing without ports, so that only containers with published ports need `portmap` to be installed.
+fn call_portmap(
+    verb: Verb,
     mappings: &[PortMapping],
     environment: &Environment,
     prev_result: Option<&Value>,
@@ -91,5 +105,5 @@ pub(super) fn call_portmap(
     let input = serde_json::to_vec(&conf).map_err(|error| {
         CniError::new(ErrorCode::Internal, format!("cannot encode the configuration of portmap: {error}"))
     })?;
-    Delegate::find("portmap", environment, &input)?.forward(environment.verb)
+    Delegate::find("portmap", environment, &input)?.forward(verb)
 }

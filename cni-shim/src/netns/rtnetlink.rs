@@ -35,6 +35,14 @@ const FLAGS_OFFSET: usize = HEADERS - 2 * size_of::<u32>();
 /// The kernel's largest netlink datagram, in bytes.
 const MAX_REPLY: usize = 32 * 1024;
 
+/// What a request does with its device.
+#[derive(Clone, Copy)]
+enum Operation {
+    Get,
+    SetUp,
+    Delete,
+}
+
 /// What the kernel has replied to a request.
 enum Reply {
     /// A whole message that describes the device.
@@ -61,31 +69,43 @@ pub(super) fn has_carrier(socket: &OwnedFd, name: &str) -> io::Result<bool> {
 
 /// Sets a device up, if it exists.
 pub(super) fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    let mut request = device_request(RTM_SETLINK, NLM_F_REQUEST | NLM_F_ACK, name)?;
-    // Set `ifi_flags`, and the same bit in `ifi_change`, the mask of the flags that change.
-    request[FLAGS_OFFSET..HEADERS].copy_from_slice([IFF_UP.to_ne_bytes(); 2].as_flattened());
-    exchange(socket, &request)?;
-    Ok(())
+    change_device(socket, Operation::SetUp, name)
 }
 
 /// Deletes a device, if it exists.
 pub(super) fn delete(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    exchange(socket, &device_request(RTM_DELLINK, NLM_F_REQUEST | NLM_F_ACK, name)?)?;
-    Ok(())
+    change_device(socket, Operation::Delete, name)
+}
+
+fn change_device(socket: &OwnedFd, operation: Operation, name: &str) -> io::Result<()> {
+    match exchange(socket, &device_request(operation, name)?)? {
+        Reply::Acknowledged | Reply::NoSuchDevice => Ok(()),
+        Reply::Device(_) => Err(malformed_reply()),
+    }
 }
 
 /// Returns the message that describes a device. `None` if it does not exist.
 fn get_device(socket: &OwnedFd, name: &str) -> io::Result<Option<Vec<u8>>> {
-    match exchange(socket, &device_request(RTM_GETLINK, NLM_F_REQUEST, name)?)? {
+    match exchange(socket, &device_request(Operation::Get, name)?)? {
         Reply::Device(message) => Ok(Some(message)),
         Reply::NoSuchDevice => Ok(None),
         Reply::Acknowledged => Err(malformed_reply()),
     }
 }
 
-/// Encodes a request for a device (rtnetlink(7)): header, empty `ifinfomsg`, and the device's name as an
+/// Encodes a request for a device (rtnetlink(7)): `nlmsghdr`, `ifinfomsg`, and the device's name as an
 /// attribute.
-fn device_request(kind: u16, flags: u16, name: &str) -> io::Result<Vec<u8>> {
+fn device_request(operation: Operation, name: &str) -> io::Result<Vec<u8>> {
+    let (nlmsg_type, nlmsg_flags) = match operation {
+        Operation::Get => (RTM_GETLINK, NLM_F_REQUEST),
+        Operation::SetUp => (RTM_SETLINK, NLM_F_REQUEST | NLM_F_ACK),
+        Operation::Delete => (RTM_DELLINK, NLM_F_REQUEST | NLM_F_ACK),
+    };
+    let (ifi_flags, ifi_change) = match operation {
+        Operation::SetUp => (IFF_UP, IFF_UP),
+        Operation::Get | Operation::Delete => (0, 0),
+    };
+
     // The name ends with a zero byte.
     let attribute_len = u16::try_from(ATTRIBUTE_HEADER + name.len() + 1)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
@@ -93,9 +113,12 @@ fn device_request(kind: u16, flags: u16, name: &str) -> io::Result<Vec<u8>> {
 
     let mut message = Vec::with_capacity(length);
     message.extend_from_slice(&(length as u32).to_ne_bytes());
-    message.extend_from_slice(&kind.to_ne_bytes());
-    message.extend_from_slice(&flags.to_ne_bytes());
-    message.resize(HEADERS, 0);
+    message.extend_from_slice(&nlmsg_type.to_ne_bytes());
+    message.extend_from_slice(&nlmsg_flags.to_ne_bytes());
+    // The fields in between stay zero. Without an `ifi_index`, the kernel finds the device by its name.
+    message.resize(FLAGS_OFFSET, 0);
+    message.extend_from_slice(&ifi_flags.to_ne_bytes());
+    message.extend_from_slice(&ifi_change.to_ne_bytes());
 
     message.extend_from_slice(&attribute_len.to_ne_bytes());
     message.extend_from_slice(&IFLA_IFNAME.to_ne_bytes());

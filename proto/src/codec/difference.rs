@@ -30,8 +30,9 @@ const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 #[derive(Debug, Serialize, Deserialize)]
 struct Piece {
     new: Vec<u8>,
-    /// The position and the length of the part of the last payload that follows.
+    /// Where the copied part begins in the last payload.
     from: usize,
+    /// The length of the copied part. It is 0 in a final piece that has only new bytes.
     len: usize,
 }
 
@@ -91,25 +92,17 @@ pub(super) fn between(kind: Kind, old: &[u8], new: &[u8]) -> Result<Vec<u8>, Enc
 /// As in rsync, `old` is indexed in blocks, and a window moves over `new` byte by byte until it matches a
 /// block.
 fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
-    // The position of a block by its hash. Of two blocks with one hash, the later one is found. The table is
-    // at most half full. An unused slot points to position 0, which is harmless: each candidate is compared.
-    let mut blocks = vec![0; (2 * old.len() / BLOCK).next_power_of_two()];
-    let mask = blocks.len() - 1;
-    let (whole_blocks, _remainder) = old.as_chunks::<BLOCK>();
-    for (index, block) in whole_blocks.iter().enumerate() {
-        blocks[hash(block) & mask] = index * BLOCK;
-    }
+    let blocks = BlockIndex::new(old);
 
     // The pieces describe `new` up to `done`. The search for a block of `old` has come to `at`.
     let mut pieces = Vec::new();
     let mut done = 0;
     let mut at = 0;
     while let Some(block) = new[at..].first_chunk::<BLOCK>() {
-        let from = blocks[hash(block) & mask];
-        if !old[from..].starts_with(block) {
+        let Some(from) = blocks.find(block) else {
             at += 1;
             continue;
-        }
+        };
 
         // Extend the match in both directions.
         let before = common_suffix_len(&new[done..at], &old[..from]);
@@ -123,6 +116,38 @@ fn pieces(old: &[u8], new: &[u8]) -> Vec<Piece> {
         pieces.push(Piece { new: new[done..].to_vec(), from: 0, len: 0 });
     }
     pieces
+}
+
+/// A hash table of the blocks of a payload. Of two blocks that share a slot, it keeps the later one. That
+/// only makes a difference longer.
+struct BlockIndex<'a> {
+    payload: &'a [u8],
+    /// Positions in `payload`. The length is a power of two, and at most half of the slots are used.
+    slots: Vec<usize>,
+}
+
+impl<'a> BlockIndex<'a> {
+    fn new(payload: &'a [u8]) -> Self {
+        // An unused slot points to position 0. That is harmless, because `find` compares the bytes.
+        let slots = vec![0; (2 * payload.len() / BLOCK).next_power_of_two()];
+        let mut index = Self { payload, slots };
+        let (blocks, _remainder) = payload.as_chunks::<BLOCK>();
+        for (number, block) in blocks.iter().enumerate() {
+            let slot = index.slot_of(block);
+            index.slots[slot] = number * BLOCK;
+        }
+        index
+    }
+
+    /// Returns a position at which the payload has this block.
+    fn find(&self, block: &[u8; BLOCK]) -> Option<usize> {
+        let position = self.slots[self.slot_of(block)];
+        if self.payload[position..].starts_with(block) { Some(position) } else { None }
+    }
+
+    fn slot_of(&self, block: &[u8; BLOCK]) -> usize {
+        hash(block) & (self.slots.len() - 1)
+    }
 }
 
 fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
@@ -150,7 +175,7 @@ pub(super) fn apply(kind: Kind, last: &[u8], difference: &[u8]) -> Result<Vec<u8
         let rebuilt_len = payload.len() + new.len() + old.len();
         let max = kind.max_payload();
         if rebuilt_len > max {
-            return Err(DecodeError::TooLong { kind: KIND, len: rebuilt_len, max });
+            return Err(DecodeError::TooLong { kind: kind.number(), len: rebuilt_len, max });
         }
         payload.extend_from_slice(&new);
         payload.extend_from_slice(old);
@@ -198,6 +223,12 @@ mod tests {
             ));
         }
         let copies: Vec<_> = (0..1000).map(|_| part(0, last.len())).collect();
-        assert!(matches!(apply(Kind::Ipam, &last, &encoded(&copies)), Err(DecodeError::TooLong { .. })));
+        for rebuilt in [Kind::Ipam, Kind::Members] {
+            let error = apply(rebuilt, &last, &encoded(&copies)).unwrap_err();
+            assert!(
+                matches!(error, DecodeError::TooLong { kind, .. } if kind == rebuilt.number()),
+                "{error}"
+            );
+        }
     }
 }

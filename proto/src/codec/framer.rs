@@ -117,39 +117,45 @@ impl Framer {
             if len > max {
                 return Err(DecodeError::TooLong { kind: number, len, max });
             }
-            let kind = match content {
-                FrameContent::Message(kind) => kind,
-                FrameContent::Difference => Kind::Ipam,
+            match content {
+                FrameContent::Message(kind) => return self.read_message(kind, len),
+                FrameContent::Difference => return self.read_difference(len),
                 FrameContent::Unknown => {
                     self.skipped += 1;
                     self.to_skip = HEADER_LEN + len;
                     self.discard_skipped();
-                    continue;
                 }
-            };
-            let version = self.version_for(kind)?;
-
-            let start = self.consumed + HEADER_LEN;
-            let Some(received) = self.buffer.get(start..start + len) else { return Ok(None) };
-            let payload = match content {
-                FrameContent::Difference => {
-                    self.last_state = difference::apply(kind, &self.last_state, received)?;
-                    self.last_state.as_slice()
-                }
-                FrameContent::Message(Kind::Ipam) => {
-                    self.last_state = received.to_vec();
-                    received
-                }
-                FrameContent::Message(_) | FrameContent::Unknown => received,
-            };
-            let message = decode(kind, version, payload)?;
-
-            self.frame_len = HEADER_LEN + len;
-            self.message_len = HEADER_LEN + payload.len();
-            self.consume(self.frame_len);
-            return Ok(Some(message));
+            }
         }
         Ok(None)
+    }
+
+    /// Consumes the next frame, which has a whole message. `None` until its `len` bytes have arrived.
+    fn read_message(&mut self, kind: Kind, len: usize) -> Result<Option<Message>, DecodeError> {
+        let version = self.version_for(kind)?;
+        let Some(payload) = self.next_payload(len) else { return Ok(None) };
+        let message = decode(kind, version, payload)?;
+        if kind == Kind::Ipam {
+            self.last_state = payload.to_vec();
+        }
+
+        self.frame_len = HEADER_LEN + len;
+        self.message_len = self.frame_len;
+        self.consume(self.frame_len);
+        Ok(Some(message))
+    }
+
+    /// Like [`Self::read_message`], for a frame with a difference. Returns the rebuilt state.
+    fn read_difference(&mut self, len: usize) -> Result<Option<Message>, DecodeError> {
+        let version = self.version_for(Kind::Ipam)?;
+        let Some(payload) = self.next_payload(len) else { return Ok(None) };
+        self.last_state = difference::apply(Kind::Ipam, &self.last_state, payload)?;
+        let message = decode(Kind::Ipam, version, &self.last_state)?;
+
+        self.frame_len = HEADER_LEN + len;
+        self.message_len = HEADER_LEN + self.last_state.len();
+        self.consume(self.frame_len);
+        Ok(Some(message))
     }
 
     /// Returns the version whose layout a message of this kind has.
@@ -166,6 +172,12 @@ impl Framer {
     /// Returns the header of the next frame. `None` if it has not arrived.
     fn next_header(&self) -> Option<Header> {
         self.buffer[self.consumed..].first_chunk().copied().map(Header::from_bytes)
+    }
+
+    /// Returns the `len` bytes after the next header. `None` if they have not all arrived.
+    fn next_payload(&self, len: usize) -> Option<&[u8]> {
+        let start = self.consumed + HEADER_LEN;
+        self.buffer.get(start..start + len)
     }
 
     /// Discards the bytes of an unknown frame, as far as they have arrived.

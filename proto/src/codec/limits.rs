@@ -99,7 +99,7 @@ fn check_query(step: &QueryStep) -> Result<(), DecodeError> {
         QueryStep::Ask(text) => at_most(kind, "bytes of the query", text.len(), MAX_QUERY),
         QueryStep::Failed(text) => at_most(kind, "bytes of the failure", text.len(), MAX_PART),
         QueryStep::Part { total, bytes, .. } => {
-            at_most(kind, "bytes of the answer", usize::try_from(*total).unwrap_or(usize::MAX), MAX_ANSWER)?;
+            at_most(kind, "bytes of the answer", *total as usize, MAX_ANSWER)?;
             at_most(kind, "bytes of a part", bytes.len(), MAX_PART)
         }
         QueryStep::Fetch(_) | QueryStep::End | QueryStep::Accepted => Ok(()),
@@ -117,8 +117,8 @@ fn check_state(kind: Kind, state: &IpamState) -> Result<(), DecodeError> {
 fn check_universe(kind: Kind, founded: &UniverseState) -> Result<(), DecodeError> {
     at_most(kind, "donations", founded.donations.len(), MAX_DONATIONS)?;
     // The number of removals is limited only by the length of a frame.
-    let most = founded.removals.values().map(acknowledgement_count).max().unwrap_or(0);
-    at_most(kind, "signatures of one removal", most, MAX_ACKNOWLEDGEMENTS)
+    let signatures = founded.removals.values().map(acknowledgement_count).max().unwrap_or(0);
+    at_most(kind, "signatures of one removal", signatures, MAX_ACKNOWLEDGEMENTS)
 }
 
 fn acknowledgement_count(removal: &Removal) -> usize {

@@ -62,7 +62,7 @@ pub struct PodPort {
 /// A time on this node. Only times of the same boot can be compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootTime {
-    /// The kernel's boot id.
+    /// The kernel's boot id. Empty if the client could not read it.
     pub boot: String,
     /// Nanoseconds since boot, including suspend (CLOCK_BOOTTIME).
     pub nanoseconds: u64,

@@ -152,10 +152,10 @@ pub struct PeerQuery {
 impl PeerQuery {
     /// Returns how long the whole query takes if every peer times out, plus a margin.
     pub fn time_limit(&self) -> Duration {
-        let parallel = usize::try_from(self.parallel).unwrap_or(usize::MAX).max(1);
-        let rounds = u32::try_from(self.peers.len().div_ceil(parallel)).unwrap_or(u32::MAX);
-        let per_peer = Duration::from_secs(self.timeout.into());
-        per_peer.saturating_mul(rounds) + QUERY_MARGIN
+        let peers = self.peers.len() as u64;
+        let rounds = peers.div_ceil(self.parallel.max(1).into());
+        let seconds = rounds.saturating_mul(self.timeout.into());
+        Duration::from_secs(seconds).saturating_add(QUERY_MARGIN)
     }
 }
 

@@ -42,7 +42,7 @@ pub struct Hello {
     pub universe: Option<UniverseId>,
     /// The number of founders in the sender's configuration, before the first split.
     pub founders: Option<u16>,
-    /// What the sender's data plane supports.
+    /// The transports and messages that the sender supports.
     pub features: Features,
 }
 

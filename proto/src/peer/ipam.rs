@@ -36,7 +36,7 @@ pub const MAX_VOTERS: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamState {
     /// The range that the peers share.
-    // The key in self-describing formats must stay as it is. It does not refer to a `UniverseId`.
+    // In JSON, the range has the key `universe`. That key is unrelated to `UniverseId`.
     #[serde(rename = "universe")]
     pub range: Cidr,
     /// Whether the range is split, and how.

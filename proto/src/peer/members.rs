@@ -63,7 +63,7 @@ pub struct Stamped<T> {
 pub struct SeenStamps {
     /// All numbers up to this one count as seen, for every writer.
     pub floor: u64,
-    /// The highest number of each recent writer.
+    /// The highest [`Stamp::number`] by [`Stamp::writer`], for the last [`MAX_WRITERS`] writers.
     pub writers: BTreeMap<u64, u64>,
 }
 
@@ -226,7 +226,7 @@ pub struct MemberList {
 }
 
 impl MemberList {
-    /// Returns the member with this name.
+    /// Returns the member with this name. It relies on the order that [`Self::is_valid`] checks.
     pub fn member(&self, name: PeerName) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&name, |member| member.name).ok()?;
         self.members.get(index)

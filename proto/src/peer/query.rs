@@ -54,7 +54,7 @@ pub struct QueryMessage {
 /// What a [`QueryMessage`] says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryStep {
-    /// Asks. The text is a [`Query`] in JSON, at most [`MAX_QUERY`] bytes.
+    /// Starts a query. The text is a [`Query`] in JSON, at most [`MAX_QUERY`] bytes.
     Ask(String),
     /// Requests the answer from this byte on.
     Fetch(u32),
@@ -160,8 +160,8 @@ pub enum Query {
     },
     /// Requests the flows that the peer has counted (`NodeFlows` of the crate `weave-flow-log`).
     Flows(FlowFilter),
-    /// Requests who has addresses of the peer, and who had them in the last minutes (`HoldersAnswer` of the
-    /// same crate).
+    /// Requests the *holders* of addresses of the peer: the containers that use them now, or did in the last
+    /// minutes (`HoldersAnswer` of the crate `weave-flow-log`).
     Holders {
         /// At most [`MAX_ADDRESSES`](super::flows::MAX_ADDRESSES). An IPv6 address is named by its IPv4
         /// address. If there are none, the answer has the addresses of the node's own devices.
@@ -177,7 +177,7 @@ pub enum Query {
     },
     /// Requests a number that identifies the mesh secrets in use, and their order.
     Secrets {},
-    /// Proves who asks another query, and requests its answer in a form that only the asker can read.
+    /// Wraps another query with the asker's signature. The answer is encrypted for the asker.
     Signed(SignedQuery),
     /// A query of a later version.
     #[serde(other)]

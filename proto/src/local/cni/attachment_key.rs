@@ -50,7 +50,8 @@ impl AttachmentKey {
         self.container.starts_with("weave:")
     }
 
-    /// Returns `CONTAINER/INTERFACE` for file names and interface aliases, or a digest if that is too long.
+    /// Returns `CONTAINER/INTERFACE`, or a digest if that is too long for an interface alias or a file name.
+    /// [`PendingDel::file_name`](super::PendingDel::file_name) replaces the slash.
     pub fn label(&self) -> String {
         let plain = self.to_string();
         if plain.len() <= MAX_LABEL_LEN {
@@ -76,7 +77,7 @@ impl AttachmentKey {
 
     /// Returns whether the text `mac` is [`Self::pod_mac`]. That is the only MAC address that a runtime may
     /// request, and `podman network reload` does request it.
-    pub fn is_own_mac(&self, mac: &str) -> bool {
+    pub fn is_pod_mac(&self, mac: &str) -> bool {
         mac_from_text(mac) == Some(self.pod_mac())
     }
 
