@@ -19,7 +19,7 @@ use weave_proto::PeerName;
 use weave_proto::hash::fnv1a;
 use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_state_files::data_dir::{FileKind, MESH_OPTIONS, RESTORE, SECRET};
-use weave_state_files::identity::{Identity, Machine};
+use weave_state_files::identity::{Identity, IdentityError, Machine};
 
 use super::rows::{self, FIRST_START, IdentityRow, LISTS, SELF, StoredRows};
 use super::snapshot::Snapshot;
@@ -61,6 +61,22 @@ impl From<BackupError> for Error {
     fn from(error: BackupError) -> Self {
         Self::other(error)
     }
+}
+
+/// Why a node's state is no backup of an admin key.
+#[derive(Debug, thiserror::Error)]
+enum InvalidState {
+    #[error("the checksum is missing or wrong")]
+    Checksum,
+    /// Shows only the position, because serde's message could quote a secret.
+    #[error("malformed JSON at column {}", .0.column())]
+    Json(serde_json::Error),
+    #[error("the row {0:?} is missing")]
+    MissingRow(&'static str),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("it has no member list of this admin key")]
+    OtherAdminKey,
 }
 
 /// What a store of the backup's node has in place of a part of the backup.
@@ -123,18 +139,18 @@ pub struct NodeState {
 }
 
 impl NodeState {
-    /// Reads the lines after the key. `None` if the checksum is missing or wrong, or the JSON is malformed.
-    fn parse(lines: &str) -> Option<Self> {
-        let (json, last_line) = lines.rsplit_once(char::is_whitespace)?;
+    /// Reads the lines after the key.
+    fn parse(lines: &str) -> Result<Self, InvalidState> {
+        let (json, last_line) = lines.rsplit_once(char::is_whitespace).ok_or(InvalidState::Checksum)?;
         if last_line != checksum(json.trim()) {
-            return None;
+            return Err(InvalidState::Checksum);
         }
-        serde_json::from_str(json).ok()
+        serde_json::from_str(json).map_err(InvalidState::Json)
     }
 
-    /// Returns `None` if the row is missing or malformed. Either makes the state unfit for a backup.
-    fn row<T: DeserializeOwned>(&self, table: Table, key: &str) -> Option<T> {
-        serde_json::from_str(self.tables.get(table.name())?.get(key)?).ok()
+    fn row<T: DeserializeOwned>(&self, table: Table, key: &'static str) -> Result<T, InvalidState> {
+        let row = self.tables.get(table.name()).and_then(|rows| rows.get(key));
+        serde_json::from_str(row.ok_or(InvalidState::MissingRow(key))?).map_err(InvalidState::Json)
     }
 
     fn from_store(path: &Path) -> Result<Self, StoreError> {
@@ -176,14 +192,14 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Returns `None` unless `state` has a valid identity, and a member list of this admin key.
-    fn new(key: &Identity, state: NodeState) -> Option<Self> {
-        let peer = state.row::<IdentityRow>(Table::Identity, SELF)?.name().ok()?;
-        let stored: StoredLists = state.row(Table::Members, LISTS)?;
-        if stored.lists.first()?.list.admin_key != key.key() {
-            return None;
+    /// Checks that `state` has a valid identity, and a member list of this admin key.
+    fn new(key: &Identity, state: NodeState) -> Result<Self, InvalidState> {
+        let peer = state.row::<IdentityRow>(Table::Identity, SELF)?.name()?;
+        let members: StoredLists = state.row(Table::Members, LISTS)?;
+        if members.lists.first().is_none_or(|signed| signed.list.admin_key != key.key()) {
+            return Err(InvalidState::OtherAdminKey);
         }
-        Some(Self { key: key.clone(), peer, state, members: stored })
+        Ok(Self { key: key.clone(), peer, state, members })
     }
 
     /// Reads a backup. If it has only the key, takes the state from `data_dir`, where an agent may be
@@ -193,8 +209,13 @@ impl Backup {
         let Some((_, after_key)) = text::trim(text).split_once(char::is_whitespace) else {
             return Self::from_data_dir(&key, data_dir);
         };
-        let state = NodeState::parse(after_key).ok_or(BackupError::Damaged)?;
-        Ok(Self::new(&key, state).ok_or(BackupError::Damaged)?)
+        match NodeState::parse(after_key).and_then(|state| Self::new(&key, state)) {
+            Ok(backup) => Ok(backup),
+            Err(reason) => {
+                tracing::debug!(%reason, "refusing a backup");
+                Err(BackupError::Damaged.into())
+            }
+        }
     }
 
     /// Takes the state from the first store in `data_dir` that trusts `key`. An agent archives the store of
@@ -209,10 +230,13 @@ impl Backup {
                     continue;
                 }
             };
-            if let Some(mut backup) = Self::new(key, state) {
-                backup.state.secret = read_text(SECRET, data_dir)?;
-                backup.state.mesh_options = read_text(MESH_OPTIONS, data_dir)?;
-                return Ok(backup);
+            match Self::new(key, state) {
+                Ok(mut backup) => {
+                    backup.state.secret = read_text(SECRET, data_dir)?;
+                    backup.state.mesh_options = read_text(MESH_OPTIONS, data_dir)?;
+                    return Ok(backup);
+                }
+                Err(reason) => tracing::debug!(%reason, store = %path.display(), "skipping a store"),
             }
         }
 
@@ -324,7 +348,8 @@ impl Backup {
                 None => file.remove()?,
             }
         }
-        // The rows come last. With them, a repeated restore would keep the files that it finds.
+        // Write the rows last. Once the store has this peer's identity, a restore after a crash would keep
+        // the old files.
         store.apply(self.state.to_changes()).map_err(Error::other)?;
         Ok(store)
     }

@@ -161,14 +161,18 @@ pub(super) fn read_or_create(path: &Path) -> Result<Database, StoreError> {
     Ok(copy.database)
 }
 
-/// Returns a checked copy in memory of a file that an agent may have open. Reads it again if it looks
-/// damaged, because a commit may have changed it during the read.
+/// Returns a checked copy in memory of a file that an agent may have open.
+///
+/// Retries if the file looks damaged, because a commit may have changed it during the read. Also retries a
+/// failed read, because a restore archives a store that it cannot read.
 pub(super) fn read_in_use(path: &Path) -> Result<Database, StoreError> {
     let mut attempt = 1;
     loop {
         match check(path) {
             Ok(copy) => return Ok(copy.database),
-            Err(StoreError::Damaged { .. }) if attempt < MAX_READ_ATTEMPTS => attempt += 1,
+            Err(StoreError::Damaged { .. } | StoreError::Unusable { .. }) if attempt < MAX_READ_ATTEMPTS => {
+                attempt += 1;
+            }
             Err(error) => return Err(error),
         }
     }

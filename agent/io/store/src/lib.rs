@@ -138,12 +138,13 @@ impl Store {
             return Ok(None);
         }
 
+        // Hold the lock until the file is renamed, so that no agent opens it in between.
         let _lock = store.close();
         let suffix = name.map_or_else(|| NO_PEER_SUFFIX.to_owned(), |name| name.to_string());
         file::archive(data_dir, &suffix).map(Some)
     }
 
-    /// Returns the stored peer if it shares a range with other peers.
+    /// Returns the stored peer if it is in a mesh: it knows other peers and their ring, and was not removed.
     ///
     /// # Errors
     /// Returns an error if the directory has a store that is in use or unreadable.
@@ -227,6 +228,7 @@ impl Store {
         self.apply(changes)
     }
 
+    /// Like [`Self::commit`], for encoded rows.
     fn apply(&self, changes: Changes) -> Result<(), StoreError> {
         let mut writer = self.writer();
         writer.queue(changes);

@@ -68,20 +68,27 @@ struct Era {
 }
 
 impl UnsignedUniverse {
-    /// Returns `None` unless the removal of `peer` is decided.
-    fn heir_of(&self, peer: PeerName) -> serde_json::Result<Option<PeerName>> {
-        let heir = self.removals.get(&peer).and_then(|removal| removal.pointer("/Decided/heir"));
-        heir.map(PeerName::deserialize).transpose()
+    /// Returns `None` unless the removal of `peer` is decided and names a valid heir.
+    fn heir_of(&self, peer: PeerName) -> Option<PeerName> {
+        let heir = self.removals.get(&peer)?.pointer("/Decided/heir")?;
+        match PeerName::deserialize(heir) {
+            Ok(heir) => Some(heir),
+            // Earlier releases open such a store, so an upgrade must too. The addresses keep their stored owner.
+            Err(error) => {
+                tracing::warn!(%peer, %error, "ignoring a stored removal with a malformed heir");
+                None
+            }
+        }
     }
 
     /// Converts an entry. A removed owner's addresses belong to its heir, but the stored entry may not show
     /// that yet.
-    fn import(&self, stored: &UnsignedEntry) -> serde_json::Result<ImportedEntry> {
+    fn import(&self, stored: &UnsignedEntry) -> ImportedEntry {
         let UnsignedEntry { token, owner, version, era: Era { takeovers } } = *stored;
         let mut entry = ImportedEntry { token, owner, takeovers, version };
         // The heir may have been removed too. The limit ends a cycle of heirs.
         for _ in 0..self.removals.len() {
-            let Some(heir) = self.heir_of(entry.owner)? else { break };
+            let Some(heir) = self.heir_of(entry.owner) else { break };
             entry = ImportedEntry {
                 token,
                 owner: heir,
@@ -89,7 +96,7 @@ impl UnsignedUniverse {
                 version: 0,
             };
         }
-        Ok(entry)
+        entry
     }
 }
 
@@ -131,7 +138,7 @@ pub(super) fn decode_state(row: Value) -> serde_json::Result<IpamState> {
     }
 
     let old = UnsignedUniverse::deserialize(founded)?;
-    let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect::<Result<_, _>>()?);
+    let base = Base::Imported(old.ring.iter().map(|entry| old.import(entry)).collect());
     let universe = UniverseState { founding: old.founding, donations: Vec::new(), removals: BTreeMap::new() };
     let phase =
         IpamPhase::Checkpointed(Box::new(CheckpointState { universe, base, opinions: BTreeMap::new() }));
