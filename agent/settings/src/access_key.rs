@@ -28,13 +28,18 @@ impl AccessKeyFile {
         &self.0
     }
 
-    /// Returns the key, after creating one if there is none.
+    /// Returns the key. Creates a new one if the file is missing, damaged or unreadable.
     ///
     /// # Errors
-    /// Returns an error if the file cannot be read or written, for example by another user than root.
+    /// Returns an error if the file cannot be written, for example by another user than root.
     pub fn read_or_create(&self) -> io::Result<String> {
-        if let Some(key) = self.read()? {
-            return Ok(key);
+        match self.read() {
+            Ok(Some(key)) => return Ok(key),
+            Ok(None) => {}
+            // No data depends on the old key. Browsers only need the new link.
+            Err(error) => {
+                tracing::debug!(%error, file = %self.0.display(), "replacing an unreadable access key");
+            }
         }
         let key = format!("{:0KEY_LEN$x}", u128::from_be_bytes(random_bytes()));
         weave_files::replace(&self.0, key.as_bytes(), FILE_MODE)?;
@@ -66,5 +71,22 @@ impl AccessKeyFile {
         };
         let is_key = text.len() == KEY_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         Ok(is_key.then_some(text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_key_is_replaced() {
+        let run_dir = tempfile::tempdir().unwrap();
+        let file = AccessKeyFile::at(run_dir.path());
+        // Even root cannot read a link to itself.
+        std::os::unix::fs::symlink(file.path(), file.path()).unwrap();
+        assert!(file.read().is_err());
+
+        let key = file.read_or_create().unwrap();
+        assert!(file.accepts(&key));
     }
 }

@@ -98,7 +98,7 @@ fn parse_machine_id(text: &str) -> Result<String, ValueError> {
 
 impl Settings {
     /// Reads the join token from the option, the environment or the file into [`IdentitySettings::join`].
-    /// Without a token, sets [`IdentitySettings::has_empty_token`] instead.
+    /// Without a token, records in [`IdentitySettings::has_empty_token`] whether its variable exists.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or the token is incomplete.

@@ -76,10 +76,22 @@ fn parse_rate(text: &str) -> Result<NonZeroU32, ValueError> {
 
 /// Parses a socket. As in Weave Net, an empty text switches Docker's API off.
 fn parse_docker_api(text: &str) -> Result<DockerApi, ValueError> {
-    let text = trim(text);
-    match text.strip_prefix("unix://").unwrap_or(text) {
+    // A script may put the scheme in front of a value that has it already.
+    match trim(text).trim_start_matches("unix://") {
         "" => Ok(DockerApi(None)),
         path if path.starts_with('/') => Ok(DockerApi(Some(path.into()))),
         _ => Err(ValueError::SocketPath),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheme_of_a_socket_may_be_missing_or_repeated() {
+        for text in ["/run/d.sock", "unix:///run/d.sock", "unix://unix:///run/d.sock"] {
+            assert_eq!(parse_docker_api(text), Ok(DockerApi(Some("/run/d.sock".into()))), "{text}");
+        }
     }
 }

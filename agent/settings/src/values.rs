@@ -55,7 +55,7 @@ pub fn parse_lenient_switch(text: &str) -> Result<bool, Infallible> {
 }
 
 /// Returns the path without blanks around it. If the path exists with the blanks, it is kept, because it may
-/// hold an agent's state.
+/// hold an agent's state. A path that is not UTF-8 is kept too.
 pub fn trim_path(path: PathBuf) -> Result<PathBuf, ValueError> {
     let Some(trimmed) = path.to_str().map(trim) else { return Ok(path) };
     if path.as_os_str() == trimmed || path.exists() {

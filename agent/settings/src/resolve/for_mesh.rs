@@ -77,10 +77,11 @@ impl Resolved {
     /// Returns whether a new lock removes a value of an earlier one.
     fn drops_at_lock(&self, setting: &Setting, earlier: &str) -> bool {
         // While the mesh was unlocked, a node may have got a safer option. The old value would overrule it.
-        let opens_nodes =
-            setting.name == GATEWAYS.name || setting.protection.is_some_and(|safe| safe != earlier);
+        let ends_protection = setting.protection.is_some_and(|safe| safe != earlier);
+        // The list of gateways does the same: it switches `no-gateway` off on the nodes that it names.
+        let opens_gateways = setting.name == GATEWAYS.name;
         let own = self.chosen(setting);
         let is_overruled_here = own.source > Source::UnlockedMesh && own.value != earlier;
-        opens_nodes || is_overruled_here
+        ends_protection || opens_gateways || is_overruled_here
     }
 }

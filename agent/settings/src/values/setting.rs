@@ -167,8 +167,11 @@ impl SettingValue for Domain {
 /// A TCP port.
 impl SettingValue for OrOff<NonZeroU16> {
     fn parse_value(text: &str) -> Result<Self, ValueError> {
-        or_off(text, |text| parse_port_of(Protocol::Tcp, text))
-            .map_err(|_| ValueError::PortOrOff(Protocol::Tcp))
+        match or_off(text, |text| parse_port_of(Protocol::Tcp, text)) {
+            // The advice must also offer `off`.
+            Err(ValueError::Port(protocol)) => Err(ValueError::PortOrOff(protocol)),
+            result => result,
+        }
     }
 
     fn text(&self) -> String {

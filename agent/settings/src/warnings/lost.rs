@@ -60,8 +60,8 @@ impl Resolved {
         }
 
         let is_watched = self.is_watched(setting, &value, source);
-        // The operator has chosen any value from a stronger source.
-        let is_accidental = source <= Source::Token;
+        // These two sources take over if an option is forgotten. All others are a choice of the operator.
+        let is_accidental = matches!(source, Source::Default | Source::Token);
         match expected {
             Some(last) if is_accidental && !meets_expectation(last, &value, is_watched) => {
                 Finding::Lost(last)
@@ -105,6 +105,7 @@ impl Resolved {
         if self.settings.is_locked && setting.is_shared() {
             setting.advice_for_locked_mesh(last)
         } else if deployment.has_unit() && advice::is_hidden_from_unit(last) {
+            // The value is a path, and `--policy-dir` is the only setting that has one.
             format!(
                 "copy {last} to {READABLE_FOLDER}, and {}",
                 deployment.how_to_set(setting, READABLE_FOLDER)
