@@ -141,6 +141,7 @@ pub fn with_mark(mesh: &MembershipStatus, invitation: &str, mark: AbsenceMark) -
     in_use.extend(mesh.members.iter().map(|member| member.name.to_string()));
 
     let mut kept = items(mesh, &setting);
+    // An item is a whole peer name or ID, or else `ID:SECONDS`.
     kept.retain(|item| {
         in_use.contains(*item) || item.split_once(':').is_some_and(|(id, _)| in_use.contains(id))
     });

@@ -6,6 +6,7 @@
 
 mod container_list;
 mod lists;
+mod pending;
 mod pointer;
 mod summary;
 mod table;

@@ -48,6 +48,7 @@ pub struct HealthAnswer {
     started_at: u64,
     problems: Vec<ProblemStatus>,
     waiting_for: Vec<String>,
+    /// Only the presence of this field and the next matters: see [`Self::is_restricted`].
     warnings: Vec<IgnoredAny>,
     ipam: Option<IgnoredAny>,
 }

@@ -1,5 +1,8 @@
 //! Finds the peers whose pods this node reaches, and the problems of the others: no path, a slow one, or a
 //! narrow one.
+//!
+//! A *method* is the transport that carries packets to a peer. A peer is *listed* if the router's part of the
+//! status has it. A *brief* status, as a large mesh publishes it, lists no peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,7 +162,7 @@ fn unreachable_remedy(names: &Names, status: &Status) -> String {
     )
 }
 
-/// Returns the last error of the first listed connection to an unreachable peer that has one.
+/// Returns why a connection to an unreachable peer has failed. Of several connections, the first one counts.
 fn last_error(status: &Status, peer: PeerName) -> Option<&str> {
     let mut connections = status.router.connections.iter();
     let failed =

@@ -22,17 +22,27 @@ pub(super) struct ThreadTimes {
 }
 
 /// Returns how long the limit of its control group has stopped the agent. Zero if the kernel does not report it.
+///
+/// An unreadable `cpu.stat` is an error only if no other candidate has the time.
 pub(super) fn throttled_time() -> io::Result<Duration> {
     let Some(memberships) = read_if_present(Path::new("/proc/self/cgroup"))? else {
         return Ok(Duration::ZERO);
     };
+    let mut last_error = None;
     for folder in cgroup_folders(&memberships) {
-        let stat = read_if_present(&folder.join("cpu.stat"))?;
-        if let Some(time) = stat.as_deref().and_then(parse_throttled_time) {
-            return Ok(time);
+        match read_throttled_time(&folder) {
+            Ok(Some(time)) => return Ok(time),
+            Ok(None) => {}
+            Err(error) => last_error = Some(error),
         }
     }
-    Ok(Duration::ZERO)
+    last_error.map_or(Ok(Duration::ZERO), Err)
+}
+
+/// Returns `None` if the control group does not exist, or has no CPU controller.
+fn read_throttled_time(cgroup: &Path) -> io::Result<Option<Duration>> {
+    let stat = read_if_present(&cgroup.join("cpu.stat"))?;
+    Ok(stat.as_deref().and_then(parse_throttled_time))
 }
 
 /// Returns the times of each thread that carries packets. There are none if the kernel lacks these statistics.

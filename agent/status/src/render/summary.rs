@@ -9,6 +9,7 @@ use weave_proto::local::status::{
 };
 use weave_proto::text::abridged;
 
+use super::pending::PendingRequest;
 use super::table::clean;
 use super::{EXPOSE, named};
 use crate::peers::{has_left, is_revoked, locked_membership};
@@ -202,10 +203,8 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
     if !outside.is_empty() {
         out.line("Outside", &abridged(outside, MAX_OUTSIDE));
     }
-    for pending in ipam.pending.iter().filter_map(|pending| without_repetition(pending, &ipam.state)) {
-        out.line("Pending", pending);
-    }
 
+    pending_requests(ipam, out);
     removed_peers(ipam, out);
     for refused in &ipam.refused {
         out.line("Refused", refused);
@@ -229,14 +228,19 @@ fn removed_peers(ipam: &IpamStatus, out: &mut Summary) {
     }
 }
 
-/// Shortens a pending request, which the status has as the text `OBJECT: REASON`.
-///
-/// The reason is left out if it is the `state` that the line `Status` shows. The request for the node's own
-/// address then adds nothing to that line, so the result is `None`.
-fn without_repetition<'a>(pending: &'a str, state: &str) -> Option<&'a str> {
-    let Some(object) = pending.strip_suffix(state) else { return Some(pending) };
-    let object = object.trim_end_matches([':', ' ']);
-    if object.contains(EXPOSE) { None } else { Some(object) }
+/// Adds the waiting requests. A reason that the line `Status` shows already is not repeated.
+fn pending_requests(ipam: &IpamStatus, out: &mut Summary) {
+    for item in &ipam.pending {
+        match PendingRequest::parse(item) {
+            Some(request) if request.reason == ipam.state => {
+                // Every node requests its own address, so that request adds nothing to the line `Status`.
+                if request.container != Some(EXPOSE) {
+                    out.line("Pending", request.operation);
+                }
+            }
+            Some(_) | None => out.line("Pending", item),
+        }
+    }
 }
 
 fn node_summary(node: &NodeStatus, out: &mut Summary) {
