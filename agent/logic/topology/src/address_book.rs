@@ -50,8 +50,8 @@ pub(crate) const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
 /// The state of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The next attempt is due at `until`. If the other peer was full, a link that the mesh does not need
-    /// waits for `full_until`.
+    /// The next attempt is due at `until`. `full_until` is set if the other peer was full, and replaces
+    /// `until` for a link that the mesh does not need.
     Waiting { until: Instant, full_until: Option<Instant> },
     /// An attempt has no result yet.
     Dialing { dial: DialId, started: Instant },
@@ -324,6 +324,7 @@ impl AddressBook {
         Some(dial)
     }
 
+    /// Takes an unused ID. Dials by TCP take theirs here too, so an ID names one attempt of either kind.
     pub(crate) const fn new_dial_id(&mut self) -> DialId {
         self.last_dial += 1;
         DialId(self.last_dial)
@@ -387,8 +388,8 @@ impl AddressBook {
         }
     }
 
-    /// Returns whether the address is known, and its last error has another text than `reason`. The texts are
-    /// compared because the purpose is not to log the same line twice.
+    /// Returns whether `reason` would log another line than the last failure at this address. Returns false
+    /// for an unknown address.
     pub(crate) fn is_new_error(&self, addr: SocketAddr, reason: &Reason) -> bool {
         let Some(entry) = self.entries.get(&addr) else { return false };
         entry.last_error.as_ref().is_none_or(|last| last.text != reason.text)

@@ -250,6 +250,7 @@ impl Connector {
         now: Instant,
     ) -> Option<Output> {
         let Some(addr) = self.addresses.take_dial(dial) else {
+            // The attempt has used TCP, or has timed out before. `TcpTargets` ignores the latter.
             self.invalidate();
             return self.tcp.on_dial_failed(dial, reason, rng, now);
         };

@@ -15,8 +15,8 @@ use weave_proto::peer::DualAddress;
 
 use crate::rounds::QUIET_TIME;
 
-/// How long the result of a [`Check`] is trusted. The duplicate link is closed after it, so a change of this
-/// peer's address in the second family would go unnoticed.
+/// How long the result of a [`Check`] is trusted. No link in the second family stays open, so only another
+/// check shows that this peer's address there has changed.
 const CHECK_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// The dial in the second family, by which this peer learns both of its addresses from a hub.

@@ -35,7 +35,8 @@ const NEWS_INTERVAL: Duration = Duration::from_millis(20);
 /// The minimum interval in a large mesh. Its routes have few hops, so the delays add up to little.
 const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a requested advertisement may take. Then the next neighbour that announces it is asked, too.
+/// How long an open request holds back others for the same advertisement. No timer repeats it: a later
+/// announcement does, or else a comparison finds the gap.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns how many neighbours get a summary in each round. It grows with the logarithm of their number. So a
@@ -180,6 +181,7 @@ impl Gossip {
         self.digests.insert(link);
     }
 
+    /// Drops all that is queued for a link that has ended, and moves its open requests to other neighbours.
     pub(crate) fn drop_link(&mut self, link: LinkId) {
         self.advertisements.remove(&link);
         self.news.remove(&link);

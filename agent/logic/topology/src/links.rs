@@ -81,9 +81,9 @@ pub(crate) struct Link {
     /// The address of this end, before any NAT.
     pub(crate) local: Option<SocketAddr>,
     pub(crate) since: Instant,
-    /// The link is rarely probed (`topology/quiet.rs`).
+    /// The link crosses a NAT, a firewall or the internet, and so is rarely probed (`topology/quiet.rs`).
     pub(crate) is_quiet: bool,
-    /// The result of this end's port test (`topology/reachability.rs`), once there is one.
+    /// Whether the peer's port answers outside of the link. `None` until this end's *port test* has a result.
     pub(crate) peer_port: Option<PortState>,
     /// The result of the other end's port test. The port counts as open until that end reports otherwise.
     pub(crate) own_port: PortState,
@@ -146,8 +146,7 @@ impl Link {
         AdvertisedLink {
             peer: self.peer(),
             addr: self.udp_addr().unwrap_or(TCP_ADDRESS),
-            // Other peers prefer the addresses of outbound links for their dials. `TCP_ADDRESS` is none to
-            // dial.
+            // Other peers read `outbound` as "this address can be dialled", which `TCP_ADDRESS` cannot.
             outbound: self.direction == Direction::Outbound && !self.is_tcp(),
         }
     }

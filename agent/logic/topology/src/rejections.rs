@@ -27,8 +27,9 @@ pub(crate) struct Rejection {
 /// What [`Rejections::note`] has done with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Noted {
-    /// It is the first of its IP address, or the operator reads another reason than for the last one.
+    /// It is the first of its IP address, or its reason has another text than the last one.
     New,
+    /// It has replaced one with the same text.
     Repeated,
     /// It was dropped, because [`MAX_SHOWN`] other addresses are shown.
     NoRoom,

@@ -17,8 +17,8 @@ use crate::SavedPeer;
 pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The minimum interval between two writes of the known peers, because a mesh that starts changes them often.
-/// A new path to a peer's pods does not wait for it. If a crash lost a path in use, the next start would
-/// interrupt the traffic.
+/// A change of a peer's *path*, the pair of its overlay and underlay addresses, does not wait for it. If a
+/// crash lost a path in use, the next start would interrupt the traffic to that peer's pods.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether to dial a peer at its last known address.
@@ -41,7 +41,7 @@ pub(crate) struct SavedPeers {
     peers: BTreeMap<PeerName, Entry>,
     /// Peers that have changed since the last [`Self::take_unsaved`].
     unsaved: BTreeSet<PeerName>,
-    /// An address that leads to a peer's pods is among the changes.
+    /// A new path is among the changes, so they must be written at once.
     path_unsaved: bool,
     last_write: Option<Instant>,
     /// The new source addresses of the encrypted packets of peers that have moved. An attacker on the path
@@ -108,8 +108,10 @@ impl SavedPeers {
             return;
         }
 
-        let has_moved = old.is_none_or(|old| old.peer.overlay != peer.overlay);
-        self.path_unsaved |= has_moved && peer.overlay.is_some() && peer.underlay.is_some();
+        let has_new_overlay = old.is_none_or(|old| old.peer.overlay != peer.overlay);
+        if has_new_overlay && has_path(&peer) {
+            self.path_unsaved = true;
+        }
 
         let search = old.map_or(SearchState::Until(now + SEARCH_TIMEOUT), |old| old.search);
         self.unsaved.insert(peer.name);
@@ -122,7 +124,9 @@ impl SavedPeers {
         if peer.underlay != Some(underlay) {
             peer.underlay = Some(underlay);
             self.tunnel_addresses.remove(&name);
-            self.path_unsaved |= peer.overlay.is_some();
+            if has_path(peer) {
+                self.path_unsaved = true;
+            }
             self.unsaved.insert(name);
         }
     }
@@ -201,6 +205,11 @@ impl SavedPeers {
         let names = std::mem::take(&mut self.unsaved);
         names.iter().filter_map(|name| Some(self.peers.get(name)?.peer.clone())).collect()
     }
+}
+
+/// Returns whether both addresses are known that a route to the peer's pods needs.
+const fn has_path(peer: &SavedPeer) -> bool {
+    peer.overlay.is_some() && peer.underlay.is_some()
 }
 
 #[cfg(test)]

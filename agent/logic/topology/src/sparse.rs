@@ -25,7 +25,7 @@
 mod pace;
 mod sample;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -224,35 +224,13 @@ impl Sparse {
         !self.is_large() || self.sample.has_address(addr, self.target_count)
     }
 
-    /// Returns the addresses of the `targets`, each with the reachable peer that is known there. A large mesh
-    /// needs no link with such a target. In a small mesh, all targets are dialled, so no peer is returned.
-    pub(crate) fn peers_at(
-        &self,
-        targets: impl Iterator<Item = SocketAddr>,
-        view: MeshView<'_>,
-    ) -> BTreeMap<SocketAddr, Option<PeerName>> {
-        let mut found: BTreeMap<_, _> = targets.map(|addr| (addr, None)).collect();
-        if self.is_large() {
-            for peer in view.peers.saved.expected() {
-                if let Some(at_target) = peer.underlay.and_then(|addr| found.get_mut(&addr))
-                    && view.snapshot.graph().is_reachable(peer.name)
-                {
-                    *at_target = Some(peer.name);
-                }
-            }
-        }
-        found
-    }
-
     /// Returns why to dial a peer without a link. `peer` is `None` for a target whose peer is not known yet.
     pub(crate) fn priority(&self, peer: Option<PeerName>, view: MeshView<'_>) -> DialPriority {
         let MeshView { peers, snapshot, .. } = view;
-        let peer = match peer {
-            Some(peer) if snapshot.graph().is_reachable(peer) => peer,
-            Some(_) | None if self.is_large() => return DialPriority::Search,
-            Some(_) | None => return DialPriority::Required,
+        let Some(peer) = peer.filter(|&peer| snapshot.graph().is_reachable(peer)) else {
+            return if self.is_large() { DialPriority::Search } else { DialPriority::Required };
         };
-        if link_limit::is_needed(self.me, peer, snapshot) || self.relays.contains(&peer) {
+        if snapshot.circle().are_neighbours(self.me, peer) || self.relays.contains(&peer) {
             DialPriority::Required
         } else if peers.advertisement(peer).is_some_and(|known| self.is_spare(peer, known.features)) {
             DialPriority::Spare

@@ -43,10 +43,8 @@ pub enum LookupError {
 
 #[derive(Debug)]
 enum Phase {
-    /// The next lookup is due at this time.
-    Waiting(Instant),
-    /// The lookup fails at this time.
-    Resolving(Instant),
+    Waiting { due: Instant },
+    Resolving { deadline: Instant },
 }
 
 #[derive(Debug)]
@@ -91,12 +89,12 @@ impl TargetResolver {
         }
         let lookup = self.names.entry(target).or_insert_with(|| Lookup {
             addresses: Vec::new(),
-            phase: Phase::Waiting(now),
+            phase: Phase::Waiting { due: now },
             replied_at: None,
             backoff: Backoff::default(),
             last_error: None,
         });
-        lookup.phase = Phase::Waiting(now);
+        lookup.phase = Phase::Waiting { due: now };
         lookup.backoff.reset();
     }
 
@@ -136,8 +134,8 @@ impl TargetResolver {
         self.names.iter().filter_map(|(target, lookup)| {
             let error = lookup.last_error.as_ref()?;
             let retry_at = match lookup.phase {
-                Phase::Waiting(at) => Some(at),
-                Phase::Resolving(_) => None,
+                Phase::Waiting { due } => Some(due),
+                Phase::Resolving { .. } => None,
             };
             Some(FailedLookup { target, error, retry_at })
         })
@@ -160,12 +158,13 @@ impl TargetResolver {
             Ok(_) => return lookup.fail(target, LookupError::NoAddress, rng, now),
             Err(error) => return lookup.fail(target, error, rng, now),
         };
+        // Name servers rotate their records. Sorting makes each lookup keep the same ones.
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES);
 
         lookup.addresses = addresses;
-        lookup.phase = Phase::Waiting(now + with_jitter(REFRESH_INTERVAL, rng));
+        lookup.phase = Phase::Waiting { due: now + with_jitter(REFRESH_INTERVAL, rng) };
         lookup.backoff.reset();
         lookup.last_error = None;
         None
@@ -174,10 +173,11 @@ impl TargetResolver {
     /// Brings forward the next lookup of each name for whose addresses `is_lost` returns true.
     pub(crate) fn refresh_lost(&mut self, is_lost: impl Fn(&[SocketAddr]) -> bool) {
         for lookup in self.names.values_mut() {
-            if let (Phase::Waiting(at), Some(last)) = (&mut lookup.phase, lookup.replied_at)
+            if let Phase::Waiting { due } = &mut lookup.phase
+                && let Some(replied_at) = lookup.replied_at
                 && is_lost(&lookup.addresses)
             {
-                *at = (*at).min(last + LOST_REFRESH_INTERVAL);
+                *due = (*due).min(replied_at + LOST_REFRESH_INTERVAL);
             }
         }
     }
@@ -187,14 +187,14 @@ impl TargetResolver {
         let mut outputs = Vec::new();
         for (target, lookup) in &mut self.names {
             match lookup.phase {
-                Phase::Waiting(at) if at <= now => {
-                    lookup.phase = Phase::Resolving(now + LOOKUP_TIMEOUT);
+                Phase::Waiting { due } if due <= now => {
+                    lookup.phase = Phase::Resolving { deadline: now + LOOKUP_TIMEOUT };
                     outputs.push(Output::Resolve(target.clone()));
                 }
-                Phase::Resolving(until) if until <= now => {
+                Phase::Resolving { deadline } if deadline <= now => {
                     outputs.extend(lookup.fail(target, LookupError::TimedOut, rng, now));
                 }
-                Phase::Waiting(_) | Phase::Resolving(_) => {}
+                Phase::Waiting { .. } | Phase::Resolving { .. } => {}
             }
         }
         outputs
@@ -203,7 +203,8 @@ impl TargetResolver {
     /// Returns when to call [`Self::on_timeout`].
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         let times = self.names.values().map(|lookup| match lookup.phase {
-            Phase::Waiting(at) | Phase::Resolving(at) => at,
+            Phase::Waiting { due } => due,
+            Phase::Resolving { deadline } => deadline,
         });
         times.min()
     }
@@ -218,7 +219,7 @@ impl Lookup {
         rng: &mut impl Rng,
         now: Instant,
     ) -> Option<Output> {
-        self.phase = Phase::Waiting(now + self.backoff.next(rng));
+        self.phase = Phase::Waiting { due: now + self.backoff.next(rng) };
         if self.last_error.as_ref() == Some(&error) {
             return None;
         }

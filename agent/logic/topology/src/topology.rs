@@ -198,6 +198,8 @@ impl Topology {
     /// Does the periodic work: expires idle state, compares summaries with neighbours, and repeats probes.
     fn start_round(&mut self, now: Instant) {
         self.connector.sparse.busy.expire(now);
+        // A new check of this peer's IPv4 and IPv6 addresses costs a dial. It helps only while pods lack a
+        // link.
         if self.connector.lacks_busy_link(self.view()) {
             self.connector.families.expire_check(now);
         }
@@ -338,7 +340,8 @@ impl Topology {
         }
     }
 
-    /// Drops all information about peers that were given up and are no longer needed.
+    /// Drops all information about peers that were given up and are no longer needed. It queues no output:
+    /// the graph drops these peers with the next event.
     pub fn forget_peers(&mut self, peers: &[PeerName]) {
         for &peer in peers {
             self.peers.forget(peer);

@@ -96,9 +96,8 @@ impl Topology {
         self.connector.sparse.is_large()
     }
 
-    /// Returns a lower bound for the number of peers that the mesh will have, so that the allocator can leave
-    /// addresses for those that have not joined. In a large mesh, each address of a target counts as a peer.
-    /// For a small mesh, the bound is 0.
+    /// Estimates how many peers a large mesh will have: one per address of a target. The allocator leaves
+    /// addresses for those that have not joined. Returns 0 for a small mesh.
     pub const fn expected_peers(&self) -> usize {
         if self.is_large() { self.connector.sparse.target_count } else { 0 }
     }

@@ -113,6 +113,9 @@ impl Router {
                 None if self.topology.has_feature(end, Features::BEHIND_FIREWALL) => {
                     Some(format!("{nickname} is behind a firewall"))
                 }
+                None if self.topology.has_feature(end, Features::BEHIND_NAT) => {
+                    Some(format!("{nickname} is behind a NAT"))
+                }
                 None => None,
             },
             Obstacle::Tcp | Obstacle::NoUdp if self.topology.has_feature(end, Features::USES_TCP) => {

@@ -40,6 +40,30 @@ struct DialBudget {
     unanswered: Vec<Instant>,
 }
 
+impl DialBudget {
+    /// Returns whether this peer has so many links that it wants no further one of this priority.
+    fn has_enough_links(&self, priority: DialPriority) -> bool {
+        let is_at_connection_limit = priority.is_limited() && self.free_links == 0;
+        let has_enough_spare_links = priority == DialPriority::Spare && self.links >= sparse::MIN_LINKS;
+        is_at_connection_limit || has_enough_spare_links
+    }
+
+    /// Returns when to check again, if too many attempts are unanswered for a dial of this priority.
+    fn blocked_until(&self, priority: DialPriority) -> Option<Instant> {
+        if self.unanswered.len() < sparse::max_unanswered(priority, self.links) {
+            return None;
+        }
+        self.unanswered.first().copied()
+    }
+
+    /// Counts a new attempt, which delays others up to `unanswered_until`.
+    fn spend(&mut self, unanswered_until: Instant) {
+        // Links that keep the mesh connected are dialled even if none is free.
+        self.free_links = self.free_links.saturating_sub(1);
+        self.unanswered.push(unanswered_until);
+    }
+}
+
 /// What to do about a [`Candidate`].
 enum DialDecision {
     /// Wait for the end of an attempt or a link. That event causes another pass, so no timer is needed.
@@ -107,8 +131,7 @@ impl Connector {
                     let Candidate { priority, addr, .. } = candidate;
                     let Some(dial) = self.addresses.dial(addr, now) else { continue };
                     self.sparse.pace.on_dial(priority, now);
-                    budget.free_links = budget.free_links.saturating_sub(1);
-                    budget.unanswered.push(now + period);
+                    budget.spend(now + period);
                     outputs.push(Output::Dial { dial, addr });
                 }
             }
@@ -120,11 +143,7 @@ impl Connector {
 
     fn decide(&self, candidate: &Candidate, budget: &DialBudget, now: Instant) -> DialDecision {
         let Candidate { priority, addr, due, .. } = *candidate;
-        let max_unanswered = sparse::max_unanswered(priority, budget.links);
-        let is_at_connection_limit = priority.is_limited() && budget.free_links == 0;
-        let has_enough_spare_links = priority == DialPriority::Spare && budget.links >= sparse::MIN_LINKS;
-        if is_at_connection_limit || has_enough_spare_links || self.addresses.open_dial_count() >= MAX_DIALING
-        {
+        if budget.has_enough_links(priority) || self.addresses.open_dial_count() >= MAX_DIALING {
             return DialDecision::AwaitEvent;
         }
 
@@ -135,11 +154,9 @@ impl Connector {
         if let Some(peer) = self.addresses.entry(addr).and_then(AddressEntry::awaited_introduction) {
             return DialDecision::Introduce(peer);
         }
-        match budget.unanswered.first() {
-            Some(&first_end) if budget.unanswered.len() >= max_unanswered => {
-                DialDecision::WaitUntil(first_end)
-            }
-            Some(_) | None => DialDecision::Dial,
+        match budget.blocked_until(priority) {
+            Some(at) => DialDecision::WaitUntil(at),
+            None => DialDecision::Dial,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A peer behind NAT or a firewall, or one that links by TCP, is *hidden*: other peers cannot simply dial it.
 //! It joins the mesh by dialling a target that is not hidden, its *hub*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use weave_proto::PeerName;
@@ -28,14 +28,21 @@ impl Connector {
         let exempt = self.exempt_targets.iter().flat_map(|target| self.resolver.addresses_of(target));
         let unanswering = self.peers_at_unanswering_addresses(view);
 
-        for (addr, reachable_peer) in self.sparse.peers_at(sampled.chain(exempt), view) {
+        let targets: BTreeSet<SocketAddr> = sampled.chain(exempt).collect();
+        // A large mesh needs no link with a target that it reaches through others. A small one dials them
+        // all.
+        let reachable =
+            if self.sparse.is_large() { reachable_peers_at(&targets, view) } else { BTreeMap::new() };
+
+        for addr in targets {
+            let reachable_peer = reachable.get(&addr).copied();
             let unanswering_peer = unanswering.get(&addr).copied();
             let mut priority = self.dial_priority(addr, reachable_peer.or(unanswering_peer), linked, view);
             if priority == DialPriority::Spare && self.needs_hub_at(addr, view) {
                 priority = DialPriority::Optional;
             }
 
-            // At any other address, the dial itself shows which peer is there.
+            // The intent names a peer only if the address may never answer. Otherwise the dial identifies it.
             let mut intent = DialIntent::new(priority, unanswering_peer);
             intent.source = AddressSource::Target;
             intents.insert(addr, intent);
@@ -77,4 +84,18 @@ impl Connector {
         }
         peers
     }
+}
+
+/// Returns the reachable peers whose last known address is among the `targets`.
+fn reachable_peers_at(targets: &BTreeSet<SocketAddr>, view: MeshView<'_>) -> BTreeMap<SocketAddr, PeerName> {
+    let mut peers = BTreeMap::new();
+    for peer in view.peers.saved.expected() {
+        if let Some(addr) = peer.underlay
+            && targets.contains(&addr)
+            && view.snapshot.graph().is_reachable(peer.name)
+        {
+            peers.insert(addr, peer.name);
+        }
+    }
+    peers
 }

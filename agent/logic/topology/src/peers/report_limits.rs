@@ -66,8 +66,10 @@ impl ReportedWeights {
 }
 
 impl Peers {
-    /// Counts a newer advertisement against the limits of its reporter, and drops unreachable peers if that
-    /// makes room for it. After `Ok`, the caller must store the advertisement.
+    /// Counts a newer advertisement against the limits of its reporter. After `Ok`, the caller must store it.
+    ///
+    /// While the total limit is in the way, other peers are evicted, the longest unreachable first. They stay
+    /// evicted even if that does not make enough room.
     pub(super) fn reserve_room(
         &mut self,
         received: &Advertisement,
@@ -83,7 +85,15 @@ impl Peers {
         let is_hearsay = from != name && reporter != name;
         let growth = new_weight.saturating_sub(old_weight.unwrap_or(0));
         if is_hearsay && growth > 0 {
-            self.add_weight(reporter, growth)?;
+            while let Err(limit) = self.weights_mut().try_add(reporter, growth) {
+                let evicted = match limit {
+                    ReportLimit::Neighbour => return Err(limit),
+                    // `growth` is relative to the known entry of `name`, so that entry must stay.
+                    ReportLimit::Total => self.longest_unreachable_except(name).ok_or(limit)?,
+                };
+                self.remove_entry(evicted);
+                self.given_up.push(evicted);
+            }
         }
         // The cached sums follow only the growth above. They are counted again after any change of a known
         // advertisement's weight, which may also shrink.
@@ -93,26 +103,15 @@ impl Peers {
         Ok(())
     }
 
-    /// Adds the weight `more` to what a neighbour has reported. If all neighbours together report too many,
-    /// first drops the peers that have been unreachable for the longest time.
-    fn add_weight(&mut self, reporter: PeerName, more: usize) -> Result<(), ReportLimit> {
-        loop {
-            let weights = self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries));
-            match weights.try_add(reporter, more) {
-                Err(ReportLimit::Total) => {
-                    let name = self.longest_unreachable().ok_or(ReportLimit::Total)?;
-                    self.remove_entry(name);
-                    self.given_up.push(name);
-                }
-                result @ (Ok(()) | Err(ReportLimit::Neighbour)) => return result,
-            }
-        }
+    /// Returns the cached sums, after counting them again if necessary.
+    fn weights_mut(&mut self) -> &mut ReportedWeights {
+        self.reported_weights.get_or_insert_with(|| ReportedWeights::count(&self.entries))
     }
 
     /// Returns the peer that has been unreachable for the longest time, among those that only others have
     /// reported.
-    fn longest_unreachable(&self) -> Option<PeerName> {
-        let reported = self.entries.iter().filter(|(name, entry)| entry.reporter != **name);
+    fn longest_unreachable_except(&self, kept: PeerName) -> Option<PeerName> {
+        let reported = self.entries.iter().filter(|&(&name, entry)| name != kept && entry.reporter != name);
         let (_, name) =
             reported.filter_map(|(&name, entry)| Some((entry.unreachable_since()?, name))).min()?;
         Some(name)

@@ -150,6 +150,29 @@ fn made_up_peers_leave_room_for_a_mesh_and_for_neighbours() {
 }
 
 #[test]
+fn growing_advertisement_evicts_other_peers_but_not_its_own() {
+    let (mut peers, start) = (Peers::default(), now());
+    peers.merge(advertisement(1, 1, 1, &[]), OTHER, start);
+    let later = start + Duration::from_secs(1);
+    for number in 1..MAX_REPORTED {
+        let [high, low] = u16::try_from(number).unwrap().to_be_bytes();
+        let made_up = Advertisement {
+            name: PeerName::from_bits([2, 0, 1, 0, high, low]),
+            ..advertisement(1, 1, 1, &[])
+        };
+        assert_eq!(peers.merge(made_up, name(5 + low % 2), later), MergeOutcome::Newer);
+    }
+
+    let mut grown = advertisement(1, 1, 2, &[2]);
+    grown.links = vec![grown.links[0].clone(); MAX_ADVERTISED_LINKS];
+    assert_eq!(peers.merge(grown, OTHER, later), MergeOutcome::Newer);
+
+    let evicted = peers.take_given_up();
+    assert!(!evicted.is_empty());
+    assert!(!evicted.contains(&name(1)));
+}
+
+#[test]
 fn departed_peer_returns_with_its_old_advertisement() {
     let start = now();
     let mut peers = Peers::default();

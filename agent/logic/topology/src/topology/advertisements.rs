@@ -142,7 +142,8 @@ impl Topology {
         let stamp = received.stamp();
         match self.peers.merge(received, from, now) {
             MergeOutcome::Newer => {}
-            // The caller has reported a second key for this name already, and has not passed it on.
+            // `Collision` does not occur: `on_others_advertisement` reports and drops a second key for a
+            // name.
             MergeOutcome::Same | MergeOutcome::Stale | MergeOutcome::Collision(_) => return Ok(()),
             MergeOutcome::Crowded => return Err(RejectedGossip::Crowded { from }),
         }
@@ -191,8 +192,8 @@ impl Topology {
             return;
         }
 
-        match self.conflicts.on_received(received, self.own.advertisement(), self.links.oldest_age(now), now)
-        {
+        let oldest_link = self.links.oldest_age(now);
+        match self.conflicts.on_received(received, self.own.advertisement(), oldest_link, now) {
             ConflictAction::Ignore => {}
             ConflictAction::Publish(uid) => {
                 self.own.raise_uid(uid);
@@ -256,6 +257,8 @@ impl Topology {
         }
     }
 
+    /// Requests the advertisements that are newer at the neighbour, up to [`MAX_REPORTED`], and queues those
+    /// that are newer here.
     pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
         let offered = self.peers.offered(now).chain([self.own.advertisement()]);
         let mut difference =

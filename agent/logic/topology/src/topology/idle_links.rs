@@ -40,22 +40,29 @@ impl Topology {
     fn is_dispensable(&self, peer: PeerName, hubs: &[PeerName]) -> bool {
         let Some(link) = self.links.to(peer) else { return false };
         let Some(saved) = self.peers.saved.get(peer) else { return false };
-        let graph = self.snapshot.graph();
-        let sparse = &self.connector.sparse;
-
-        // The other peer's targets are unknown here, so this peer's hubs stand in for them.
-        let peer_has_hub = graph.neighbours(peer).any(|other| self.is_public(other) || hubs.contains(&other));
-        if hubs.is_empty() || !peer_has_hub || self.connector.leads_to_chosen_target(link) {
+        if self.connector.leads_to_chosen_target(link) || !self.both_have_hub(peer, hubs) {
             return false;
         }
+
+        let sparse = &self.connector.sparse;
         if hubs.contains(&peer) {
             return hubs.len() > MIN_LINKS && sparse.is_spare(peer, saved.features);
         }
+        sparse.applies_to(saved.features) && !sparse.is_in_demand(peer) && !self.may_be_hub_of(peer)
+    }
 
-        // This peer may be the other one's hub without knowing it: a target in a cloud is behind NAT too. A
-        // hub has more links than the peers that depend on it, so the end with more links never closes.
-        let is_deciding_end = graph.degree(self.me()) <= graph.degree(peer);
-        is_deciding_end && sparse.applies_to(saved.features) && !sparse.is_in_demand(peer)
+    /// Returns whether this peer and another each have a link with a hub. The other peer's targets are
+    /// unknown here, so `own_hubs` stand in for them.
+    fn both_have_hub(&self, peer: PeerName, own_hubs: &[PeerName]) -> bool {
+        let is_hub = |other| self.is_public(other) || own_hubs.contains(&other);
+        !own_hubs.is_empty() && self.snapshot.graph().neighbours(peer).any(is_hub)
+    }
+
+    /// Returns whether `peer` may depend on this one. A target in a cloud is behind NAT too, and does not
+    /// know that it is a target. The only sign is that a hub has more links than the peers that depend on it.
+    fn may_be_hub_of(&self, peer: PeerName) -> bool {
+        let graph = self.snapshot.graph();
+        graph.degree(self.me()) > graph.degree(peer)
     }
 
     /// Returns whether a peer is a neighbour, and a hub.

@@ -1,8 +1,8 @@
 //! Handles connections that become links, and links that end.
 //!
 //! A new link is *pending* until the first message on it *confirms* that the other peer accepts it too. Only
-//! confirmed links are used and advertised. The handlers only note what must follow, and `finish_update` does
-//! it once per event.
+//! confirmed links are used and advertised. The new advertisement, routes and dials that follow from a
+//! change are left to [`super::updates`], which runs once per event.
 
 use std::time::Instant;
 
@@ -136,9 +136,13 @@ impl Topology {
     pub(super) fn note_refused_link(&mut self, up: &LinkUp, reason: Reason, now: Instant) {
         if let (Direction::Outbound, Some(dial)) = (up.direction, up.dial) {
             self.outputs.extend(self.connector.on_dial_failed(dial, reason, &mut self.rng, now));
-            return;
+        } else {
+            self.note_refused_caller(up, reason, now);
         }
+    }
 
+    /// Lists a refused inbound connection in the status, and logs it if its reason is new.
+    fn note_refused_caller(&mut self, up: &LinkUp, reason: Reason, now: Instant) {
         // Dialling the refused peer would fail too.
         self.connector.delay_next_attempt(up.addr, reason.clone(), &mut self.rng, now);
         let refusal = match reason.refusal_code() {
@@ -155,11 +159,13 @@ impl Topology {
         }
     }
 
+    /// Closes the connection of a link that the caller has removed from the table.
     pub(super) fn close(&mut self, link: &Link, refusal: Refusal) {
         self.gossip.drop_link(link.id);
         self.outputs.push_back(Output::Close { link: link.id, refusal });
     }
 
+    /// Removes and closes all links with a peer, and handles their end.
     pub(super) fn close_all(&mut self, peer: PeerName, refusal: &Refusal, now: Instant) {
         for link in self.links.remove_all(peer) {
             self.close(&link, refusal.clone());
@@ -170,6 +176,8 @@ impl Topology {
     /// Handles a link that was removed from the table. One that the other end never accepted counts as a
     /// failed attempt.
     pub(super) fn on_link_ended(&mut self, link: &Link, reason: &Reason, now: Instant) {
+        // Only a link or a stored entry reserves a name for its key. Without both, another key may take the
+        // name.
         let is_key_bound = self.links.has(link.peer()) || self.peers.saved.get(link.peer()).is_some();
         if !is_key_bound {
             self.outputs.push_back(Output::KeyForgotten(link.peer()));

@@ -14,7 +14,7 @@ use super::Topology;
 use crate::demand::is_behind_router;
 use crate::links::Link;
 use crate::peers::link_to;
-use crate::subnets::{is_global, is_same_family};
+use crate::subnets::is_same_family;
 use crate::{Direction, PortState};
 
 /// Whether a NAT translates this peer's address on a link.
@@ -94,25 +94,7 @@ impl Topology {
         is_nat_between || is_firewall_between
     }
 
-    /// Returns whether the link with a peer is taken to cross the internet, so that its idle traffic should
-    /// be kept low (docs/adr/0031). Both ends must have public addresses in different subnets.
-    ///
-    /// The nodes of one site can have such addresses too. Two Nodes of Kubernetes, and peers that do not
-    /// encrypt, are assumed to share a site. In a large mesh the result is always false, because its few
-    /// links cause little idle traffic.
-    pub fn is_in_other_network(&self, peer: PeerName) -> bool {
-        if self.is_large() {
-            return false;
-        }
-        let Some(link) = self.links.to(peer) else { return false };
-
-        let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
-        // No feature marks a Node of Kubernetes. But a Node keeps no member list, and is no external node.
-        let are_both_nodes = !self.either_has_feature(peer, Features::MEMBERS)
-            && !self.either_has_feature(peer, Features::OUTSIDE);
-        is_public && self.either_has_feature(peer, Features::ENCRYPT) && !are_both_nodes
-    }
-
+    /// Returns whether a NAT is known to be in front of this end of a link.
     pub(super) fn is_translated(&self, link: &Link) -> bool {
         self.translation(link) == Translation::Present
     }
@@ -139,7 +121,7 @@ impl Topology {
     }
 
     /// Returns whether this peer or the other one has a feature.
-    fn either_has_feature(&self, peer: PeerName, feature: Features) -> bool {
+    pub(super) fn either_has_feature(&self, peer: PeerName, feature: Features) -> bool {
         self.has_feature(self.me(), feature) || self.has_feature(peer, feature)
     }
 
@@ -151,8 +133,8 @@ impl Topology {
         self.peers.saved.get(peer).is_some_and(|saved| saved.features.has(feature))
     }
 
-    /// Returns whether the link with a peer leads to one of the operator's targets. A NAT at that address
-    /// forwards the agent's ports, as that of a virtual machine in a cloud does.
+    /// Returns whether this peer has dialled its link with `peer` at a target's address. A NAT at that
+    /// address forwards the agent's ports, as that of a virtual machine in a cloud does.
     fn has_dialled_as_target(&self, peer: PeerName) -> bool {
         let Some(link) = self.links.to(peer) else { return false };
         link.direction == Direction::Outbound && self.connector.leads_to_target(link)

@@ -11,6 +11,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::Features;
 
 use super::Topology;
+use crate::subnets::is_global;
 use crate::{ComparedLinks, LinkId, Output, Watch};
 
 impl Topology {
@@ -20,6 +21,25 @@ impl Topology {
         self.has_feature(self.me(), Features::QUIET)
             && self.has_feature(peer, Features::QUIET)
             && (self.obstacle(peer).is_some() || self.is_in_other_network(peer))
+    }
+
+    /// Returns whether the link with a peer is taken to cross the internet. Both ends must have public
+    /// addresses in different subnets.
+    ///
+    /// The nodes of one site can have such addresses too. Two Nodes of Kubernetes, and peers that do not
+    /// encrypt, are assumed to share a site. In a large mesh the result is always false, because its few
+    /// links cause little idle traffic.
+    pub fn is_in_other_network(&self, peer: PeerName) -> bool {
+        if self.is_large() {
+            return false;
+        }
+        let Some(link) = self.links.to(peer) else { return false };
+
+        let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
+        // No feature marks a Node of Kubernetes. But a Node keeps no member list, and is no external node.
+        let are_both_nodes = !self.either_has_feature(peer, Features::MEMBERS)
+            && !self.either_has_feature(peer, Features::OUTSIDE);
+        is_public && self.either_has_feature(peer, Features::ENCRYPT) && !are_both_nodes
     }
 
     /// Returns the links in use that may carry a summary in this round
@@ -70,7 +90,8 @@ impl Topology {
         }
     }
 
-    /// Changes how the links are watched that have become quiet, or are no longer quiet.
+    /// Changes how the links are watched that have become quiet, or are no longer quiet. Also updates
+    /// [`Self::maybe_cut_off_until`].
     pub(super) fn update_quiet_links(&mut self) {
         let outdated = self.links.in_use().filter(|link| link.is_quiet != self.is_quiet(link.peer()));
         let outdated: Vec<LinkId> = outdated.map(|link| link.id).collect();

@@ -124,6 +124,22 @@ fn obstacle_and_kind_of_nat_follow_from_the_advertisements() {
 }
 
 #[test]
+fn peer_that_only_accepts_links_classifies_its_nat() {
+    for (local, kind) in [("10.0.0.1:6783", NatKind::KeepsPorts), ("10.0.0.1:7000", NatKind::ChangesPorts)] {
+        let mut now = now();
+        let mut topology = Topology::new(config(), 1, now);
+        let up = LinkUp { local: Some(local.parse().unwrap()), ..link_up(2, Direction::Inbound, 2, 1, 2) };
+        topology.handle_link_up(up, now);
+        topology
+            .handle_message(LinkId(2), Message::Topology(vec![advertisement(2, 1, 1, &[1])]), now)
+            .unwrap();
+        let end = now + Duration::from_secs(1);
+        run_until(&mut topology, &mut now, end);
+        assert_eq!(topology.nat(name(1)).unwrap().kind, kind);
+    }
+}
+
+#[test]
 fn address_of_a_nat_is_not_the_peers_own() {
     for (features, expected) in [(NAT_FEATURES, None), (Features::REQUIRED, Some(addr(3).ip()))] {
         let mut now = now();
