@@ -10,9 +10,9 @@ use weave_node::multicast::{Remote, Remotes};
 use weave_paths::PeerRoute;
 use weave_router::{NodeSnapshot, Router};
 
-/// The shortest and the longest interval between two readings of the nodes' names. A new nickname causes no
-/// snapshot.
+/// The pause after each reading of the nodes' names.
 const MIN_NODES_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the next reading then waits for a snapshot. It needs a limit, because a new nickname causes none.
 const MAX_NODES_INTERVAL: Duration = Duration::from_secs(10);
 /// A reading takes time for each node. So both intervals double at this many nodes, triple at twice as many,
 /// and so on.
@@ -43,6 +43,7 @@ pub async fn follow_node_names(
 ) {
     while let Ok(nicknames) = event_loop.read(Router::nicknames_by_address).await {
         let mut nodes = node_names(&nicknames);
+        // The IPv6 address of a node follows from its IPv4 address, and has the same name.
         if let Some(range) = snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6) {
             for (address, name) in nodes.clone() {
                 if let Some(twin) = range.address(address) {

@@ -20,6 +20,9 @@ const MAX_WALL_MS: u64 = 4_000_000_000_000;
 /// The steady clock's time at the node's boot.
 static BOOTED_MS: LazyLock<u64> = LazyLock::new(|| wall_ms().saturating_sub(uptime_ms()));
 
+/// The kernel's ID of this boot. It is empty if it is unreadable, and the log then cannot detect reboots.
+static BOOT_ID: LazyLock<String> = LazyLock::new(read_boot_id);
+
 /// Returns the steady time in seconds.
 pub(super) fn now() -> u64 {
     now_ms() / MS_PER_SECOND
@@ -32,12 +35,11 @@ pub(super) fn now_ms() -> u64 {
 
 /// Reads all clocks, for the log's file.
 pub(super) fn read_all() -> Clocks {
-    let uptime = Uptime { boot_id: boot_id(), seconds: uptime_ms() / MS_PER_SECOND };
+    let uptime = Uptime { boot_id: BOOT_ID.clone(), seconds: uptime_ms() / MS_PER_SECOND };
     Clocks { steady: now(), wall: wall_ms() / MS_PER_SECOND, uptime }
 }
 
-/// Returns the kernel's ID of this boot. After an error it is empty, so that the log can still be saved.
-fn boot_id() -> String {
+fn read_boot_id() -> String {
     match std::fs::read_to_string(BOOT_ID_PATH) {
         Ok(text) => text.trim().to_owned(),
         Err(error) => {

@@ -102,10 +102,10 @@ impl LocalEnds {
             self.update();
             tokio::select! {
                 changed = allocations.changed() => if changed.is_err() { return },
-                _ = own_pods.changed() => {}
-                _ = containers.changed() => {}
-                _ = departed.changed() => {}
-                Some(_) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
+                Ok(()) = own_pods.changed() => {}
+                Ok(()) = containers.changed() => {}
+                Ok(()) = departed.changed() => {}
+                Some(Ok(())) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
             }
         }
     }
@@ -157,8 +157,7 @@ impl LocalEnds {
 
     /// Notes the present holder of an address, with its present name.
     pub(super) fn refresh(&self, address: IpAddr) {
-        let is_allocated = self.allocations.borrow().iter().any(|allocation| allocation.address == address);
-        if is_allocated {
+        if self.allocated_to(address).is_some() {
             self.update();
         } else {
             self.update_with_external();
@@ -247,6 +246,7 @@ impl LocalEnds {
             return Occupant { id, end: Arc::clone(workload), is_provisional: false };
         }
 
+        // `pod` is `NAMESPACE/NAME`. Any other text is shown as a name without a namespace.
         let (namespace, name) = pod.split_once('/').unwrap_or(("", pod));
         let namespace = namespace.to_owned();
         let name = name.to_owned();

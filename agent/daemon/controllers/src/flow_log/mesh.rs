@@ -114,7 +114,8 @@ impl MeshFlows {
         nodes
     }
 
-    /// Returns the flows of all nodes that the filter selects.
+    /// Returns the flows that the filter selects, from the nodes that answer in time, and up to
+    /// [`MAX_REPORT_BYTES`].
     pub async fn gather(&self, filter: &FlowFilter) -> FlowReport {
         let nodes = host_names(&*complete_status(&self.status).await);
         let peers: Vec<PeerName> = nodes.keys().copied().collect();

@@ -24,7 +24,7 @@ use super::clock::{MS_PER_SECOND, now_ms};
 /// Limits the keys that are remembered until the next listing.
 const MAX_KEYS: usize = 2048;
 
-/// What decides whether this node counts a connection.
+/// The addresses of this node. Several nodes track a connection, and these decide which one counts it.
 pub(super) struct OwnAddresses<'a> {
     pub(super) snapshot: &'a NodeSnapshot,
     /// The IPv4 addresses of this node's pods and of its bridge.
@@ -33,6 +33,7 @@ pub(super) struct OwnAddresses<'a> {
     pub(super) of_devices: &'a [IpAddr],
 }
 
+/// Lists the open connections, and remembers each listing as evidence for the next.
 #[derive(Debug, Default)]
 pub(super) struct OpenLister {
     /// The keys of the last listing, each with the client's port of one connection.
@@ -126,7 +127,8 @@ impl OwnAddresses<'_> {
             && is_masqueraded
             && original.destination == destination
             && !self.of_devices.contains(&source);
-        // The destination's node counts a connection, unless that node does not exist or cannot see the source.
+        // Normally the destination's node counts a connection. The source's node must do so if the
+        // destination is outside the overlay, or if masquerading hides the source from it.
         let is_seen_only_here = self.is_local(source) && (is_masqueraded || !self.is_in_range(destination));
         let is_counted_here = is_gateway || self.is_local(destination) || is_seen_only_here;
         if !is_counted_here {
@@ -141,6 +143,8 @@ impl OwnAddresses<'_> {
     }
 }
 
+/// Returns the key under which the log counts a connection. The source of the replies is the destination after
+/// DNAT, such as the pod behind a Service.
 const fn key(OpenConnection { original, replies, .. }: &OpenConnection) -> SightingKey {
     SightingKey {
         source: Some(original.source),

@@ -60,8 +60,8 @@ impl NodeAddresses {
         self.0.insert(peer, ReportedAddresses { addresses, due_ms });
     }
 
-    /// Returns the node of each address. An address that several report, such as that of Docker's bridge, has
-    /// none.
+    /// Returns the node of each address. Leaves out one that several nodes report, such as that of Docker's
+    /// bridge. The underlay address of a route always belongs to that route's peer.
     pub(super) fn owners(&self, snapshot: &NodeSnapshot) -> BTreeMap<IpAddr, PeerName> {
         let mut reporters = BTreeMap::<IpAddr, Vec<PeerName>>::new();
         for route in &snapshot.table.routes {
@@ -108,7 +108,10 @@ const fn is_private_ipv4(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(v4) if v4.is_private())
 }
 
-/// Asks a peer for the holders of addresses. `None` if it should be asked again.
+/// Asks a peer which pods or containers have these addresses. `None` if it should be asked again.
+///
+/// After an unreadable answer, or from a peer without a flow log, the addresses count as having no holder. A
+/// retry would get the same result.
 pub(super) async fn ask_holders(
     event_loop: &EventLoopHandle,
     peer: PeerName,
@@ -116,7 +119,6 @@ pub(super) async fn ask_holders(
 ) -> Option<HoldersAnswer> {
     let query = Query::Holders { addresses: addresses.to_vec() };
     match event_loop.ask(peer, &query, ASK_TIMEOUT).await {
-        // A retry would get the same unreadable answer, or the same refusal.
         Ok(text) => match serde_json::from_str(&text) {
             Ok(answer) => Some(answer),
             Err(error) => {
@@ -154,7 +156,8 @@ pub(super) async fn notify_all(
     results.into_iter().collect()
 }
 
-/// Sends a query to a peer, and retries while the peer is busy.
+/// Sends a query to a peer, and retries while the peer is busy. An agent that does not know the query answers
+/// like one without a flow log, so it is skipped too.
 async fn notify(event_loop: &EventLoopHandle, peer: PeerName, query: &Query) -> Result<(), NotifyError> {
     // The caller's limit must expire first, so that a silent peer counts as a timeout.
     let limit = 2 * ASK_TIMEOUT;

@@ -58,6 +58,7 @@ pub async fn watch(
 async fn wait_for_docker_departure(identities: &Identities, mut attached: Vec<LocalContainer>) -> Result<()> {
     let mut local = identities.local();
     while !attached.iter().any(|container| has_left_docker(container, identities)) {
+        // Take the list before the change, so that the next pass finds what the change has removed.
         attached = Vec::from_iter(local.borrow_and_update().values().cloned());
         local.changed().await?;
     }
@@ -112,14 +113,14 @@ async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec
 /// Returns whether the runtime lists an address for an endpoint that has no interface in `attached`.
 fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
     let Some(address) = endpoint.ipv4 else { return false };
-    for LocalContainer { attached: holder, .. } in attached {
+    for container in attached {
+        let holder = &container.attached;
         if holder.port.address != address || holder.has_lost_interface {
             continue;
         }
-        // A newer container may have got the same address. Only the ID of Docker's endpoint can show that,
-        // and the agent keeps it in the field `netns`.
+        // A newer container may have got the same address. Only the ID of Docker's endpoint can show that.
         let has_endpoint_id = holder.runtime() != Runtime::Podman && !is_recovered(holder);
-        if !has_endpoint_id || endpoint.id.as_ref() == Some(&holder.port.netns) {
+        if !has_endpoint_id || endpoint.id.as_deref() == Some(container.docker_endpoint_id()) {
             return false;
         }
     }
@@ -128,7 +129,9 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
 
 /// Returns false if systemd would start a stopped Docker for a connection to its socket.
 fn may_ask_docker() -> bool {
-    Path::new("/run/docker.pid").exists() || !Path::new("/run/systemd/system").exists()
+    let is_docker_running = Path::new("/run/docker.pid").exists();
+    let has_systemd = Path::new("/run/systemd/system").exists();
+    is_docker_running || !has_systemd
 }
 
 /// Returns whether this is a container of Docker that is no longer attached.

@@ -224,7 +224,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             }
         }
 
-        if self.policy_hash.borrow().is_some() {
+        let has_policies = self.policy_hash.borrow().is_some();
+        if has_policies {
             self.read_dns_options(engine, list, &endpoint_ids).await?;
             self.notes.set(
                 ProblemKind::DockerSharedNetwork,
@@ -271,7 +272,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             known.remove(endpoint_id);
             let addresses = Vec::from_iter(endpoint.ipv4.into_iter().chain(endpoint.ipv6));
             let names = names(&container, endpoint);
-            // The labels come first, because network policies isolate the container until then.
+            // The labels come first, because network policies isolate the container until then. The DNS names
+            // do not depend on them, so they are set even after an error.
             let described = self.cni.describe_endpoint(endpoint_id, container.description()).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
             described.and(named)?;
@@ -346,7 +348,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             list.iter().find(|other| other.has_id(&sharer.owner) || other.is_named_only(&sharer.owner))?;
         let local = self.identities.local.borrow();
         let attached = local.values().find(|container| {
-            owner.network_settings.endpoint_ids().any(|id| id == container.attached.port.netns)
+            owner.network_settings.endpoint_ids().any(|id| id == container.docker_endpoint_id())
         })?;
         let identity = attached.identity.as_ref().ok()?;
         sharer.warning(&identity.namespace, &identity.name)

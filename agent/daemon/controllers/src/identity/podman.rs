@@ -68,7 +68,7 @@ pub struct PodmanWatch<A, P> {
 }
 
 impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
-    /// Never returns.
+    /// Describes podman's containers, and keeps the warnings about them up to date. Never returns.
     pub async fn run(self) {
         tokio::select! {
             () = self.describe_new_containers() => {}
@@ -87,10 +87,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             known = self.read_networks(known).await;
             let warning = differences::warning(known.values(), &policies.borrow_and_update(), Vec::new());
             self.notes.set(ProblemKind::PodmanDifferences, warning);
-            // These cannot fail, because `self` has the senders.
             tokio::select! {
-                _ = changes.changed() => {}
-                _ = policies.changed() => {}
+                Ok(()) = changes.changed() => {}
+                Ok(()) = policies.changed() => {}
+                else => return,
             }
         }
     }
@@ -175,6 +175,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
                     format!("network policies lack the labels of podman's containers: {error:#}; {REMEDY}")
                 });
                 self.notes.set(ProblemKind::PodmanLabels, warning);
+            } else if let Some(error) = error {
+                tracing::debug!(error = format!("{error:#}"), "cannot describe the containers of podman");
             }
             tokio::select! {
                 Ok(()) = changes.changed() => {}
@@ -208,6 +210,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         outcome
     }
 
+    /// Describes the containers that have ended before podman has reported them, for the flow log.
     async fn describe_departed_containers(&self) {
         let mut departed = self.identities.departed();
         loop {
@@ -219,6 +222,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             };
             // Without a description, the flow log reports flows without labels.
             attached.description = self.description_after_end(&attached.key.container).await;
+            // The new entry is not pending, so each container is tried only once.
             let described = LocalContainer::new(attached);
             self.identities.departed.send_modify(|all| {
                 for container in all {

@@ -1,4 +1,7 @@
 //! Holds the present identities for all parts of the agent.
+//!
+//! The *identity* of a container is its namespace, its name and its labels. The tasks of the parent module
+//! write them, and DNS, network policies and the flow log read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,7 +92,7 @@ impl Identities {
     /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for
     /// servers of the host: recent versions for all of them, and older ones for those on the loopback device.
     pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
-        self.has_own_dns.borrow().get(docker_endpoint_id(container)) == Some(&false)
+        self.has_own_dns.borrow().get(container.docker_endpoint_id()) == Some(&false)
     }
 
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
@@ -97,7 +100,7 @@ impl Identities {
         let all = self.published_ports.borrow();
         // After `weave attach`, a container has no endpoint of weave, and is found by its own ID.
         let ports =
-            all.get(docker_endpoint_id(container)).or_else(|| all.get(&container.attached.key.container));
+            all.get(container.docker_endpoint_id()).or_else(|| all.get(&container.attached.key.container));
         ports.cloned().unwrap_or_default()
     }
 
@@ -130,13 +133,8 @@ impl Identities {
         let pod = allocation.pod.as_ref()?;
         let (namespace, name) = pod.split_once('/')?;
         let pods = self.own_pods.borrow();
+        // Until the API server reports the pod, it counts as its own workload.
         let workload = pods.get(pod).and_then(|end| end.workload()).map_or(name, |workload| &workload.name);
         Some(ContainerIdentity { namespace: namespace.into(), workload: workload.into(), name: name.into() })
     }
-}
-
-/// Returns the ID of a container's endpoint, which the driver for Docker stores in the field `netns`. Other
-/// containers have a path there, which matches no ID.
-fn docker_endpoint_id(container: &LocalContainer) -> &str {
-    &container.attached.port.netns
 }

@@ -54,6 +54,12 @@ impl LocalContainer {
         name(&self.attached)
     }
 
+    /// Returns the ID of the container's endpoint, which the driver for Docker stores in the field `netns`.
+    /// For other containers, the result matches no ID.
+    pub(super) fn docker_endpoint_id(&self) -> &str {
+        &self.attached.port.netns
+    }
+
     /// Returns the namespace of the project that has built the image, if the container itself names no
     /// namespace.
     pub(crate) fn ignored_project(&self) -> Option<String> {

@@ -1,7 +1,6 @@
 //! Creates the command with which another node joins this mesh. `weave token` and `weave invite` print it,
 //! and so does the founder of a mesh that is not locked.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -121,6 +120,8 @@ impl Inviter {
 
     /// Prints the command to standard output once the mesh exists. The command holds a secret, so it must not
     /// get into the log. The systemd unit discards standard output.
+    ///
+    /// In a locked mesh, each node needs an invitation, so this only logs how to create one.
     pub async fn announce(mut self) -> Result<()> {
         let is_founded =
             |status: &StatusSnapshot| status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
@@ -154,14 +155,22 @@ impl Inviter {
 /// those that it knows.
 fn addresses(own: Vec<Target>, status: &Status) -> Vec<Target> {
     let router = &status.router;
-    let (named_tcp, own): (Vec<_>, Vec<_>) = own.into_iter().partition(Target::is_tcp);
-    let own_tcp = own.iter().filter_map(|target| Some(target.with_tcp_port(router.tcp_port?)));
-    let known = router.targets.iter().filter_map(|listed| listed.target.parse().ok());
-    let tcp = first_few(named_tcp.into_iter().chain(own_tcp).chain(known.filter(Target::is_tcp)));
+    let (mut tcp, mut udp): (Vec<_>, Vec<_>) = own.into_iter().partition(Target::is_tcp);
+
+    if let Some(port) = router.tcp_port {
+        tcp.extend(udp.iter().map(|own| own.with_tcp_port(port)));
+    }
+    for listed in &router.targets {
+        match listed.target.parse::<Target>() {
+            Ok(target) if target.is_tcp() => tcp.push(target),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "leaving an unreadable target out of the token"),
+        }
+    }
 
     let connected = router.connections.iter().filter(|connection| can_be_dialled(connection));
-    let others = connected.filter_map(|connection| to_target(connection.address));
-    [first_few(own.into_iter().chain(others)), tcp].concat()
+    udp.extend(connected.filter_map(|connection| to_target(connection.address)));
+    [first_few(udp), first_few(tcp)].concat()
 }
 
 /// Returns the target for an address. `None` if no peer can have it, as with an unspecified address.
@@ -178,9 +187,14 @@ fn can_be_dialled(connection: &ConnectionStatus) -> bool {
 }
 
 /// Returns at most [`MAX_ADDRESSES`] targets, without duplicates.
-fn first_few(targets: impl Iterator<Item = Target>) -> Vec<Target> {
-    let mut seen = BTreeSet::new();
-    targets.filter(|target| seen.insert(target.clone())).take(MAX_ADDRESSES).collect()
+fn first_few(targets: Vec<Target>) -> Vec<Target> {
+    let mut chosen = Vec::new();
+    for target in targets {
+        if chosen.len() < MAX_ADDRESSES && !chosen.contains(&target) {
+            chosen.push(target);
+        }
+    }
+    chosen
 }
 
 /// Returns the source addresses of the default routes of IPv4 and IPv6.

@@ -21,8 +21,8 @@ const FILTER_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two checks of the old network's routes and encryption. Each lists all routes of the node.
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The values of `rp_filter` (RFC 3704). A strict filter needs the route back to use the same device.
-const STRICT_FILTER: &str = "1";
-const LOOSE_FILTER: &str = "2";
+const STRICT_FILTER: i32 = 1;
+const LOOSE_FILTER: i32 = 2;
 /// The default address of Weave Net's HTTP API.
 const WEAVE_NET_API: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 6784);
 /// How many bytes of Weave Net's status are read. The encryption is in its first lines.
@@ -78,7 +78,9 @@ fn route_warning(old: OldNetwork, names: &Names) -> Option<String> {
         }
     };
     for route in routes {
-        if route.destination.prefix() >= old.range.prefix()
+        // Of the overlapping routes, a wider one is not specific to Flannel's pods.
+        let is_inside_range = route.destination.prefix() >= old.range.prefix();
+        if is_inside_range
             && let Some(device) = route.device
             && !old.devices().contains(&device.as_str())
         {
@@ -146,12 +148,14 @@ fn loosen_all(old: OldNetwork, proc_sys: &Path) -> Option<String> {
 /// Changes a device's reverse path filter from strict to loose. A filter that is off stays so.
 fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
     let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
-    let of_device = fs::read_to_string(file(device))?;
-    let of_all = fs::read_to_string(file("all"))?;
-    // The kernel uses the higher value. Each is one digit, so the texts compare like the numbers.
-    let effective = of_device.max(of_all);
-    if effective.trim() == STRICT_FILTER {
-        fs::write(file(device), LOOSE_FILTER)?;
+    // The kernel uses the higher value.
+    let effective = read_number(&file(device))?.max(read_number(&file("all"))?);
+    if effective == STRICT_FILTER {
+        fs::write(file(device), LOOSE_FILTER.to_string())?;
     }
     Ok(())
+}
+
+fn read_number(file: &Path) -> io::Result<i32> {
+    fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)
 }

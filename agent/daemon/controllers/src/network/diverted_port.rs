@@ -26,18 +26,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
     let mut checked_generation = None;
     loop {
-        let current = match read_generation().await {
-            Ok(generation) => Some(generation),
+        let has_new_generation = match read_generation().await {
+            Ok(current) => {
+                let last = checked_generation.replace(current);
+                last != Some(current)
+            }
+            // The next successful reading finds the changes since the last one.
             Err(error) => {
                 tracing::debug!(%error, "cannot read the generation of nftables");
-                None
+                false
             }
         };
         // The legacy iptables have no generation.
-        let may_have_new_rules = current != checked_generation || has_legacy_nat();
+        let may_have_new_rules = has_new_generation || has_legacy_nat();
         // A warning must also end when the node's addresses change.
         if may_have_new_rules || notes.has(ProblemKind::DivertedTcpPort) {
-            checked_generation = current;
             match spawn_blocking(move || find_rule(port, names)).await {
                 Ok(rule) => notes.set(ProblemKind::DivertedTcpPort, rule.map(|rule| warning(port, &rule))),
                 Err(error) => tracing::debug!(%error, "the search for DNAT rules has not finished"),

@@ -198,9 +198,12 @@ impl NodeSync {
     fn spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
         let underlay = underlay_addresses(&snapshot.table);
         let mtu = self.pod_mtu(&underlay);
-        let is_listed =
+        // A peer drops packets with a pod's address that arrive outside the overlay. So packets to peers are
+        // masqueraded even in the networks of `no_masquerade`.
+        let is_in_no_masquerade =
             |address: &IpAddr| self.options.no_masquerade.iter().any(|range| range.contains(*address));
-        let masqueraded_peers = underlay.iter().map(IpAddr::to_canonical).filter(is_listed).collect();
+        let masqueraded_peers =
+            underlay.iter().map(IpAddr::to_canonical).filter(is_in_no_masquerade).collect();
         let options = HostOptions {
             translations: self.translations(&snapshot),
             tcp_listeners: snapshot.tcp_listeners,

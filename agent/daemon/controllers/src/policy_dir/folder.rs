@@ -58,24 +58,20 @@ impl Folder {
         let reader = FolderReader::open(path);
 
         let (saved, read_error) = match saved_file.read(json::<FiledPolicies>) {
-            Ok(saved) => (saved, None),
-            Err(error) => (None, Some(error)),
+            Ok(Some(saved)) => (saved, None),
+            Ok(None) => {
+                let is_missing = matches!(reader.content(), Ok(content) if content.is_missing());
+                if !is_missing {
+                    ensure_readable(&reader)?;
+                }
+                (FiledPolicies::default(), None)
+            }
+            Err(error) => {
+                ensure_readable(&reader)?;
+                (FiledPolicies::default(), Some(error))
+            }
         };
-        if saved.is_none() {
-            let is_first_start = read_error.is_none();
-            let errors = match reader.content() {
-                Ok(content) if is_first_start && content.is_missing() => Vec::new(),
-                Ok(content) => content.unreadable(),
-                Err(errors) => errors.to_vec(),
-            };
-            ensure!(
-                errors.is_empty(),
-                "cannot read the network policies of --policy-dir: {}",
-                errors.join("\n")
-            );
-        }
 
-        let saved = saved.unwrap_or_default();
         let in_force = match reader.content() {
             Ok(content) => content.merge(&saved, Keep::All),
             // The reader keeps the errors, and `warning` shows them.
@@ -202,6 +198,16 @@ impl Folder {
         });
         first_of(&Vec::from_iter(of_content.into_iter().chain(unwatched)))
     }
+}
+
+/// Fails unless the whole folder was read without an error.
+fn ensure_readable(reader: &FolderReader) -> Result<()> {
+    let errors = match reader.content() {
+        Ok(content) => content.unreadable(),
+        Err(errors) => errors.to_vec(),
+    };
+    ensure!(errors.is_empty(), "cannot read the network policies of --policy-dir: {}", errors.join("\n"));
+    Ok(())
 }
 
 #[cfg(test)]

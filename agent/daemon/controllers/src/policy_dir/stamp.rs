@@ -32,7 +32,8 @@ pub(super) enum StampError {
     TooManyEntries(PathBuf),
 }
 
-/// Returns the stamp of a folder, or why it must not be read.
+/// Returns the stamp of a folder, or why it must not be read. `folder` may also be a single file, which counts
+/// as a manifest whatever its name is. Adds the folders that it visits to the watches of `writers`.
 ///
 /// An I/O error is part of the stamp. So the folder is read when an error begins or ends, and the reader of
 /// manifests reports it with its path.
@@ -68,10 +69,12 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
                 Err(error) => error.kind().hash(&mut hasher),
             }
         } else if file.is_file() && (is_top || has_manifest_extension(&path)) {
-            if writers.watch_file(&path, &file) == FileState::BeingWritten {
-                being_written.insert(path);
-            } else {
-                (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher);
+            match writers.watch_file(&path, &file) {
+                // Its size and time are left out, so that a long write does not hold back the other files.
+                FileState::BeingWritten => {
+                    being_written.insert(path);
+                }
+                FileState::Idle => (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher),
             }
         } else if is_top {
             return Err(StampError::WrongFileType(folder.to_owned()));

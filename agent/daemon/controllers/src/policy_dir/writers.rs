@@ -41,21 +41,29 @@ pub(super) struct Writers {
     inotify: Option<OwnedFd>,
     /// The files whose last event is a change.
     unclosed: BTreeSet<WatchedFile>,
-    /// Why a folder could not be watched since the last [`Self::update`].
+    /// Why inotify could not be opened, or which limit it has reached since the last [`Self::update`].
     pub(super) error: Option<io::Error>,
 }
 
 impl Writers {
-    /// Reads the events that have arrived.
+    /// Opens inotify if necessary, and reads the events that have arrived. Must precede each pass over the
+    /// files.
     pub(super) fn update(&mut self) {
-        self.error = self.read_events().err();
+        self.error = self.open().err();
+        if let Err(error) = self.read_events() {
+            tracing::debug!(%error, "cannot read the events of inotify");
+        }
+    }
+
+    fn open(&mut self) -> io::Result<()> {
+        if self.inotify.is_none() {
+            self.inotify = Some(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?);
+        }
+        Ok(())
     }
 
     fn read_events(&mut self) -> io::Result<()> {
-        let inotify = match &mut self.inotify {
-            Some(inotify) => inotify,
-            unopened @ None => unopened.insert(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?),
-        };
+        let Some(inotify) = &self.inotify else { return Ok(()) };
         let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_LEN];
         let mut events = inotify::Reader::new(inotify, &mut buffer);
         loop {
@@ -87,10 +95,13 @@ impl Writers {
         let watch = inotify::add_watch(self.inotify.as_ref()?, folder, events | WatchFlags::EXCL_UNLINK);
         match watch {
             Ok(watch) => Some(watch),
-            // The reader of manifests reports a missing or unreadable folder.
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::LOOP) => None,
+            Err(limit @ (Errno::NOSPC | Errno::NOMEM)) => {
+                self.error = Some(limit.into());
+                None
+            }
+            // Polling works without the watch, and the reader of manifests reports an unreadable folder.
             Err(error) => {
-                self.error = Some(error.into());
+                tracing::debug!(folder = %folder.display(), %error, "cannot watch a folder of policies");
                 None
             }
         }

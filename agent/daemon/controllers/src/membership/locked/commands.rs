@@ -118,7 +118,7 @@ impl MemberCommands {
     }
 
     /// Asks the admin node to drop this member from the list. Does nothing in a mesh that is not locked, and
-    /// on the admin node itself.
+    /// on the admin node itself. Does not wait for an admin node that is unreachable.
     ///
     /// # Errors
     /// Returns an error if the admin node may be connected, and has not dropped this member in time.
@@ -134,11 +134,13 @@ impl MemberCommands {
             router.leave_members(request, now);
             router.topology().is_reachable(list.admin_node.value)
         });
-        match sent.await {
-            Ok(is_admin_reachable) if !is_admin_reachable => return Ok(()),
-            Ok(_) => {}
+        let may_reach_admin = sent.await.unwrap_or_else(|error| {
             // The request may have been sent all the same.
-            Err(error) => tracing::debug!(%error, "the router has not confirmed the request to leave"),
+            tracing::debug!(%error, "the router has not confirmed the request to leave");
+            true
+        });
+        if !may_reach_admin {
+            return Ok(());
         }
 
         // Peers refuse a node that the list has dropped. The wait also ends when the agent stops.

@@ -66,7 +66,7 @@ impl MembershipMonitor {
     /// join it.
     pub async fn run(mut self) -> Result<()> {
         let mut last_role = Role::Member;
-        let mut refused_since = None;
+        let mut join_deadline = None;
         loop {
             let file = self.key_file.lock().await;
             let view = self.members.borrow_and_update().clone();
@@ -84,7 +84,7 @@ impl MembershipMonitor {
             drop(file);
 
             self.report_ignored_lock(&view);
-            self.check_admission(&view, &mut refused_since)?;
+            self.check_admission(&view, &mut join_deadline)?;
 
             let has_problem =
                 view.is_restored || view.refusal.is_some() || self.notes.has(ProblemKind::AdminKey);
@@ -156,9 +156,11 @@ impl MembershipMonitor {
         )
     }
 
-    /// Shows why no peer accepts this node. Returns an error for a final refusal, if the first one was at
-    /// least [`REFUSAL_TIMEOUT`] ago.
-    fn check_admission(&self, view: &MembersView, refused_since: &mut Option<Instant>) -> Result<()> {
+    /// Shows why no peer accepts this node. Returns an error for a final refusal after the `join_deadline`.
+    ///
+    /// The first such refusal sets the deadline, and nothing extends it. Otherwise links that come up for a
+    /// moment could keep a node running that never joins. Once the node has joined, no refusal is final.
+    fn check_admission(&self, view: &MembersView, join_deadline: &mut Option<Instant>) -> Result<()> {
         let status = self.status.borrow().clone();
         let refusal = effective_refusal(view, &status);
         self.report_admission(view, refusal);
@@ -166,8 +168,9 @@ impl MembershipMonitor {
         if let Some(refusal) = refusal
             && self.ends_join(refusal, view, &status)
         {
-            let since = refused_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= REFUSAL_TIMEOUT {
+            let now = Instant::now();
+            let deadline = *join_deadline.get_or_insert(now + REFUSAL_TIMEOUT);
+            if now >= deadline {
                 bail!("{}", clean_lines(&refusal.text));
             }
         }
@@ -177,6 +180,7 @@ impl MembershipMonitor {
     /// Returns whether a refusal is final, because the node has started only in order to join, and never has.
     fn ends_join(&self, refusal: &Refusal, view: &MembersView, status: &Status) -> bool {
         let has_ring = status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some());
+        // A mesh without an admin key has no list. There, the ring of address ranges shows that a node is in.
         let has_joined = view.list.is_some() || (view.admin_key.is_none() && has_ring);
         self.must_join && !has_joined && refusal.code == RefusalCode::NotMember
     }
@@ -256,8 +260,14 @@ fn key_problem(file: &AdminKeyFile, list: &MemberList, role: Role) -> Option<Str
 
 /// Returns a warning if a node that is not the admin node has the admin key.
 fn second_key_problem(file: &AdminKeyFile, list: &MemberList) -> Option<String> {
-    // A file that this node cannot read gives it no control.
-    let Ok(Some(key)) = file.read() else { return None };
+    let key = match file.read() {
+        Ok(key) => key?,
+        // A file that this node cannot read gives it no control.
+        Err(error) => {
+            tracing::debug!(%error, "ignoring an unreadable admin key on a member");
+            return None;
+        }
+    };
     if key.key() != list.admin_key {
         return None;
     }

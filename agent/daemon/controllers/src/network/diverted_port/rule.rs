@@ -83,7 +83,10 @@ impl Destination {
 
 /// Parses a CIDR, or a single IPv4 address.
 fn parse_network(word: &str) -> Option<Cidr> {
-    word.parse().or_else(|_| format!("{word}/32").parse()).ok()
+    match word.parse::<Ipv4Addr>() {
+        Ok(address) => format!("{address}/32").parse().ok(),
+        Err(_) => word.parse().ok(),
+    }
 }
 
 /// Returns whether peers that reach `lost` probably reach `other`: it is public, or in the same /24. Only IPv4

@@ -63,6 +63,8 @@ pub(super) fn peer_specs(names: &Names, table: &ForwardingTable) -> Vec<PeerSpec
 
 /// Returns the largest packet that fits through the tunnels to all of these addresses. Assumes Ethernet if
 /// the kernel cannot be asked.
+///
+/// [`mtu::underlay`] has a lower limit far above [`ENCRYPTION_OVERHEAD`], so callers can subtract that.
 pub(super) fn derived_mtu(names: &Names, towards: &[IpAddr]) -> u32 {
     match mtu::underlay(names, towards) {
         Ok(underlay) => underlay.overlay_mtu,

@@ -20,11 +20,16 @@ impl Filling {
         filling
     }
 
+    /// Looks at the folder that is at `path` now.
     pub(super) fn update(&mut self, path: &Path) {
         if let Err(error) = self.try_update(path) {
             // A missing or unreadable folder keeps its policies anyway, and its reader warns of it.
             tracing::debug!(folder = %path.display(), %error, "cannot check whether the folder is empty");
-            *self = Self { last_filled: None, awaits_files: false };
+            self.awaits_files = false;
+            // A later folder at the path is a new one, even if it gets the same inode.
+            if error.kind() == io::ErrorKind::NotFound {
+                self.last_filled = None;
+            }
         }
     }
 

@@ -58,7 +58,8 @@ impl FolderReader {
 
     /// Reads the folder if it has changed earlier, and has stayed the same since the last poll.
     pub(super) fn poll(&mut self, path: &Path) -> Reading {
-        if self.renew_stamp(path) == StampState::Changed {
+        let before_reading = self.renew_stamp(path);
+        if before_reading == StampState::Changed {
             return Reading::Changing;
         }
         if self.is_current {
@@ -67,7 +68,8 @@ impl FolderReader {
 
         let content = read(path, &self.last_stamp);
         // A file may have changed while the folder was read.
-        if self.renew_stamp(path) == StampState::Changed {
+        let after_reading = self.renew_stamp(path);
+        if after_reading == StampState::Changed {
             return Reading::Changing;
         }
         let reading = if content == self.content { Reading::SameContent } else { Reading::NewContent };

@@ -1,7 +1,7 @@
 //! Carries out `weave invite`: adds an invitation to the member list, and returns the command that uses it.
 
 use weave_event_loop::internal;
-use weave_members::MembersView;
+use weave_members::{ChangeError, MembersView};
 use weave_peer::InvitationKeys;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, SecretText};
@@ -23,6 +23,7 @@ pub(super) struct InvitationRequest {
 }
 
 impl MemberCommands {
+    /// Adds an invitation to the member list. The command is built first, so that its failure changes nothing.
     pub(super) async fn invite(
         &self,
         view: &MembersView,
@@ -36,9 +37,10 @@ impl MemberCommands {
             ));
         }
 
+        let admin_key = view.admin_key.ok_or_else(|| refused(ChangeError::NotLocked))?;
         let signer = new_key()?;
-        let keys = view.admin_key.map(|admin_key| InvitationKeys { admin_key, seed: *signer.seed() });
-        let command = self.inviter.command(parse_targets(&addresses)?, keys);
+        let keys = InvitationKeys { admin_key, seed: *signer.seed() };
+        let command = self.inviter.command(parse_targets(&addresses)?, Some(keys));
         let command = command.map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))?;
         self.change(Change::Invite { key: signer.key(), lifetime_secs, uses }).await?;
 
