@@ -190,7 +190,7 @@ pub enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains its fields")]
 pub enum RequestError {
-    /// This peer has no first split yet.
+    /// This peer has no first split yet, or awaits the confirmation that it may use its addresses.
     #[error("no address for {object}: {waiting_for}")]
     NotReady { object: String, waiting_for: WaitingFor },
     /// This peer has no address that it may allocate, and awaits none from another peer.

@@ -295,6 +295,7 @@ impl Election {
             }
         });
 
+        // As with the other votes, only that of a member counts.
         if lock.members.contains(&me) {
             votes.insert(me, &mine);
         }
@@ -344,14 +345,9 @@ impl Election {
         let mine = self.candidacies.get(&self.me);
 
         // An electorate that this peer is leaving must decide or die before its next lock counts.
-        if let Some(lock) = self.complete_lock().or_else(|| mine?.leaving.first().cloned()) {
-            let missing: Vec<_> = lock.members.iter().copied().filter(|peer| !is_present(peer)).collect();
-            let present = lock.members.len() - missing.len();
-            let majority = majority(lock.members.len());
-            if present < majority {
-                return WaitingFor::Majority { present, majority, missing };
-            }
-            return WaitingFor::Votes { present, majority };
+        let leaving = mine.and_then(|mine| mine.leaving.first());
+        if let Some(voting) = self.complete_lock().as_ref().or(leaving) {
+            return waiting_for_vote(voting, is_present);
         }
 
         let differing =
@@ -363,6 +359,18 @@ impl Election {
             Some(lock) => WaitingFor::Locks { missing: electorate::missing_locks(lock, &self.candidacies) },
             None => WaitingFor::Founders { present: self.candidates(expected, reachable).len(), expected },
         }
+    }
+}
+
+/// Returns what the vote of an electorate waits for: more members, or the votes of the present ones.
+fn waiting_for_vote(electorate: &Electorate, is_present: impl Fn(&PeerName) -> bool) -> WaitingFor {
+    let missing: Vec<_> = electorate.members.iter().copied().filter(|peer| !is_present(peer)).collect();
+    let present = electorate.members.len() - missing.len();
+    let majority = majority(electorate.members.len());
+    if present < majority {
+        WaitingFor::Majority { present, majority, missing }
+    } else {
+        WaitingFor::Votes { present, majority }
     }
 }
 

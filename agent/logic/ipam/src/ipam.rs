@@ -32,9 +32,9 @@ use crate::donation::{Donor, MeshCounts, SpaceRequester};
 use crate::effects::Effects;
 use crate::election::{Election, VoterRole};
 use crate::hash;
-use crate::rejection::{RejectionCounts, RestoreError};
+use crate::rejection::{RejectedUpdate, RejectionCounts, RestoreError};
 use crate::ring::MalformedRing;
-use crate::universe::{self, BaseChange, Universe};
+use crate::universe::{self, BaseChange, KnownPeers, Universe};
 use catch_up::CatchUp;
 pub use membership::Membership;
 pub use requests::REQUEST_TIMEOUT;
@@ -149,6 +149,7 @@ impl Ipam {
         ipam.digest = hash::digest(&ipam.state());
         let has_others = ipam.ranges().keys().any(|owner| *owner != ipam.config.me);
         if has_others {
+            // The other owners may have removed this peer while it was stopped.
             ipam.catch_up.await_state(now);
             ipam.catch_up.doubt_ring();
         }
@@ -314,8 +315,14 @@ impl Ipam {
         let reachable = self.peers.keys().copied().collect();
         let Some(founding) = election.step(&reachable, &mut self.rng, now) else { return };
         if let Err(malformed) = self.create_universe(founding, now) {
-            self.reject(self.config.me, malformed.into());
+            self.report_malformed_result(malformed);
         }
+    }
+
+    /// Shows in the status that a vote has chosen a malformed ring. The result has no single sender, so it
+    /// is listed under this peer's name.
+    fn report_malformed_result(&mut self, malformed: MalformedRing) {
+        self.rejections.record(&RejectedUpdate { from: self.config.me, reason: malformed.into() });
     }
 
     /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and
@@ -342,7 +349,7 @@ impl Ipam {
             self.update_own_ranges(now);
         }
         if let Err(malformed) = result {
-            self.reject(self.config.me, malformed.into());
+            self.report_malformed_result(malformed);
         }
     }
 
@@ -356,9 +363,12 @@ impl Ipam {
         let Phase::Founded(founded) = &mut self.phase else { return };
         founded.presence.set_time(now);
         if has_changes {
-            founded.presence.outside.clone_from(&self.outside);
-            founded.presence.revoked.clone_from(&self.membership.revoked);
-            founded.presence.update(&founded.ring.owners_and_removed(), self.peers.keys().copied().collect());
+            let peers = KnownPeers {
+                reachable: self.peers.keys().copied().collect(),
+                outside: self.outside.clone(),
+                revoked: self.membership.revoked.clone(),
+            };
+            founded.presence.update(&founded.ring.owners_and_removed(), peers);
         }
     }
 

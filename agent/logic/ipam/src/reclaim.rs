@@ -49,7 +49,7 @@ pub struct RingSnapshot {
     pub reachable: BTreeSet<PeerName>,
     /// The owners whose removal a peer in reach requests already.
     pub requested: BTreeSet<PeerName>,
-    /// Whether this peer can give a pod an address.
+    /// Whether this peer has a free address for a pod, or can get one from a peer in reach.
     pub can_allocate: bool,
 }
 

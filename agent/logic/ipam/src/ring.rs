@@ -190,6 +190,7 @@ impl Ring {
     /// malicious owner that jumps to the last number blocks only addresses that it owned itself, until the
     /// next checkpoint.
     fn next_number(&self, giver: PeerName, block: Cidr) -> Result<u64, GrantError> {
+        // `Self::new` has refused a base for which this overflows.
         let base_number = self.base.number * NUMBERS_PER_CHECKPOINT;
         let mut highest = base_number;
         for entry in self.entries_in(block) {

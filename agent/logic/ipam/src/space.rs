@@ -51,17 +51,6 @@ struct FreedEntry {
     until: Instant,
 }
 
-/// Why a requested address is not available.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unavailable {
-    /// Another peer owns it.
-    Foreign,
-    /// It is never allocated.
-    Reserved,
-    /// It is allocated.
-    Taken,
-}
-
 impl Space {
     pub(crate) const fn new(range: Cidr) -> Self {
         Self {
@@ -140,22 +129,14 @@ impl Space {
         self.reserved().any(|reserved| reserved == address)
     }
 
-    /// Returns true if `address` passes [`Self::check_available`].
-    pub(crate) fn is_available(&self, address: IpAddr) -> bool {
-        self.check_available(address) == Ok(())
+    /// Returns true if `address` is allocated.
+    pub(crate) fn is_taken(&self, address: IpAddr) -> bool {
+        self.taken.contains(&address)
     }
 
-    /// Checks that `address` can be allocated on request. Its quarantine does not matter.
-    pub(crate) fn check_available(&self, address: IpAddr) -> Result<(), Unavailable> {
-        if self.taken.contains(&address) {
-            Err(Unavailable::Taken)
-        } else if self.is_reserved(address) {
-            Err(Unavailable::Reserved)
-        } else if !self.owns(address) {
-            Err(Unavailable::Foreign)
-        } else {
-            Ok(())
-        }
+    /// Returns true if `address` can be allocated on request. Its quarantine does not matter.
+    pub(crate) fn is_available(&self, address: IpAddr) -> bool {
+        self.owns(address) && !self.is_taken(address) && !self.is_reserved(address)
     }
 
     /// Marks `address` as allocated.

@@ -46,6 +46,7 @@ use crate::signature::Notary;
 use crate::split::equal_shares;
 use crate::waiting::WaitingFor;
 use adoption::Offer;
+pub(crate) use presence::KnownPeers;
 use presence::Presence;
 
 /// The number of voters. One of them may be malicious or out of reach.

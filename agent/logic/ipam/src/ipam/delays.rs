@@ -24,6 +24,12 @@ impl Ipam {
             Operation::Address { key, claimed: None, .. } if awaits_donor => {
                 RequestError::TimedOut { object: format!("an address for {key}"), waiting_for }
             }
+            // This peer may have free addresses, but must not use them until they are confirmed.
+            Operation::Address { key, claimed: None, .. }
+                if self.is_in_doubt() || !self.unsaved.is_empty() =>
+            {
+                RequestError::NotReady { object: key.to_string(), waiting_for }
+            }
             Operation::Address { key, claimed: None, .. } => {
                 RequestError::NoSpace { object: key.to_string(), waiting_for }
             }

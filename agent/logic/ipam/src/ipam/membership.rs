@@ -28,8 +28,8 @@ pub struct Membership {
     pub revoked: BTreeSet<PeerName>,
     /// Whether this peer is the admin node.
     pub is_admin: bool,
-    /// Whether this peer comes from a backup, and has met no member. It may have given away any of its
-    /// addresses since.
+    /// True from the restore of a backup until `weave admin accept`. This peer may have given away any of its
+    /// addresses since the backup.
     pub is_restored: bool,
 }
 
@@ -49,7 +49,7 @@ impl Ipam {
         if membership.is_restored {
             self.catch_up.doubt_ring();
         }
-        // Another member's list can end the restore before that member's ring has arrived. So this peer
+        // The operator can accept the restore before another member's ring has arrived. So this peer
         // waits for the ring before it gives out addresses again.
         let was_restored = self.membership.is_restored;
         if was_restored && self.catch_up.may_have_old_ring() {

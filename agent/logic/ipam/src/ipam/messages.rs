@@ -259,6 +259,7 @@ impl Ipam {
     /// Gives a part of this peer's free addresses to `to`, if it can spare any.
     fn grant_space(&mut self, to: PeerName, want: SpaceNeed, now: Instant) -> Response {
         let is_refused = to == self.config.me || self.removed_peers().contains(&to);
+        // This peer's own waiting containers come first. And it must be sure that it owns what it gives.
         if is_refused || self.wants_address() || self.is_in_doubt() {
             return Response::Denial;
         }

@@ -92,11 +92,14 @@ impl Ipam {
         self.effects_mut().outputs.push(Output::Reply { request, result });
     }
 
-    /// Answers the waiting requests for which `reply` returns a result. `reply` must not use `self.pending`,
-    /// which is incomplete meanwhile.
-    pub(super) fn answer_pending(&mut self, mut reply: impl FnMut(&mut Self, &mut Pending) -> Option<Reply>) {
+    /// Passes each waiting request to `try_answer`, the oldest first, and replies if that returns a result.
+    /// `try_answer` must not use `self.pending`, which is incomplete meanwhile.
+    pub(super) fn answer_pending(
+        &mut self,
+        mut try_answer: impl FnMut(&mut Self, &mut Pending) -> Option<Reply>,
+    ) {
         for mut waiting in std::mem::take(&mut self.pending) {
-            match reply(self, &mut waiting) {
+            match try_answer(self, &mut waiting) {
                 Some(result) => self.reply(waiting.id, result),
                 None => self.pending.push(waiting),
             }
@@ -180,17 +183,17 @@ impl Ipam {
     /// Gives the free `address` to the request that has waited longest, and to later requests of the same
     /// key.
     fn allocate_first(&mut self, address: IpAddr) {
-        let mut unused = Some(address);
         self.answer_pending(|ipam, waiting| {
-            if let Some(address) = unused
-                && let Operation::Address { key, claimed: None, port } = &waiting.operation
-                && !ipam.allocations.by_key.contains_key(key)
-            {
-                unused = None;
-                let allocation = ipam.allocations.allocate(key.clone(), address, port.clone());
-                return Some(Ok(Answer::Allocated { allocation, fresh: true }));
+            if let Some(renewed) = ipam.renew(&waiting.operation) {
+                return Some(renewed);
             }
-            ipam.renew(&waiting.operation)
+            let Operation::Address { key, claimed: None, port } = &waiting.operation else { return None };
+            // An earlier request has got the address.
+            if ipam.allocations.space.is_taken(address) {
+                return None;
+            }
+            let allocation = ipam.allocations.allocate(key.clone(), address, port.clone());
+            Some(Ok(Answer::Allocated { allocation, fresh: true }))
         });
     }
 

@@ -70,7 +70,10 @@ impl Ipam {
     }
 
     /// Returns why this peer has no source of addresses: it was removed, has no ring, or neither it nor a
-    /// donor has any to spare. `None` otherwise, although a request may still have to wait.
+    /// donor has any to spare.
+    ///
+    /// The wait of [`Self::is_in_doubt`] is no such reason. It follows a normal restart, and must not make
+    /// the [`Reclaimer`](crate::reclaim::Reclaimer) skip its grace period.
     fn not_ready_reason(&self) -> Option<String> {
         if let Some(heir) = self.heir {
             return Some(RequestError::Removed { heir }.to_string());

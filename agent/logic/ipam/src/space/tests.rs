@@ -12,8 +12,10 @@ fn network_and_broadcast_addresses_are_never_free() {
 
     assert_eq!(space.free_count(), 2);
     assert_eq!(space.next_free(start()), Some(addr("10.0.0.1")));
-    assert_eq!(space.check_available(addr("10.0.0.0")), Err(Unavailable::Reserved));
-    assert_eq!(space.check_available(addr("10.0.0.3")), Err(Unavailable::Reserved));
+    for address in ["10.0.0.0", "10.0.0.3"].map(addr) {
+        assert!(space.is_reserved(address));
+        assert!(!space.is_available(address));
+    }
 }
 
 #[test]
@@ -21,7 +23,7 @@ fn ipv6_range_reserves_only_the_anycast_address() {
     let space = owning("fd00::/126");
 
     assert_eq!(space.free_count(), 3);
-    assert_eq!(space.check_available(addr("fd00::3")), Ok(()));
+    assert!(space.is_available(addr("fd00::3")));
 }
 
 #[test]

@@ -87,7 +87,7 @@ impl Universe {
         // Most voters have signed. But this peer was not away, so it knows who else was present and must
         // consent to its loss. Addresses from a revoked peer need no consent: it may have given them away
         // behind a partition, unknown to the voters.
-        let removed_revoked = &self.presence.revoked - &staying;
+        let removed_revoked = self.presence.revoked() - &staying;
         let mut losers = self.ring.losers_except_through(&removed_revoked, next);
         losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
         losers
@@ -115,8 +115,8 @@ impl Universe {
         self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
     }
 
-    /// Returns the voters that have not signed, or nobody if most have. `is_dropped` selects the owners that
-    /// are to be removed.
+    /// Returns the voters that have not signed. There are none if most have signed, or if all owners abstain.
+    /// `is_dropped` selects the owners that are to be removed.
     ///
     /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are
     /// voters, unless they were removed.
@@ -132,25 +132,25 @@ impl Universe {
         let knows_voters = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(peer));
 
+        let consent_of = |voter: PeerName| {
+            if is_dropped(&voter) {
+                // A voter that consents to its own removal leaves the vote to the others.
+                let consents = has_signed(&voter) || self.has_yielded(voter);
+                return if consents { Consent::Abstained } else { Consent::Missing };
+            }
+            if has_signed(&voter) {
+                return Consent::Given;
+            }
+            let may_be_no_voter =
+                self.may_be_outside(voter) || (!knows_voters && self.is_returning_self(voter));
+            if may_be_no_voter { Consent::Abstained } else { Consent::Missing }
+        };
+
         // If all of the oldest owners abstain, the next oldest decide.
         for group in owners.chunks(VOTERS) {
             let mut tally = Tally::default();
-            for &peer in group {
-                let consent = if is_dropped(&peer) {
-                    // A voter that consents to its own removal leaves the vote to the others.
-                    if has_signed(&peer) || self.has_yielded(peer) {
-                        Consent::Abstained
-                    } else {
-                        Consent::Missing
-                    }
-                } else if has_signed(&peer) {
-                    Consent::Given
-                } else if self.may_be_outside(peer) || (!knows_voters && self.is_returning_self(peer)) {
-                    Consent::Abstained
-                } else {
-                    Consent::Missing
-                };
-                tally.add(peer, consent);
+            for &voter in group {
+                tally.add(voter, consent_of(voter));
             }
             if !tally.have_all_abstained() {
                 return tally.into_objectors();

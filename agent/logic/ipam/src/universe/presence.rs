@@ -19,17 +19,24 @@ pub(crate) const MIN_ABSENCE: Duration = Duration::from_secs(5);
 /// their states every ten seconds.
 pub(crate) const RETURN_PERIOD: Duration = Duration::from_secs(30);
 
+/// The peers of the mesh at one moment, whether or not they own addresses.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KnownPeers {
+    /// The other peers in reach.
+    pub(crate) reachable: BTreeSet<PeerName>,
+    /// The peers outside the Kubernetes cluster, which never vote.
+    pub(crate) outside: BTreeSet<PeerName>,
+    /// The revoked members of a locked mesh.
+    pub(crate) revoked: BTreeSet<PeerName>,
+}
+
 /// What this peer has seen of the owners.
 #[derive(Debug, Clone)]
 pub(crate) struct Presence {
     me: PeerName,
     /// The time of the last [`Self::set_time`], to which all other methods refer.
     pub(super) now: Instant,
-    reachable: BTreeSet<PeerName>,
-    /// The peers outside the Kubernetes cluster, which never vote.
-    pub(crate) outside: BTreeSet<PeerName>,
-    /// The revoked members of a locked mesh.
-    pub(crate) revoked: BTreeSet<PeerName>,
+    peers: KnownPeers,
     absent_since: BTreeMap<PeerName, Instant>,
     /// When owners came back that had been away.
     returned_at: BTreeMap<PeerName, Instant>,
@@ -42,9 +49,7 @@ impl Presence {
         Self {
             me,
             now,
-            reachable: BTreeSet::new(),
-            outside: BTreeSet::new(),
-            revoked: BTreeSet::new(),
+            peers: KnownPeers::default(),
             absent_since: BTreeMap::new(),
             returned_at: BTreeMap::new(),
             steady_from: None,
@@ -57,23 +62,23 @@ impl Presence {
         self.returned_at.retain(|_, at| now < *at + RETURN_PERIOD);
     }
 
-    /// Sets the peers in reach, and notes which of the `owners` have gone or returned. Call
-    /// [`Self::set_time`] and set `outside` first.
-    pub(crate) fn update(&mut self, owners: &BTreeSet<PeerName>, reachable: BTreeSet<PeerName>) {
+    /// Replaces the known peers, and notes which of the `owners` have gone or returned.
+    pub(crate) fn update(&mut self, owners: &BTreeSet<PeerName>, peers: KnownPeers) {
         let now = self.now;
-        self.reachable = reachable;
+        self.peers = peers;
+        let reachable = &self.peers.reachable;
 
         for (peer, since) in &self.absent_since {
-            if self.reachable.contains(peer) && *since + MIN_ABSENCE <= now {
+            if reachable.contains(peer) && *since + MIN_ABSENCE <= now {
                 self.returned_at.insert(*peer, now);
             }
         }
-        self.absent_since.retain(|peer, _| owners.contains(peer) && !self.reachable.contains(peer));
-        for peer in owners.difference(&self.reachable).filter(|peer| **peer != self.me) {
+        self.absent_since.retain(|peer, _| owners.contains(peer) && !reachable.contains(peer));
+        for peer in owners.difference(reachable).filter(|peer| **peer != self.me) {
             self.absent_since.entry(*peer).or_insert(now);
         }
 
-        let reaches_possible_voter = owners.intersection(&self.reachable).any(|owner| self.may_vote(*owner));
+        let reaches_possible_voter = owners.intersection(reachable).any(|owner| self.may_vote(*owner));
         if reaches_possible_voter {
             self.steady_from.get_or_insert(now + RETURN_PERIOD);
         } else {
@@ -93,11 +98,15 @@ impl Presence {
 
     /// Returns true if `peer` is in reach, or is this peer.
     pub(super) fn reaches(&self, peer: PeerName) -> bool {
-        peer == self.me || self.reachable.contains(&peer)
+        peer == self.me || self.peers.reachable.contains(&peer)
     }
 
     pub(super) fn may_vote(&self, peer: PeerName) -> bool {
-        !self.outside.contains(&peer)
+        !self.peers.outside.contains(&peer)
+    }
+
+    pub(super) const fn revoked(&self) -> &BTreeSet<PeerName> {
+        &self.peers.revoked
     }
 
     pub(crate) fn is_away(&self, owner: PeerName) -> bool {

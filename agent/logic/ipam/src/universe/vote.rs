@@ -179,6 +179,14 @@ impl Universe {
         votes
     }
 
+    /// Returns true if the voters of the checkpoint are the oldest owners that it keeps, in their order.
+    fn keeps_oldest_as_voters(&self, checkpoint: &Checkpoint) -> bool {
+        let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
+        let oldest = self.electors().into_iter().filter(|owner| staying.contains(owner));
+        // If too few owners stay, new owners take the remaining places, which are not compared.
+        oldest.zip(self.voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter)
+    }
+
     /// Returns true if the checkpoint takes addresses only from peers that are away and to be removed, and
     /// keeps the order of the voters. Its number must be later by at most [`FORCED_SKIP`]. A checkpoint that
     /// this peer has accepted before stays acceptable, because it may have been chosen.
@@ -188,17 +196,14 @@ impl Universe {
             return true;
         }
 
-        // A malformed proposal gets no vote. Its proposer may be malicious.
-        let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
-        let staying: BTreeSet<PeerName> = checkpoint.owners.iter().map(|owner| owner.name).collect();
-        let requested = self.requested_removals();
-        let oldest = self.electors().into_iter().filter(|owner| staying.contains(owner));
-        let keeps_voters = oldest.zip(self.voters_of(checkpoint)).all(|(oldest, voter)| oldest == voter);
         let lead = checkpoint.number.saturating_sub(self.checkpoint_number());
-        if !(1..=FORCED_SKIP).contains(&lead) || !keeps_voters {
+        if !(1..=FORCED_SKIP).contains(&lead) || !self.keeps_oldest_as_voters(checkpoint) {
             return false;
         }
 
+        // A malformed proposal gets no vote. Its proposer may be malicious.
+        let Ok(next) = self.ring.rebased(checkpoint.clone()) else { return false };
+        let requested = self.requested_removals();
         let losers = self.ring.losers(&next);
         losers.iter().all(|peer| self.presence.is_away(*peer) && requested.contains_key(peer))
     }
@@ -230,10 +235,10 @@ impl Universe {
             }
             // A voter that is removed, or is to be removed, may have completed the proposal's majority. Then
             // the proposal is repeated if it can still be chosen.
-            if self.is_quorum(&its_voters, |voter| may_have_accepted(voter) || is_given_up(voter))
-                && self.is_quorum(&its_voters, |voter| promises.contains_key(voter))
-                && self.may_accept(earlier)
-            {
+            let may_have_had_quorum =
+                self.is_quorum(&its_voters, |voter| may_have_accepted(voter) || is_given_up(voter));
+            let can_get_quorum = self.is_quorum(&its_voters, |voter| promises.contains_key(voter));
+            if may_have_had_quorum && can_get_quorum && self.may_accept(earlier) {
                 return Some(earlier.clone());
             }
         }
@@ -260,7 +265,8 @@ impl Universe {
     }
 }
 
-/// Returns true if most of the `peers` agree, or if there are none.
+/// Returns true if most of the `peers` agree. An empty group agrees, too: otherwise no checkpoint could
+/// remove all former voters.
 pub(super) fn is_majority(peers: &[PeerName], agrees: impl Fn(&PeerName) -> bool) -> bool {
     peers.is_empty() || peers.iter().filter(|peer| agrees(peer)).count() >= majority(peers.len())
 }
