@@ -20,8 +20,9 @@ use crate::error::ChangeError;
 use crate::requests::denial_for;
 use crate::stamps::{STAMP_CLOCK_START, limit_writers, next_stamp};
 
-/// The number of the policies' stamp in the first list of a new admin key. The lock and the settings have
-/// lower ones.
+/// The highest stamp number of a value that a new admin key has inherited from the former one.
+/// [`Draft::renumber_stamps`] gives the numbers from 1 to the admin node, the lock, the settings and the
+/// policies. A value with a higher number was set with the new key.
 pub(crate) const LAST_INHERITED_NUMBER: u64 = 4;
 
 /// A copy of the list during one change. It is dropped if the change fails.
@@ -101,7 +102,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Brings the list within its limits, marks this node as a holder of the admin key, and returns the list.
-    /// It is new unless it equals `signed`, the last signed list. That is `None` unless there is exactly one.
+    ///
+    /// `signed` is the signed list from which the draft was copied, or `None` for a first list or a merge. A
+    /// result that differs from it is new, and gets a new version.
     pub(crate) fn finish(
         mut self,
         signed: Option<&MemberList>,

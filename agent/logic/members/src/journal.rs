@@ -52,9 +52,11 @@ impl Loss {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Journal {
-    /// The settings with the stamp `last` differ from those with the stamp `base` only by `edits`.
+    /// The stamp of the settings before the `edits`.
     base: Stamp,
+    /// The stamp of the settings after the `edits`.
     last: Stamp,
+    /// All that has changed between `base` and `last`, by the key of the setting.
     edits: BTreeMap<String, Edit>,
     losses: BTreeSet<Loss>,
     /// The revoked peers that a new admin key has made members again.
@@ -164,6 +166,7 @@ impl Journal {
         let old = values(former);
         let new = values(list);
         for key in differing_keys(&old, &new) {
+            // A new key renumbers all stamps, so a value that was not set since has one of the first numbers.
             let is_inherited = stamp_of(list, key).number <= LAST_INHERITED_NUMBER;
             let was_protection = PROTECTIONS.contains(&(key.as_str(), value_or_empty(&old, key)));
             if is_inherited || was_protection {

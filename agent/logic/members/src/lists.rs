@@ -29,7 +29,7 @@ pub struct StoredLists {
     /// Lists with one admin key, of which none covers another. After [`Lists::trust`], that can still be the
     /// former key.
     pub lists: Vec<SignedList>,
-    /// What only this node knows. 0.3.0 ignores it.
+    /// This node's edits and warnings, which are never sent. A store of version 0.3.0 lacks the field.
     #[serde(default)]
     pub journal: Journal,
 }
@@ -183,8 +183,8 @@ impl Lists {
         self.sign(admin, &change, now, UnchangedStamp::Keep)
     }
 
-    /// Like [`Self::change`], but a value that stays gets a new stamp, too. It must win over a list that this
-    /// node lacks.
+    /// Like [`Self::change`], but settings or policies that are set to their present value get a new stamp,
+    /// too. A list that this node lacks may have another value, and the operator's must win the merge.
     pub(crate) fn change_and_restamp(
         &mut self,
         admin: &Admin,

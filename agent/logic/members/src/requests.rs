@@ -45,18 +45,25 @@ pub fn check_request(
     // The request is about this key. Only a request to leave is signed with the same one.
     let key = request.key();
     let name = verifier.name_of(&key);
-    match action {
-        MemberAction::Leave if list.locked.value && list.admits(name, &key) => {
-            return Ok(RequestState::Pending);
-        }
-        // The node is no member, or the mesh is unlocked and has no membership to end.
-        MemberAction::Leave => return Ok(RequestState::Fulfilled),
-        // This precedes the checks of the signer: granting the request has used up the invitation or replaced
-        // the signer.
-        _ if list.admits(name, &key) => return Ok(RequestState::Fulfilled),
-        _ if list.is_revoked(name) => return Err(Denial::Revoked),
-        MemberAction::Join { .. } => check_invitation(list, &signature.key)?,
-        MemberAction::Succeed { .. } => check_member(list, signer, &signature.key)?,
+    let is_admitted = list.admits(name, &key);
+    if *action == MemberAction::Leave {
+        // An unlocked mesh admits every peer, and has no membership to end.
+        let is_member = list.locked.value && is_admitted;
+        return Ok(if is_member { RequestState::Pending } else { RequestState::Fulfilled });
+    }
+
+    // This precedes the check of the signer: granting the request has used up the invitation or replaced the
+    // signer.
+    if is_admitted {
+        return Ok(RequestState::Fulfilled);
+    }
+    if list.is_revoked(name) {
+        return Err(Denial::Revoked);
+    }
+    if let MemberAction::Join { .. } = action {
+        check_invitation(list, &signature.key)?;
+    } else {
+        check_member(list, signer, &signature.key)?;
     }
 
     // A former name stays taken, because revoking it also revokes its successor.

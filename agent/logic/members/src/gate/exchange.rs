@@ -14,7 +14,6 @@ use weave_proto::peer::member_exchange::{ContentId, Inventory, MAX_OFFERED_LISTS
 use weave_proto::peer::members::{PolicyBundle, PolicyHash, SignedList};
 use weave_proto::{Backoff, PeerKey, PeerName, RateLimit, TokenBucket};
 
-use super::schedule::UpdateSchedule;
 use super::{Connection, ConnectionId, Gate, GateOutput, StoredPolicies};
 use crate::error::ListError;
 use crate::lists::{Lists, MAX_LISTS, Received, policy_hash};
@@ -100,16 +99,16 @@ impl Exchange {
         self.last_answer.clone()
     }
 
-    /// Returns whether this content may be requested now, and if so, delays the next request. While another
-    /// neighbour's answer may still come, schedules a retry instead.
-    fn take_turn(&mut self, id: ContentId, updates: &mut UpdateSchedule, now: Instant) -> bool {
+    /// Returns until when this content must not be requested, because another neighbour's answer may still
+    /// come. `None` if it may be requested now.
+    fn postponed_until(&self, id: ContentId, now: Instant) -> Option<Instant> {
+        self.requests.get(&id).map(|timer| timer.next).filter(|next| now < *next)
+    }
+
+    /// Notes a request for this content, which postpones the next one.
+    fn note_request(&mut self, id: ContentId, now: Instant) {
         let timer = self.requests.entry(id).or_insert(RequestTimer { next: now, delays: REQUEST_DELAYS });
-        if now < timer.next {
-            updates.request_at(timer.next);
-            return false;
-        }
         timer.next = now + timer.delays.next_delay();
-        true
     }
 }
 
@@ -137,6 +136,7 @@ pub(super) struct Transfer {
     requested: BTreeSet<ContentId>,
     /// A link queues only one list, so the next request waits for the answer.
     awaits_list: bool,
+    /// The neighbour's lists that this agent has refused, and does not request again.
     rejected: BTreeSet<ContentId>,
     answers: TokenBucket,
 }
@@ -161,12 +161,11 @@ impl Transfer {
         self.awaits_list
     }
 
-    /// Ends the wait for a list. Returns whether this one was expected.
-    fn note_answer(&mut self, list: ContentId) -> bool {
-        let was_awaited = std::mem::take(&mut self.awaits_list);
+    /// Returns whether this list may be the answer to a request.
+    fn expects(&self, list: ContentId) -> bool {
         // An answer also counts if a newer inventory has overtaken it. Otherwise steady changes would starve
         // a slow line.
-        was_awaited || self.requested.contains(&list)
+        self.awaits_list || self.requested.contains(&list)
     }
 
     /// Returns the request for the next list. `None` while an answer is awaited.
@@ -294,8 +293,10 @@ impl Gate {
                 ],
             };
             for fetch in fetches.into_iter().flatten() {
-                let is_due = self.exchange.take_turn(fetch.content(), &mut self.updates, now);
-                if is_due {
+                if let Some(retry_at) = self.exchange.postponed_until(fetch.content(), now) {
+                    self.updates.request_at(retry_at);
+                } else {
+                    self.exchange.note_request(fetch.content(), now);
                     self.outputs.push_back(GateOutput::Send(id, transfer.begin(fetch)));
                 }
             }
@@ -340,6 +341,7 @@ impl Gate {
         }
     }
 
+    /// Handles the answer to a request for `list`. Without a `base`, `difference` is the whole list.
     pub(super) fn on_list(
         &mut self,
         id: ConnectionId,
@@ -349,7 +351,8 @@ impl Gate {
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let transfer = &mut connection.transfer;
-        let is_expected = transfer.note_answer(list);
+        let is_expected = transfer.expects(list);
+        transfer.awaits_list = false;
         if !is_expected || self.exchange.known.contains(&list) || transfer.rejected.contains(&list) {
             return;
         }
@@ -382,6 +385,7 @@ impl Gate {
         }
     }
 
+    /// Stores the bundle if it is the missing one. The hash in the signed list authenticates it.
     pub(super) fn on_policies(&mut self, bundle: PolicyBundle) {
         if let Some(hash) = self.missing_policies().filter(|hash| *hash == policy_hash(&bundle)) {
             self.store_policies(hash, bundle.into());

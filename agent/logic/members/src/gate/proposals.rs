@@ -17,7 +17,7 @@ use crate::lists::{Lists, policy_hash};
 
 impl Gate {
     /// Returns the state after a command. A `signer` replaces this node's admin key. Until the proposal ends,
-    /// other changes fail with [`ChangeError::Busy`].
+    /// other commands and changes fail with [`ChangeError::Busy`].
     ///
     /// # Errors
     /// As [`Self::change`], or if the policies are invalid.
@@ -30,6 +30,9 @@ impl Gate {
         // A disabled gate never has a list, so its mesh is never locked.
         if !self.is_enabled {
             return Err(ChangeError::NotLocked);
+        }
+        if self.admin.has_proposal {
+            return Err(ChangeError::Busy);
         }
 
         let admin = self.admin_with(signer).or_else(|| self.admin.identity.clone());
@@ -80,7 +83,7 @@ impl Gate {
 
     /// Puts a proposal in force that the caller has stored.
     pub fn commit_proposal(&mut self, Proposal { lists, policies, admin }: Proposal) {
-        self.end_proposal();
+        self.admin.has_proposal = false;
         self.admin.identity = admin;
         let earlier = std::mem::replace(&mut self.lists, Lists::new(Arc::clone(&self.me.signer), lists));
         // A list may have arrived while the proposal was being stored.
@@ -91,6 +94,8 @@ impl Gate {
                 Err(error) => tracing::warn!(%error, "dropping a member list that arrived during a change"),
             }
         }
+        self.note_changed_lists();
+
         if let Some(bundle) = policies {
             self.store_policies(policy_hash(&bundle), bundle);
         }
