@@ -6,7 +6,7 @@
 //! operator runs the commands.
 
 use clap::{Args, Subcommand};
-use weave_proto::local::migration::{LABEL, MigratingNode, MigrationStatus, OldNetworkKind};
+use weave_proto::local::migration::{LABEL_KEY, MIGRATED, MigratingNode, MigrationStatus, OldNetworkKind};
 use weave_proto::text::abridged;
 use weave_settings::SKIP_MIGRATION;
 use weave_status::render::{Table, clean_lines};
@@ -67,8 +67,7 @@ enum Refusal {
     ForeignPods { old_network: String, nodes: String },
     #[error(
         "pods of weave cannot be reached from Nodes without a ready agent: {nodes}. Give a Node that never \
-         gets one the label {label}={SKIP_MIGRATION}",
-        label = LABEL.0
+         gets one the label {LABEL_KEY}={SKIP_MIGRATION}"
     )]
     AgentsNotReady { nodes: String },
 }
@@ -115,9 +114,8 @@ fn commands(status: &MigrationStatus, step: &Step) -> Result<String, Refusal> {
         Step::Switch { node } => switch_commands(status, find_node(status, node)?),
         Step::Back { node } => {
             find_node(status, node)?;
-            let (label, _) = LABEL;
             // For kubectl, a final hyphen removes the label.
-            let commands = relabel_commands(node, &format!("{label}-"));
+            let commands = relabel_commands(node, &format!("{LABEL_KEY}-"));
             Ok(format!(
                 "To return {node} to {}, run these commands, and then delete its pods of DaemonSets:\n{commands}",
                 status.from
@@ -158,8 +156,8 @@ fn switch_commands(status: &MigrationStatus, node: &MigratingNode) -> Result<Str
             status.from
         ))
     } else {
-        let (label, value) = LABEL;
-        Ok(format!("Next, switch {name}:\n{}", relabel_commands(name, &format!("{label}={value}"))))
+        let commands = relabel_commands(name, &format!("{LABEL_KEY}={MIGRATED}"));
+        Ok(format!("Next, switch {name}:\n{commands}"))
     }
 }
 

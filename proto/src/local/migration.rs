@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Cidr, CidrError};
 
-/// The key and the value of the label with which the operator switches a Node to weave.
-pub const LABEL: (&str, &str) = ("weave-net/migrated", "true");
+/// The key of the label with which the operator switches a Node to weave.
+pub const LABEL_KEY: &str = "weave-net/migrated";
+/// The value of that label for a Node that is to use weave.
+pub const MIGRATED: &str = "true";
 
 /// A network that runs next to weave on all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +120,7 @@ pub struct MigratingNode {
     pub name: String,
     /// Whether its agent has reported that it is ready.
     pub is_ready: bool,
-    /// Whether it has the [`LABEL`].
+    /// Whether its label [`LABEL_KEY`] has the value [`MIGRATED`].
     pub is_labelled: bool,
     /// The number of its running pods in the old network.
     pub old_pods: usize,

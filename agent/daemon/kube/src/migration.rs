@@ -10,16 +10,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use weave_cni_server::conflist::{self, EARLY_FILE};
-use weave_proto::local::migration::LABEL;
+use weave_proto::local::migration::{LABEL_KEY, MIGRATED};
 use weave_reporting::notes::ProblemKind;
 use weave_settings::SKIP_MIGRATION;
 
 use super::context::AgentContext;
 use super::nodes::{Node, Nodes};
-
-const LABEL_KEY: &str = LABEL.0;
-/// The value of the label for a Node that is to use weave.
-const MIGRATED: &str = LABEL.1;
 
 fn is_skipped(node: &Node) -> bool {
     node.selectable.labels.get(LABEL_KEY) == Some(SKIP_MIGRATION)
@@ -105,7 +101,7 @@ mod tests {
 
     fn node(label: &str, has_agent: bool) -> Node {
         let mut node = Node::default();
-        node.selectable.labels = [(LABEL.0.to_owned(), label.to_owned())].into();
+        node.selectable.labels = [(LABEL_KEY.to_owned(), label.to_owned())].into();
         node.peer = has_agent.then(|| "7a:3f:00:00:00:01".parse().unwrap());
         node.weave_ready = Some(crate::nodes::WeaveReady { is_true: true, reason: String::new() });
         node
