@@ -28,6 +28,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -243,11 +244,9 @@ impl<'a> Admission<'a> {
 
     /// Corrects the tracked state of connections that still had a permit when an earlier agent was killed.
     fn end_leftover_gaps(&self) -> Result<()> {
-        let is_pod = |address| -> Result<bool> {
-            Ok(self.devices.towards(address)?.is_some_and(|device| device.is_port))
-        };
+        let is_pod = |address| self.device_towards(address).is_some_and(|device| device.is_port);
         for connection in Connection::with_gaps(&self.conntrack).map_err(Error::ListConnections)? {
-            if is_pod(connection.original.source)? || is_pod(connection.replies.source)? {
+            if is_pod(connection.original.source) || is_pod(connection.replies.source) {
                 connection.end_gaps(&self.conntrack).map_err(Error::ChangeConnection)?;
             }
         }
@@ -338,7 +337,7 @@ impl<'a> Admission<'a> {
 
     /// Gives a busy flow a permit if it meets the requirements.
     fn admit(&mut self, flow: Flow, now: Instant) -> Result<()> {
-        let Some(input) = self.devices.towards(flow.tuple().source)? else { return Ok(()) };
+        let Some(input) = self.device_towards(flow.tuple().source) else { return Ok(()) };
         if self.devices.qdiscs_of(&input)? == Qdiscs::Ingress {
             return Ok(());
         }
@@ -372,8 +371,19 @@ impl<'a> Admission<'a> {
             return Ok(None);
         }
         let translated = connection.translate(flow.tuple());
-        let output = self.devices.towards(translated.destination)?;
+        let output = self.device_towards(translated.destination);
         Ok(output.map(|output| Passage { connection, translated, output }))
+    }
+
+    /// Returns the pod's port or the tunnel that leads to an address. `None` if none is found.
+    ///
+    /// A failed lookup stays out of the status: the sender of a packet chooses the address, which may have
+    /// any route of the host, or a family that the host lacks.
+    fn device_towards(&self, address: IpAddr) -> Option<Device> {
+        self.devices.towards(address).unwrap_or_else(|error| {
+            tracing::debug!(%address, error = describe(&error), "cannot find the device of a flow");
+            None
+        })
     }
 
     /// Gives both devices their programs, and relaxes the checks of connection tracking.
@@ -386,10 +396,14 @@ impl<'a> Admission<'a> {
     /// Returns whether cached packets may go directly into the pod, because nothing else on its port needs to
     /// see them.
     fn may_skip_port(&mut self, output: &Device) -> Result<bool> {
+        if !output.is_port || self.devices.qdiscs_of(output)? != Qdiscs::Default {
+            return Ok(false);
+        }
         // That one program is `Witness`. A later one could drop packets that `Witness` has seen as delivered.
-        Ok(output.is_port
-            && self.devices.qdiscs_of(output)? == Qdiscs::Default
-            && output.has_one_egress_program()?)
+        Ok(output.has_one_egress_program().unwrap_or_else(|error| {
+            tracing::debug!(error = describe(&error), "cached packets do not skip the port");
+            false
+        }))
     }
 
     /// Writes the flow's entry into the programs' map. Replaces an earlier permit.

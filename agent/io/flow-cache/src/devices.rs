@@ -77,13 +77,9 @@ impl Device {
             .map_err(|source| Error::CountPrograms { device: self.name.clone(), source })
     }
 
-    /// Returns whether exactly one program sees the packets that leave. False if the device is gone.
+    /// Returns whether exactly one program sees the packets that leave.
     pub(crate) fn has_one_egress_program(&self) -> Result<bool> {
-        match self.program_count(sys::TcxHook::Egress) {
-            Ok(count) => Ok(count == 1),
-            Err(Error::CountPrograms { source, .. }) if errno(&source) == Some(Errno::NODEV) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(self.program_count(sys::TcxHook::Egress)? == 1)
     }
 
     pub(crate) fn is_vxlan(&self) -> bool {

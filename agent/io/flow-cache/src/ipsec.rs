@@ -10,7 +10,8 @@ use crate::notifications::Notifications;
 
 /// The length of a netlink header and one word of flags.
 const REQUEST_LEN: usize = 20;
-/// `struct xfrmu_spdinfo` begins with six numbers: the policies of the node and those of sockets, in three directions.
+/// `struct xfrmu_spdinfo` begins with six numbers: the policies of the node and those of sockets, in three
+/// directions.
 const COUNTS_LEN: usize = 24;
 
 pub(crate) struct Ipsec {
@@ -30,6 +31,7 @@ impl Ipsec {
         let mut request = (REQUEST_LEN as u32).to_ne_bytes().to_vec();
         request.extend(XFRM_MSG_GETSPDINFO.to_ne_bytes());
         request.extend(NLM_F_REQUEST.to_ne_bytes());
+        // The sequence number, the port ID and the word of flags are 0.
         request.resize(REQUEST_LEN, 0);
         let reply = self.requests.get(&request)?;
 

@@ -1,9 +1,11 @@
 //! The keys and values of the flow cache's BPF maps, as the programs declare them.
 //!
-//! A *flow* is one direction of a connection. While it has a *lease*, the programs forward its packets past the firewall and
-//! the routes. The *shortcut* does the same for the outer headers of VXLAN ([`crate::shortcut`]).
+//! A *flow* is one direction of a connection. While it has a *lease*, the programs forward its packets past
+//! the firewall and the routes. The *shortcut* does the same for the outer headers of VXLAN
+//! ([`crate::shortcut`]).
 //!
-//! `bpf/cache.c` asserts the place of each shared field when it is compiled, and a test compares its assertions with these types.
+//! `bpf/cache.c` asserts the place of each shared field when it is compiled, and a test compares its
+//! assertions with these types.
 
 #![expect(unsafe_code, reason = "the kernel copies keys and values as bytes")]
 
@@ -87,6 +89,7 @@ pub(crate) struct Flow {
     /// Destination and source.
     macs: [[u8; 6]; 2],
     ether_type: [u8; 2],
+    /// The IP protocol, which fits into one byte. The wider type leaves no padding in the key.
     protocol: u16,
     ends: Ends,
 }
@@ -153,7 +156,8 @@ pub(crate) enum State {
     New = 0,
     /// The programs know the next sequence number.
     Open = 1,
-    /// A FIN or a reset had another sequence number than the next one. It does not end the connection for its receiver.
+    /// A FIN or a reset had another sequence number than the next one. It does not end the connection for
+    /// its receiver.
     Stray = 2,
     /// A packet has closed the connection, or opened another one with these ends.
     Closed = 3,
@@ -170,7 +174,8 @@ impl State {
     }
 }
 
-/// What the BPF programs know about a flow that they may cache. Only they use the fields with a leading underscore.
+/// What the BPF programs know about a flow that they may cache. Only they use the fields with a leading
+/// underscore.
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(C)]
 pub(crate) struct Entry {
@@ -179,7 +184,8 @@ pub(crate) struct Entry {
     /// The addresses and ports with which the packets leave, after NAT.
     translated: Ends,
     _next_sequence: u32,
-    /// The index of the pod's port that cached packets bypass, on their way directly into the pod. 0 for none.
+    /// The index of the pod's port that cached packets bypass, on their way directly into the pod.
+    /// 0 for none.
     skipped_port: u32,
     _lease: [u16; 21],
     state: u16,
@@ -189,8 +195,8 @@ pub(crate) struct Entry {
 unsafe impl Pod for Entry {}
 
 impl Entry {
-    /// Creates the entry of a flow whose packets leave with these addresses and ports. The programs forward nothing by it
-    /// until they have seen a packet leave that way.
+    /// Creates the entry of a flow whose packets leave with these addresses and ports. The programs forward
+    /// nothing by it until they have seen a packet leave that way.
     pub(crate) fn new(translated: Tuple, skipped_port: Option<u32>) -> Self {
         Self { translated: translated.into(), skipped_port: skipped_port.unwrap_or(0), ..Self::default() }
     }

@@ -115,10 +115,18 @@ impl Programs {
 
     /// Adds or replaces a flow's entry.
     pub(crate) fn insert(&mut self, flow: Flow, entry: Entry) -> Result<()> {
-        if self.entry(flow)?.is_none() {
+        // The count rises first. While it is 0, the programs do not look for the entry of a closing
+        // connection.
+        let is_new = self.entry(flow)?.is_none();
+        if is_new {
             self.adjust_port_count(flow, 1)?;
         }
-        self.flows.insert(flow, entry, NO_FLAGS).map_err(Error::AddFlow)
+        let inserted = self.flows.insert(flow, entry, NO_FLAGS).map_err(Error::AddFlow);
+        if is_new && inserted.is_err() {
+            let restored = self.adjust_port_count(flow, -1);
+            return inserted.and(restored);
+        }
+        inserted
     }
 
     pub(crate) fn remove(&mut self, flow: Flow) -> Result<()> {

@@ -157,7 +157,12 @@ impl Shortcut {
         // Without the device, the report is an old one, and no packet needs a permit.
         let Some(vxlan) = Device::named(VXLAN)? else { return Ok(()) };
 
-        let uplink = uplink::index_for(devices.netlink(), &vxlan, peer)?;
+        // A peer with an unknown uplink gets a permit, too. The status reports it, and its further reports
+        // cause no lookup.
+        let uplink = uplink::index_for(devices.netlink(), &vxlan, peer).unwrap_or_else(|error| {
+            tracing::debug!(%peer, error = describe(&error), "cannot find the uplink to a peer");
+            None
+        });
         if let Some(uplink) = uplink {
             self.update_uplink(uplink, devices, programs, now);
             programs.insert_peer(peer, &PeerEntry::new(uplink))?;

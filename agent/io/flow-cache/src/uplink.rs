@@ -20,9 +20,9 @@ use crate::error::{Error, Result};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UplinkError {
     #[error("an uplink has disappeared")]
-    UnknownIndex(#[source] Errno),
-    #[error("an uplink has disappeared")]
-    UnknownName,
+    Gone,
+    #[error("cannot look up the name of an uplink")]
+    FindName(#[source] Errno),
     #[error("the uplink {name} has no Ethernet")]
     NoEthernet { name: String },
     #[error("the uplink {name} belongs to another device")]
@@ -66,9 +66,12 @@ fn tunnel_endpoint_of(netlink: &Netlink, vxlan: &Device, peer: PeerName) -> Resu
 
 /// Returns the uplink with this index, or an error unless it is an Ethernet card or a veth that stands alone.
 pub(crate) fn plain_ethernet(netlink: &Netlink, index: u32) -> Result<Device, UplinkError> {
-    let name =
-        rustix::net::netdevice::index_to_name(netlink.as_fd(), index).map_err(UplinkError::UnknownIndex)?;
-    let device = netlink.device(&name)?.ok_or(UplinkError::UnknownName)?;
+    let name = match rustix::net::netdevice::index_to_name(netlink.as_fd(), index) {
+        Ok(name) => name,
+        Err(Errno::NODEV) => return Err(UplinkError::Gone),
+        Err(error) => return Err(UplinkError::FindName(error)),
+    };
+    let device = netlink.device(&name)?.ok_or(UplinkError::Gone)?;
     if device.header.link_layer_type != LinkLayerType::Ether {
         return Err(UplinkError::NoEthernet { name });
     }
