@@ -85,10 +85,14 @@ impl Forwarder {
 
     /// Returns the first answer that is no failure, or else the last failure. `None` if no resolver answers.
     pub(crate) async fn forward(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let Ok(resolvers) = self.resolvers() else {
-            // The probe reads the file again, and reports the error.
-            self.note_failed_query();
-            return None;
+        let resolvers = match self.read_resolvers() {
+            Ok(resolvers) => resolvers,
+            Err(error) => {
+                // If the error lasts, the probe reports it in the status.
+                tracing::trace!(%error, "cannot read the resolvers");
+                self.note_failed_query();
+                return None;
+            }
         };
         let mut last_answer = None;
         for (position, resolver) in resolvers.iter().enumerate() {
@@ -139,7 +143,7 @@ impl Forwarder {
 
     /// Probes the resolvers until one answers. Returns the last error if none does.
     async fn probe(&self) -> Result<(), ProbeError> {
-        let resolvers = self.resolvers()?;
+        let resolvers = self.read_resolvers()?;
         let request = query(Name::root(), RecordType::NS)?;
         lock(&self.down).retain(|resolver| resolvers.contains(resolver));
 
@@ -169,8 +173,9 @@ impl Forwarder {
         Ok(answer)
     }
 
-    /// Reads the file. It is small, and DHCP may change it at any time.
-    fn resolvers(&self) -> io::Result<Vec<SocketAddr>> {
+    /// Returns the file's resolvers, except this server. The file is read for each query, because it is
+    /// small, and DHCP may change it at any time.
+    fn read_resolvers(&self) -> io::Result<Vec<SocketAddr>> {
         let mut resolvers = resolvers(&self.resolv_conf)?;
         resolvers.retain(|resolver| {
             resolver.ip() != DNS_ADDRESS && Some(resolver.ip()) != *self.own_address.borrow()

@@ -145,7 +145,8 @@ impl Listener {
                     Ok((stream, client)) if client.ip().is_loopback() && streams.len() < MAX_STREAMS => {
                         streams.spawn(Arc::clone(self).serve_stream(stream));
                     }
-                    Ok(_) => {}
+                    // Dropping the connection closes it.
+                    Ok(_refused) => {}
                     Err(error) => back_off(error).await,
                 },
             }

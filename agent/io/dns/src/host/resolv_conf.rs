@@ -54,9 +54,16 @@ pub(super) fn rotates(text: &[u8]) -> bool {
 /// Returns whether the node has this address. The kernel then chooses it as the source address, too. No
 /// packet is sent.
 pub(super) fn is_on_this_node(server: IpAddr) -> bool {
-    server.is_loopback()
-        || server.is_unspecified()
-        || source_address(server).is_ok_and(|source| source == server)
+    if server.is_loopback() || server.is_unspecified() {
+        return true;
+    }
+    match source_address(server) {
+        Ok(source) => source == server,
+        Err(error) => {
+            tracing::trace!(%server, %error, "cannot reach a resolver; assuming that it is remote");
+            false
+        }
+    }
 }
 
 fn source_address(server: IpAddr) -> io::Result<IpAddr> {
@@ -81,8 +88,8 @@ pub(super) async fn set_entry(change: EntryChange) -> Result<(), HostDnsError> {
 /// Adds the agent's entry to `/etc/resolv.conf`, or removes it. Returns whether the file has changed.
 ///
 /// # Errors
-/// Returns an error if the file needs a change and cannot be written. An unreadable file counts as one
-/// without the entry.
+/// Returns an error if the file needs a change and cannot be written. An unreadable file is an error only
+/// for [`EntryChange::Add`].
 pub fn set_resolv_conf_entry(change: EntryChange) -> io::Result<bool> {
     edit(Path::new(RESOLV_CONF), change)
 }

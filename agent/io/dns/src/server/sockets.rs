@@ -52,14 +52,29 @@ pub(super) fn bind_for_client(shared: &UdpSocket, client: IpAddr) -> io::Result<
     UdpSocket::from_std(socket.into())
 }
 
-/// Returns the warning for an error of [`bind`], with its fix.
+/// Returns the warning for an error of [`bind`], with the fix if one is known.
 pub(super) fn bind_warning(address: IpAddr, error: &io::Error) -> String {
-    let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
+    let problem =
+        format!("containers of this node find no names: cannot listen on {address} port {PORT}: {error}");
+    let fix = if error.kind() == io::ErrorKind::PermissionDenied {
         "give the agent the capability NET_BIND_SERVICE"
-    } else {
+    } else if error.kind() == io::ErrorKind::AddrInUse {
         "let the program that `ss -tulpn sport = 53` shows listen only at other addresses"
+    } else {
+        return problem;
     };
-    format!(
-        "containers of this node find no names: cannot listen on {address} port {PORT}: {error}; {remedy}, or use --no-dns {HOW_TO_SET}"
-    )
+    format!("{problem}; {fix}, or use --no-dns {HOW_TO_SET}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_port_in_use_blames_another_program() {
+        let warning = |kind: io::ErrorKind| bind_warning([10, 32, 0, 1].into(), &kind.into());
+        assert!(warning(io::ErrorKind::AddrInUse).contains("ss -tulpn"));
+        assert!(warning(io::ErrorKind::PermissionDenied).contains("NET_BIND_SERVICE"));
+        assert!(warning(io::ErrorKind::OutOfMemory).ends_with("port 53: out of memory"));
+    }
 }
