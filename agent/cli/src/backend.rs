@@ -1,5 +1,6 @@
 //! What the command line does to its node. Tests replace it, so that they can run every command without root.
 
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -55,12 +56,12 @@ pub(crate) struct ResetPaths {
 }
 
 /// One object that a reset removes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct ResetItem {
     /// Its name for the user, such as `bridge weave`.
     pub what: String,
     /// What happened to it, or why it could not be removed. The reason is only printed.
-    pub outcome: Result<ResetOutcome, String>,
+    pub outcome: Result<ResetOutcome, Box<dyn Error + Send + Sync>>,
 }
 
 /// What happened to an object.
@@ -85,7 +86,7 @@ impl ResetItem {
         let outcome = match result {
             Ok(()) => Ok(ResetOutcome::Removed),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ResetOutcome::Absent),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
         Self { what: what.into(), outcome }
     }

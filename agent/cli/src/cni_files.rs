@@ -242,7 +242,7 @@ fn programs(names: &Names, bin_dir: &Path) -> Vec<PathBuf> {
 
 fn plugin_next_to_this_program() -> CommandResult<PathBuf> {
     let program = std::env::current_exe().map_err(|error| {
-        CommandError::failed(format!("cannot find the directory of this program: {error}"))
+        CommandError::Message(exit_for(&error), format!("cannot find the directory of this program: {error}"))
     })?;
     // The package has one plugin, under the usual name. Only its installed copy gets the second name.
     Ok(program.with_file_name(names::USUAL.plugin))
@@ -254,8 +254,10 @@ fn absolute(dir: &Path) -> CommandResult<PathBuf> {
 
 fn failed_to(action: &str, path: &Path) -> impl Fn(io::Error) -> CommandError {
     move |error| {
-        let exit =
-            if error.kind() == io::ErrorKind::PermissionDenied { Exit::NotPermitted } else { Exit::Failed };
-        CommandError::Message(exit, format!("cannot {action} {}: {error}", path.display()))
+        CommandError::Message(exit_for(&error), format!("cannot {action} {}: {error}", path.display()))
     }
+}
+
+fn exit_for(error: &io::Error) -> Exit {
+    if error.kind() == io::ErrorKind::PermissionDenied { Exit::NotPermitted } else { Exit::Failed }
 }

@@ -115,7 +115,7 @@ fn remove_leftovers(found: Vec<Leftover>) -> Vec<ResetItem> {
     for (leftover, result) in weave_net::remove(found) {
         let outcome = match result {
             Ok(()) => Ok(ResetOutcome::Removed),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
         items.push(ResetItem { what: leftover.to_string(), outcome });
     }
@@ -127,7 +127,7 @@ fn reset_host_dns(paths: &ResetPaths) -> [ResetItem; 2] {
     let outcome = match weave_dns::set_resolv_conf_entry(weave_dns::EntryChange::Remove) {
         Ok(true) => Ok(ResetOutcome::Removed),
         Ok(false) => Ok(ResetOutcome::Absent),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     };
     let marker = paths.run_dir.join(weave_dns::ROUTING_MARKER);
     [
@@ -151,5 +151,5 @@ fn reset_kernel(names: &Names) -> Vec<ResetItem> {
 }
 
 fn kernel_failure(error: KernelError) -> ResetItem {
-    ResetItem { what: "kernel state".to_owned(), outcome: Err(error.to_string()) }
+    ResetItem { what: "kernel state".to_owned(), outcome: Err(error.into()) }
 }

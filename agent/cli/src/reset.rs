@@ -20,7 +20,7 @@ use weave_state_files::run_dir::{DERIVED_KEYS, HANDOVER, NO_UDP_OFFLOAD, POD_PLU
 use weave_status::render;
 use weave_store::Store;
 
-use self::departure::{Departure, end_agent, removal_advice};
+use self::departure::{Departure, MeshKind, end_agent, removal_advice};
 use super::backend::{Backend, LeftoverAction, ResetItem, ResetOutcome, ResetPaths};
 use super::client::AgentClient;
 use super::cni_files::{self, CniDirs};
@@ -108,14 +108,14 @@ fn reset_node(
     }
 
     ensure_removable(agent, args, paths)?;
-    let departure = depart(agent, args, &paths.run_dir)?;
+    let departure = depart(agent, args, &paths.run_dir, terminal)?;
     let items = remove_objects(args, paths, backend, terminal);
 
     print_items(&items, terminal)?;
     let mut outcome = outcome_of(&items);
-    if let Some(Departure { text, is_late }) = &departure {
+    if let Some(Departure { text, is_unconfirmed }) = &departure {
         writeln!(terminal.out, "{text}")?;
-        if *is_late {
+        if *is_unconfirmed {
             outcome.error.get_or_insert(CommandError::Printed(Exit::NotReady));
         }
     }
@@ -124,15 +124,33 @@ fn reset_node(
 }
 
 /// Ends a running agent, and returns what becomes of the node's addresses. `None` if it was in no mesh.
-fn depart(agent: &AgentClient, args: &ResetArgs, run_dir: &Path) -> CommandResult<Option<Departure>> {
-    let is_locked = LOCKED.at(&args.data_dir).exists();
-    if let Some(departure) = end_agent(agent, args.force, is_locked, run_dir)? {
-        return Ok(Some(departure));
+fn depart(
+    agent: &AgentClient,
+    args: &ResetArgs,
+    run_dir: &Path,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Option<Departure>> {
+    let mesh = if LOCKED.at(&args.data_dir).exists() { MeshKind::Locked } else { MeshKind::Unlocked };
+    if agent.is_running() {
+        if !args.force {
+            return Err(CommandError::failed(
+                "the agent is running: use --force, so that it hands its addresses to another peer and stops",
+            ));
+        }
+        if let Some(departure) = end_agent(agent, mesh, run_dir, terminal)? {
+            return Ok(Some(departure));
+        }
     }
     // No agent has handed the addresses over, so the operator must free them.
-    // A reset must also remove a store that cannot be read. It then has no peer to name in its advice.
-    let name = Store::mesh_member(&args.data_dir).unwrap_or(None);
-    Ok(name.map(|name| Departure { text: removal_advice(name, is_locked), is_late: false }))
+    let name = match Store::mesh_member(&args.data_dir) {
+        Ok(name) => name,
+        // A reset must also remove a store that cannot be read.
+        Err(error) => {
+            terminal.print_notes([format!("cannot find out whether this node was in a mesh: {error}")]);
+            None
+        }
+    };
+    Ok(name.map(|name| Departure { text: removal_advice(name, mesh), is_unconfirmed: false }))
 }
 
 /// Refuses a reset that would miss the agent's state, break Weave Net, or take the admin key from other nodes.
@@ -144,7 +162,7 @@ fn ensure_removable(agent: &AgentClient, args: &ResetArgs, paths: &ResetPaths) -
             "the agent keeps its state in {agents_dir}, not in {given}: give its directory with --data-dir. Nothing was removed"
         )));
     }
-    // With the usual names, the bridge and the plugin may belong to a Weave Net that still runs.
+    // Without --second-names, the bridge and the plugin may belong to a Weave Net that still runs.
     if !paths.names.are_second() {
         weave_net::ensure_stopped(&args.data_dir)?;
     }
@@ -195,18 +213,18 @@ fn remove_run_files(run_dir: &Path) -> Vec<ResetItem> {
     files.iter().map(|file| ResetItem::remove_file(file)).collect()
 }
 
-/// Returns whether this node has an admin key, and its mesh has other nodes.
+/// Returns whether this node has an admin key, and is not known to be the only member of its mesh.
 fn is_admin_of_others(agent: &AgentClient, data_dir: &Path) -> bool {
     if !ADMIN_KEY.at(data_dir).exists() {
         return false;
     }
-    let members = match agent.status() {
-        Ok(status) => status.membership.map(|membership| membership.members.len()),
+    // Deleting the key is final, so a list that is missing or unreadable for any reason protects it.
+    let is_only_member = match agent.status() {
+        Ok(status) => status.membership.is_some_and(|membership| membership.members.len() == 1),
         // Without a response of the agent, its store has the list.
-        Err(_) => Store::member_count(data_dir).unwrap_or(None),
+        Err(_) => matches!(Store::member_count(data_dir), Ok(Some(1))),
     };
-    // Without a list, nothing shows that the key is no longer needed.
-    members != Some(1)
+    !is_only_member
 }
 
 fn detachment_note(containers: usize) -> Option<String> {
@@ -256,13 +274,12 @@ fn print_items(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResul
             Ok(ResetOutcome::Kept) => writeln!(terminal.out, "would remove {what}")?,
             Ok(ResetOutcome::Absent) => {}
             Err(reason) => {
-                // The outcome has the failure, even if standard error is closed.
-                let _ =
-                    writeln!(terminal.err, "weave: cannot remove {what}: {}", render::clean_lines(reason));
+                let line = format!("weave: cannot remove {what}: {reason}");
+                terminal.write_err(&format!("{}\n", render::clean_lines(&line)));
             }
         }
     }
-    if items.iter().all(|item| item.outcome == Ok(ResetOutcome::Absent)) {
+    if items.iter().all(|item| matches!(item.outcome, Ok(ResetOutcome::Absent))) {
         writeln!(terminal.out, "there was nothing to remove")?;
     }
     Ok(())
@@ -270,7 +287,7 @@ fn print_items(items: &[ResetItem], terminal: &mut Terminal<'_>) -> CommandResul
 
 /// Returns the outcome, which has an error if a removal has failed.
 fn outcome_of(items: &[ResetItem]) -> Outcome {
-    let has_removed = items.iter().any(|item| item.outcome == Ok(ResetOutcome::Removed));
+    let has_removed = items.iter().any(|item| matches!(item.outcome, Ok(ResetOutcome::Removed)));
     let mut outcome = Outcome::changed_if(has_removed);
     if items.iter().any(|item| item.outcome.is_err()) {
         outcome.error = Some(CommandError::Printed(Exit::Failed));

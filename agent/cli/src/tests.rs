@@ -67,7 +67,7 @@ impl Backend for FakeBackend {
 
     fn reset(&self, paths: &ResetPaths) -> Vec<ResetItem> {
         self.reset.borrow_mut().push(paths.clone());
-        let outcome = if self.fails { Err("device busy".to_owned()) } else { Ok(ResetOutcome::Removed) };
+        let outcome = if self.fails { Err("device busy".into()) } else { Ok(ResetOutcome::Removed) };
         vec![ResetItem { what: "bridge weave".to_owned(), outcome }]
     }
 

@@ -33,15 +33,26 @@ pub(crate) fn judge<'a>(
     resolved: &Resolved,
     connection: &Connection<'_>,
 ) -> Judgement<'a> {
-    let Connection { source, destination, .. } = *connection;
-    if !destination.names.is_empty() {
-        let verdict = evaluate(cluster, connection);
-        let needs_lookup =
-            verdict.is_allowed() && !evaluate_with_names(cluster, connection, &[]).is_allowed();
-        let hint = if needs_lookup { Some(NEEDS_LOOKUP.to_owned()) } else { None };
-        return Judgement { verdict, hint, is_uncertain: false };
+    if connection.destination.names.is_empty() {
+        judge_address(cluster, resolved, connection)
+    } else {
+        judge_name(cluster, connection)
     }
+}
 
+fn judge_name<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> Judgement<'a> {
+    let verdict = evaluate(cluster, connection);
+    let needs_lookup = verdict.is_allowed() && !evaluate_with_names(cluster, connection, &[]).is_allowed();
+    let hint = if needs_lookup { Some(NEEDS_LOOKUP.to_owned()) } else { None };
+    Judgement { verdict, hint, is_uncertain: false }
+}
+
+fn judge_address<'a>(
+    cluster: &'a ClusterState,
+    resolved: &Resolved,
+    connection: &Connection<'_>,
+) -> Judgement<'a> {
+    let Connection { source, destination, .. } = *connection;
     let known = source.pod.and_then(|pod| resolved.get(&pod.object_name()));
     let mut names = Vec::new();
     for resolution in known.map(Vec::as_slice).unwrap_or_default() {

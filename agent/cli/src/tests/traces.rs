@@ -35,6 +35,26 @@ fn forced_reset_stops_the_agent_and_names_the_next_step() {
 }
 
 #[test]
+fn forced_reset_of_a_lone_node_advises_no_removal() {
+    let node = node();
+    node.agent.change(|status| {
+        let name = status.name;
+        status.router.peers.retain(|peer| peer.name == name);
+        status.router.absent_peers.clear();
+        status.ipam.as_mut().unwrap().shares.retain(|share| share.peer == name);
+        status.membership = None;
+    });
+    let folder = node.dir.path().join("absent");
+    let mut args = vec!["reset", "--force"];
+    for option in ["--data-dir", "--bin-dir", "--conf-dir", "--netavark-dir", "--docker-plugin-dir"] {
+        args.extend([option, folder.to_str().unwrap()]);
+    }
+    let output = node.weave(&args);
+    assert_eq!((output.exit, output.err.as_str()), (Exit::Done, ""));
+    assert!(output.out.contains("knows no other peer") && !output.out.contains("rmpeer"), "{}", output.out);
+}
+
+#[test]
 fn forced_reset_of_a_revoked_node_tries_no_handover() {
     let node = node();
     let refusal = weave_proto::peer::members::Denial::Revoked;
