@@ -345,6 +345,7 @@ impl PeerHandshake {
         Some(MeshHandshake { attempt: running.attempt, step })
     }
 
+    /// Ends the running handshake. Logs the error unless the last handshake had the same one.
     fn fail(&mut self, error: &HandshakeError) {
         self.running = None;
         let text = error.to_string();
@@ -360,7 +361,8 @@ impl PeerHandshake {
         if running.attempt != attempt || running.flights_received != number {
             return Progress::default();
         }
-        running.flights_received += 1;
+        // Empty flights do not advance TLS, so the peer can send any number of them.
+        running.flights_received = running.flights_received.saturating_add(1);
 
         let peer_offer = running.tls.read_flight(flight);
         // If reading failed, the answer is an alert.
@@ -375,6 +377,7 @@ impl PeerHandshake {
         Progress { answer, completed }
     }
 
+    /// Ends the running handshake. It fails unless the peer's certificate has the advertised key.
     fn complete(&mut self, offer: MeshOffer) -> Option<CompletedHandshake> {
         let tls = self.running.take()?.tls;
         let own = tls.own().clone();

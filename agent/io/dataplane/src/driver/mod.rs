@@ -263,6 +263,7 @@ impl Driver {
 
     /// Returns when [`Self::on_tick`] is due. `None` if there is nothing to check.
     fn next_tick(&self) -> Option<Instant> {
+        // Handshakes travel over links, so none needs a tick while there is no link.
         let is_idle = self.tunnel.is_err() || (self.sessions.is_empty() && self.links.is_empty());
         if is_idle && self.table.vteps.is_empty() {
             return None;
@@ -379,13 +380,15 @@ impl Driver {
     /// unencrypted, because the device's routes are gone, too.
     fn on_device_lost(&mut self) {
         tracing::warn!(device = names::TUN, "tunnel device was removed; creating it again");
+        let now = Instant::now();
         self.sessions.clear();
         self.quic_connector.clear();
         self.engine_peers.clear();
-        self.mesh_handshakes.reset(Instant::now());
+        self.mesh_handshakes.reset(now);
         self.restart_tunnel();
 
         self.apply_udp_offload();
+        // Creating the device may have waited for the kernel's lock for devices.
         let now = Instant::now();
         self.reopen_link_sessions(now);
         self.run_quic_actions(now);

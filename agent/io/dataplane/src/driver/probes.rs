@@ -94,12 +94,11 @@ impl Driver {
 
     /// Confirms a session at once if it has received its first record, or the first one after a silence.
     fn confirm_if_first_record(&mut self, peer: PeerName, session: u32) {
-        // `on_tick` finds the record in the engine's counters, and marks the session as confirmed.
-        // Running it now saves the wait for the next tick. Packets also wait for the first record after a
-        // silence.
+        // Packets to an on-demand peer wait while its session is silent.
         let was_silent = self.sessions.get(session).is_some_and(|session| !session.is_live(Instant::now()));
         let packets_may_wait = was_silent && self.table.is_on_demand(peer);
         if !self.sessions.is_confirmed(session) || packets_may_wait {
+            // The tick finds the record in the engine's counters, and marks the session as confirmed.
             self.on_tick();
             // The peer may have opened the session only now, and missed all records so far. Its packets wait
             // for one.
@@ -168,14 +167,16 @@ impl Driver {
         }
         self.pending_probes.remove(&packet.nonce);
 
-        let is_testable = probe.path == Path::direct(method) && self.can_test_offloads(tested, packet);
-        let damages_packets = is_testable && self.offload_tests.failed().contains(&tested);
-        if damages_packets {
-            // The reply is withheld, so that the router selects another path.
-            return self.offload_tests.handle_alive(tested, now);
-        }
-        if is_testable && self.table.route(peer).is_some_and(|route| route.path == probe.path) {
-            self.offload_tests.handle_alive(tested, now);
+        if probe.path == Path::direct(method) && self.can_test_offloads(tested, packet) {
+            let damages_packets = self.offload_tests.failed().contains(&tested);
+            let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
+            if damages_packets || is_selected {
+                self.offload_tests.handle_alive(tested, now);
+            }
+            if damages_packets {
+                // The reply is withheld, so that the router selects another path.
+                return;
+            }
         }
         let reply = ProbeReply { peer, path: probe.path, nonce: packet.nonce, packet_len: packet.len };
         self.emit(DriverEvent::ProbeReply(reply));
@@ -222,7 +223,7 @@ impl Driver {
     fn probe_vxlan(&mut self, peer: PeerName, packet: ProbePacket, len: usize) -> bool {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
         let prober = self.probers.towards(vtep.underlay);
-        // Routers never fragment IPv6.
+        // A padded probe tests the MTU, so it must arrive whole. Routers fragment only IPv4.
         let sent = if len != UNPADDED && vtep.underlay.is_ipv4() {
             prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, len)
         } else {

@@ -106,6 +106,7 @@ impl Driver {
         let ipv6_device = self.open_prober(IpAddr::is_ipv6);
 
         let mut last = std::mem::take(&mut self.reported_vxlan);
+        // A peer with a new address counts as gone, and is reported again below.
         for (gone, _) in difference(&last.peers, &peers) {
             last.events.remove(&gone);
         }
@@ -175,19 +176,19 @@ impl Driver {
         if self.quic.is_some() {
             self.report_transport(peer, Transport::Direct(Method::Quic), self.max_quic_packet(peer));
         }
-        if self.sessions.session_for(peer).is_none() {
+        let Some((_, session)) = self.sessions.session_for(peer) else {
             for transport in [Transport::Direct(Method::Sleeve), Transport::Relay] {
                 let down = self.no_session_reason(peer);
                 self.report_transport(peer, transport, Err(down));
             }
             return;
-        }
+        };
+        let accepts_udp = session.accepts_udp();
 
         let max_direct = self.max_direct_packet(peer);
         let max_relayed = self.max_relayed_packet(peer, max_direct);
-        let has_port = self.sessions.session_for(peer).is_some_and(|(_, session)| session.accepts_udp());
         let max_sleeve = match max_direct {
-            Some(max_packet) if has_port => Ok(max_packet),
+            Some(max_packet) if accepts_udp => Ok(max_packet),
             _ => Err(TransportDown::NoAddress),
         };
         self.report_transport(peer, Transport::Direct(Method::Sleeve), max_sleeve);

@@ -102,10 +102,12 @@ impl VxlanProber {
     /// which is slower and works only while the agent runs.
     pub(super) fn try_open(&mut self, creation_timeout: Duration, now: Instant) -> DeviceState {
         let needed_since = *self.needed_since.get_or_insert(now);
-        let is_early = now < needed_since + creation_timeout;
+        let awaits_creation = now < needed_since + creation_timeout;
         match self.open_socket() {
             Ok(()) => DeviceState::Ready,
-            Err(error) if is_early && error.raw_os_error() == Some(libc::ENODEV) => DeviceState::Unknown,
+            Err(error) if awaits_creation && error.raw_os_error() == Some(libc::ENODEV) => {
+                DeviceState::Unknown
+            }
             Err(error) => DeviceState::Failed(error.to_string()),
         }
     }
@@ -148,6 +150,7 @@ impl VxlanProber {
         len: usize,
     ) -> io::Result<()> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        // This datagram bypasses the VXLAN device, so the kernel does not apply that device's MTU.
         if len > sys::device_mtu(socket.as_fd(), self.device)? as usize {
             return Err(rustix::io::Errno::MSGSIZE.into());
         }

@@ -34,8 +34,8 @@ pub struct PeerConfig {
     /// The addresses of the peer's pods. Packets to them are sent to the peer, and packets from it must have
     /// such a source address.
     pub ranges: Arc<[Cidr]>,
-    /// How packets are sent to the peer. `None` if another method carries them. Records from the peer are
-    /// received in any case.
+    /// How packets are sent to the peer. `None` without a usable session and transport. Records from the peer
+    /// are received in any case.
     pub send_with: Option<SendVia>,
     /// Whether packets wait while `send_with` is `None`, and cause [`Event::Demand`](super::Event::Demand).
     pub is_on_demand: bool,
@@ -119,6 +119,7 @@ impl EngineState {
         }
     }
 
+    /// Sets the port of the peer's links, unless the peer cannot be reached there by UDP.
     pub(super) fn set_remote_link_port(&mut self, index: u32, port: u16) {
         if let Some(session) = self.sessions.get_mut(&index)
             && session.remote[Port::Link].udp().is_some()

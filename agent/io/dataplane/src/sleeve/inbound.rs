@@ -46,7 +46,7 @@ pub(super) struct Inbound {
     max_runs: usize,
     /// Number of packets that were written to the device.
     delivered: usize,
-    /// Whether a burst (a GSO packet of UDP) was delivered since the socket was last empty.
+    /// Whether the last receive call has delivered a burst, and the sockets were not drained since.
     after_burst: bool,
     /// The ports that have had datagrams at the last poll, or since then.
     is_active: PerPort<bool>,

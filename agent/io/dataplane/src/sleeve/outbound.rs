@@ -15,6 +15,7 @@ use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
 use weave_sleeve::segment::TunPacket;
 use weave_sleeve::vnet::VNET_LEN;
 
+use super::counters::Counters;
 use super::endpoint::EndpointWriter;
 use super::shared::{Event, Shared, Turn, Worker};
 use super::socket::Socket;
@@ -116,9 +117,11 @@ impl Outbound {
             self.flush();
             self.route = Some(Arc::clone(route));
         }
-        let Some((params, mut out)) = prepare_send(route, self.queue, &self.socket) else { return };
+        let Some((params, mut out)) = prepare_send(route, self.queue, &self.socket) else {
+            return peer.count.no_route.increment();
+        };
         if let Err(error) = self.encapsulator.push(packet, &params, &mut out) {
-            count_drop(error, peer);
+            count_drop(error, &peer.count);
         }
     }
 
@@ -151,8 +154,8 @@ impl Outbound {
             return;
         }
         let Some((params, mut out)) = prepare_send(route, self.queue, &self.socket) else { return };
-        if self.encapsulator.flush(&params, &mut out).is_err() {
-            route.status.count.exhausted.increment();
+        if let Err(error) = self.encapsulator.flush(&params, &mut out) {
+            count_drop(error, &route.status.count);
         }
     }
 }
@@ -165,6 +168,7 @@ pub(super) fn send_now(
     socket: &Socket,
     encapsulator: &mut Encapsulator,
 ) -> Release {
+    // `push_packet` has parsed the frame before it began to wait.
     let Ok(packet) = TunPacket::parse(frame) else { return Release::KeepWaiting };
     let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else { return Release::KeepWaiting };
     let Some((params, mut out)) = peer.route.as_ref().and_then(|route| prepare_send(route, queue, socket))
@@ -175,15 +179,15 @@ pub(super) fn send_now(
     let pushed = encapsulator.push(packet, &params, &mut out);
     let flushed = encapsulator.flush(&params, &mut out);
     if let Err(error) = pushed.and(flushed) {
-        count_drop(error, peer);
+        count_drop(error, &peer.count);
     }
     Release::Done
 }
 
-fn count_drop(error: EncapsulateError, peer: &PeerSlot) {
+fn count_drop(error: EncapsulateError, count: &Counters) {
     match error {
-        EncapsulateError::Segment(_) => peer.count.unsendable.increment(),
-        EncapsulateError::Exhausted(_) => peer.count.exhausted.increment(),
+        EncapsulateError::Segment(_) => count.unsendable.increment(),
+        EncapsulateError::Exhausted(_) => count.exhausted.increment(),
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! A datagram is either a record or a *relay frame*: a record behind a header that names its final receiver.
 //! To *open* a record is to decrypt it. Consecutive packets of a flow are *coalesced*: written to `weave-tun`
-//! as one GSO packet.
+//! as one GSO packet. An *epoch* is one generation of a session's keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -82,7 +82,7 @@ struct OpenedBatch {
     /// Packets with a source address of the peer.
     packets: u64,
     packet_bytes: usize,
-    /// The newest epoch that the peer has received from this node. `None` without an authentic record.
+    /// The epoch of this node's keys that the last authentic record confirms. `None` without such a record.
     confirmed: Option<u8>,
     /// Whether a record was newer than all earlier ones of its queue.
     has_newest: bool,
@@ -275,6 +275,8 @@ impl RecordReceiver {
         let outer = Ecn::of(info.traffic_class);
         let mut opened = OpenedBatch::default();
         while let Some(record) = records.peek() {
+            // `find_origin` has parsed the first record, so each call consumes at least that one. It also
+            // counts the malformed record that ends a batch.
             let Ok(record) = Record::parse(record, outer) else { break };
             let header = record.header;
             if !origin.includes(&header) {

@@ -60,6 +60,7 @@ impl Socket {
     pub(super) fn bind_group(listen: SocketAddr, queues: u8) -> io::Result<Vec<Self>> {
         let group: Vec<Self> =
             (0..queues.max(1)).map(|queue| Self::bind(listen, queue)).collect::<io::Result<_>>()?;
+        // The selection applies to the whole group. A single socket needs none.
         if let [first, _, ..] = &group[..] {
             sys::steer_by_byte(first.fd(Port::Sleeve), QUEUE_OFFSET as u32, u32::from(queues))?;
         }
@@ -183,8 +184,8 @@ impl Socket {
         1
     }
 
-    /// Sends the datagrams of a refused batch one by one. If that works, GSO was the cause, and is not used
-    /// again.
+    /// Sends the datagrams of a refused batch one by one. If that works, GSO is turned off, unless the batch
+    /// was refused only for the length of its segments.
     fn retry_without_gso(&self, to: &Destination, batch: &Batch<'_>, error: &io::Error, count: &Counters) {
         // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
         // datagrams fail, too, and GSO still works for other peers.

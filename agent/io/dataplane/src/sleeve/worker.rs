@@ -35,6 +35,9 @@ const TIMER_SLACK_NS: u64 = 1_000;
 /// milliseconds (docs/adr/0019).
 const SCHED_SLICE: Duration = Duration::from_micros(100);
 
+/// Pause after a failed `poll`, so that a lasting error causes no busy loop.
+const POLL_ERROR_DELAY: Duration = Duration::from_millis(100);
+
 /// Which files may have packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ready {
@@ -135,7 +138,10 @@ fn wait_for_packets(worker: &Worker, inbound: &mut Inbound) -> Option<Ready> {
     ];
     match rustix::event::poll(&mut files, None) {
         Ok(_) | Err(Errno::INTR) => {}
-        Err(error) => tracing::error!(%error, "waiting for packets failed"),
+        Err(error) => {
+            tracing::error!(%error, "waiting for packets failed");
+            std::thread::sleep(POLL_ERROR_DELAY);
+        }
     }
 
     let [tun, sleeve, link, _wake] = &files;
