@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use quinn::{Connecting, ConnectionError, Incoming, TransportErrorCode};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_os::sync::lock;
+use weave_proto::peer::{Refusal, RefusalCode};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason, Target};
 
 use super::data::{self, DataAttempt};
@@ -48,11 +50,24 @@ enum Origin {
     Dialled { dial: DialId, tcp_target: Option<Target> },
 }
 
+impl Origin {
+    /// Returns the event for a connection with `addr` that has not become a link.
+    const fn failure_event(&self, addr: SocketAddr, reason: Reason) -> PeerEvent {
+        match *self {
+            Self::Accepted => PeerEvent::Refused { addr, reason },
+            Self::Dialled { dial, .. } => PeerEvent::DialFailed { dial, reason },
+        }
+    }
+}
+
 /// A connection that may become a link.
 pub(super) struct ConnectionAttempt {
     pub(super) shared: Arc<Shared>,
     pub(super) next_link: Arc<AtomicU64>,
+    /// The TLS settings from the start of the attempt.
     pub(super) trust: Trust,
+    /// Follows the changes of the secrets since then.
+    pub(super) latest_trust: watch::Receiver<Trust>,
     pub(super) protocol: Protocol,
 }
 
@@ -210,18 +225,28 @@ impl ConnectionAttempt {
         }
     }
 
-    /// Reports the link, runs it, and reports its end.
+    /// Reports the link, runs it, and reports its end. Refuses it if its secret has been withdrawn meanwhile.
     async fn run(self, established: EstablishedLink, origin: Origin) {
         let link = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
         let up = self.describe(link, &established, &origin);
-        let Self { shared, protocol, .. } = self;
+        let Self { shared, protocol, latest_trust, .. } = self;
 
         // Register the link before the event is sent, because the receiver may use it at once.
         lock(&shared.links).insert(link, Arc::clone(&established.handle));
+        let registration = LinkRegistration { shared: &shared, link };
+
+        // A change of the secrets checks only registered links. This covers the changes before that.
+        let is_trusted = latest_trust.borrow().is_trusted(established.handle.certificate());
+        if !is_trusted {
+            drop(registration);
+            let refusal = Refusal { code: RefusalCode::SecretWithdrawn, text: String::new() };
+            let reason = established.refuse(refusal).await;
+            return shared.send(origin.failure_event(up.addr, reason)).await;
+        }
+
         if let Origin::Dialled { tcp_target: Some(target), .. } = origin {
             lock(&shared.tcp_links).insert(link, TcpLink { target, addr: up.addr, key: up.key });
         }
-        let registration = LinkRegistration { shared: &shared, link };
         let sent = shared.events.send(PeerEvent::LinkUp(Box::new(up))).await;
         if sent.is_err() {
             // The event loop has ended, so nobody can use the link.

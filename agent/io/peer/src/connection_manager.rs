@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quinn::Incoming;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use weave_os::sync::lock;
 use weave_os::task::TaskGroup;
 use weave_proto::PeerKey;
@@ -43,8 +43,6 @@ pub(super) enum Command {
     UseTcp { listener: Option<TcpListener>, proxy: ProxySettings },
     /// Dial the peer with this key and make a connection for pods' packets.
     DialData { addr: SocketAddr, key: PeerKey },
-    /// Use these certificates for new connections.
-    SetTrust(Box<Trust>),
     /// Accept and dial no more. End when all links have ended.
     Stop,
 }
@@ -53,7 +51,7 @@ pub(super) enum Command {
 pub(super) struct ConnectionManager {
     endpoint: quinn::Endpoint,
     shared: Arc<Shared>,
-    trust: Trust,
+    trust: watch::Receiver<Trust>,
     tcp_listener: Option<TcpListener>,
     proxy: ProxySettings,
     commands: mpsc::UnboundedReceiver<Command>,
@@ -68,7 +66,7 @@ impl ConnectionManager {
     pub(super) fn new(
         endpoint: quinn::Endpoint,
         shared: Arc<Shared>,
-        trust: Trust,
+        trust: watch::Receiver<Trust>,
         commands: mpsc::UnboundedReceiver<Command>,
     ) -> Self {
         Self {
@@ -123,7 +121,6 @@ impl ConnectionManager {
                 self.tcp_listener = listener;
                 self.proxy = proxy;
             }
-            Command::SetTrust(trust) => self.trust = *trust,
             Command::Stop => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
@@ -202,7 +199,8 @@ impl ConnectionManager {
     fn attempt(&self, protocol: Protocol) -> ConnectionAttempt {
         let shared = Arc::clone(&self.shared);
         let next_link = Arc::clone(&self.next_link);
-        ConnectionAttempt { shared, next_link, trust: self.trust.clone(), protocol }
+        let trust = self.trust.borrow().clone();
+        ConnectionAttempt { shared, next_link, trust, latest_trust: self.trust.clone(), protocol }
     }
 }
 

@@ -192,8 +192,8 @@ impl PeerNet {
 
         // The topology limits the length of this queue: it has at most one dial per target.
         let (commands, inbox) = mpsc::unbounded_channel();
-        let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.clone(), inbox);
         let trust = Arc::new(watch::Sender::new(trust));
+        let manager = ConnectionManager::new(endpoint.clone(), Arc::clone(&shared), trust.subscribe(), inbox);
         let handle = PeerNetHandle { shared, identity, endpoint, commands, trust };
         Ok(Self { handle, socket, manager: task::spawn("peer connections", manager.run()) })
     }
@@ -269,7 +269,7 @@ impl PeerNet {
     }
 
     /// Replaces the secrets. Closes links to peers whose certificate none of the new ones has signed. Such a
-    /// peer can connect again once it uses one of them.
+    /// peer's handshake in progress is refused at its end. It can connect again once it uses one of them.
     ///
     /// # Errors
     /// Returns an error if TLS cannot be set up. The old secrets then stay in use.
@@ -316,14 +316,14 @@ impl PeerNetHandle {
     async fn set_secrets(&self, secrets: Secrets) -> Result<(), BindError> {
         let trust = derive_trust(secrets, self.identity.clone()).await?;
         self.endpoint.set_server_config(Some(endpoint::server_config(Arc::clone(&trust.server))));
+        // This precedes the check of the links. A link that is registered after that check then finds the
+        // new secrets, and checks itself.
+        self.trust.send_replace(trust.clone());
         for link in lock(&self.shared.links).values() {
             if !trust.is_trusted(link.certificate()) {
                 link.close(Refusal { code: RefusalCode::SecretWithdrawn, text: String::new() });
             }
         }
-
-        self.trust.send_replace(trust.clone());
-        self.command(Command::SetTrust(Box::new(trust)));
         Ok(())
     }
 }

@@ -97,6 +97,11 @@ impl EstablishedLink {
         self.handle.connection.local_ip().map(|ip| ip.to_canonical())
     }
 
+    /// Closes the link without reading any message. Returns the reason for this agent's status.
+    pub(super) async fn refuse(mut self, refusal: Refusal) -> Reason {
+        self.writer.finish(LinkEnd::Refuse(refusal)).await
+    }
+
     /// Reads and writes messages until the link ends. Returns the reason. `listen` is the address of the
     /// endpoint.
     pub(super) async fn run(

@@ -101,6 +101,8 @@ pub struct MeshOffer {
 /// A handshake in progress.
 pub struct MeshTls {
     tls: Connection,
+    /// Follows changes of the secrets, while `tls` keeps those from its start.
+    latest_trust: watch::Receiver<Trust>,
     own: MeshOffer,
     offer_sent: bool,
     framer: Framer,
@@ -126,13 +128,13 @@ impl MeshTrust {
     pub fn connect(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
         let name = ServerName::try_from(SERVER_NAME)?;
         let config = self.trust.borrow().mesh_client.clone();
-        Ok(MeshTls::new(Connection::Client(ClientConnection::new(config, name)?), own))
+        Ok(MeshTls::new(Connection::Client(ClientConnection::new(config, name)?), self.trust.clone(), own))
     }
 
     /// Accepts a handshake. [`MeshTls::read_flight`] must receive the other end's first flight next.
     pub fn accept(&self, own: MeshOffer) -> Result<MeshTls, HandshakeError> {
         let config = self.trust.borrow().mesh_server.clone();
-        Ok(MeshTls::new(Connection::Server(ServerConnection::new(config)?), own))
+        Ok(MeshTls::new(Connection::Server(ServerConnection::new(config)?), self.trust.clone(), own))
     }
 
     /// Returns numbers that identify the current secrets, also after a restart.
@@ -159,10 +161,10 @@ impl MeshTrust {
 }
 
 impl MeshTls {
-    fn new(tls: Connection, own: MeshOffer) -> Self {
+    fn new(tls: Connection, latest_trust: watch::Receiver<Trust>, own: MeshOffer) -> Self {
         let mut framer = Framer::new();
         framer.set_version(VERSION);
-        Self { tls, own, offer_sent: false, framer }
+        Self { tls, latest_trust, own, offer_sent: false, framer }
     }
 
     /// Processes a flight of the other end. Once its certificate is verified, adds this end's offer to the
@@ -170,7 +172,7 @@ impl MeshTls {
     ///
     /// # Errors
     /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight
-    /// nevertheless: it contains the alert for the other end.
+    /// nevertheless: it may contain an alert for the other end.
     pub fn read_flight(&mut self, flight: &[u8]) -> Result<Option<MeshOffer>, HandshakeError> {
         let mut rest = flight;
         while !rest.is_empty() {
@@ -189,8 +191,17 @@ impl MeshTls {
         if self.tls.alpn_protocol() != Some(MESH_ALPN) {
             return Err(HandshakeError::OtherProtocol);
         }
+        if !self.is_still_trusted() {
+            return Err(HandshakeError::UntrustedCertificate);
+        }
         self.write_offer()?;
         self.read_offer()
+    }
+
+    /// Returns whether one of the current secrets has signed the other end's certificate.
+    fn is_still_trusted(&self) -> bool {
+        let Some([certificate, ..]) = self.tls.peer_certificates() else { return false };
+        self.latest_trust.borrow().is_trusted(certificate)
     }
 
     /// Returns the offer of the other end. `None` if it has not arrived yet.

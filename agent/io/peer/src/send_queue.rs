@@ -25,6 +25,7 @@
 //! `Directed` messages cannot block the others for long, because each is a reply or is repeated only after
 //! seconds.
 //!
+//! A *link* is the control connection with one peer. A *donation* passes free addresses to another peer.
 //! A *listing* is one peer's part of the directory. Donations, and the version numbers of advertisements and
 //! listings, are *news*. A link can hold news back for a moment, so that one message carries more of them.
 
@@ -259,6 +260,7 @@ impl SendQueue {
     }
 
     fn push_donations(&mut self, donations: Vec<Donation>) {
+        // All must fit into one message. The complete IPAM state also has the dropped ones.
         if self.donations.len() + donations.len() > MAX_DONATIONS {
             self.donations.clear();
             self.dropped += 1;

@@ -116,6 +116,18 @@ async fn changed_secrets_apply_without_a_restart() {
 }
 
 #[tokio::test]
+async fn secret_withdrawn_before_the_hello_makes_no_link() {
+    let mut a = Peer::start("old").await;
+    let mut slow = MisbehavingPeer::connect(&a, "old").await;
+
+    a.net.set_secrets(secrets("new")).await.unwrap();
+    slow.send(&slow.hello()).await;
+
+    assert_eq!(a.refused().await.refusal_code(), Some(RefusalCode::SecretWithdrawn));
+    assert_eq!(slow.closed_with().await, u32::from(RefusalCode::SecretWithdrawn));
+}
+
+#[tokio::test]
 async fn simultaneous_dials_make_two_links_with_different_nonces() {
     let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
 

@@ -140,7 +140,9 @@ impl MessageWriter {
     }
 
     pub(super) async fn write(&mut self, kind: Kind, frame: &[u8]) -> Result<(), WriteError> {
+        self.is_mid_frame = true;
         self.stream.write_all(frame).await?;
+        self.is_mid_frame = false;
         recorder().sent.add(kind, frame.len());
         Ok(())
     }
@@ -158,16 +160,14 @@ impl MessageWriter {
                 }
             };
 
-            self.is_mid_frame = true;
             if let Err(error) = self.write(Kind::of(&message), &frame).await {
                 return LinkEnd::Lost(explain_write(&self.connection, &error, Stage::Established));
             }
-            self.is_mid_frame = false;
         }
     }
 
-    /// Closes the connection. If this agent refuses, the peer gets the reason as a message first. Returns the
-    /// reason for this agent's status.
+    /// Closes the connection, and returns the reason for this agent's status. A refusal is first sent as a
+    /// message, unless the peer would read it as the rest of an incomplete frame.
     pub(super) async fn finish(&mut self, end: LinkEnd) -> Reason {
         match end {
             LinkEnd::Lost(reason) => {

@@ -122,6 +122,21 @@ fn certificate_of_a_replaced_secret_is_not_trusted() {
 }
 
 #[test]
+fn secret_withdrawn_before_the_last_flight_fails_the_handshake() {
+    let (client, server) = (end("old"), end("old"));
+    for (receiver, last_flight) in [(&server, 2), (&client, 3)] {
+        let original = receiver.sender.borrow().clone();
+        let result = handshake(&client, &server, |number, _| {
+            if number == last_flight {
+                receiver.sender.send_replace(trust("new", &receiver.identity));
+            }
+        });
+        assert!(matches!(result, Err(HandshakeError::UntrustedCertificate)), "flight {last_flight}");
+        receiver.sender.send_replace(original);
+    }
+}
+
+#[test]
 fn malformed_flight_is_an_error() {
     let one = end("common");
     for flight in [&b"hello"[..], &[0; 100], &[22, 3, 1, 255, 255]] {

@@ -86,20 +86,25 @@ impl Carrier {
     }
 }
 
-/// Passes on the datagrams of a stream, whose TCP socket is `socket`.
+/// Passes on the datagrams of a stream. With `socket`, the stream's TCP socket, they are acknowledged at
+/// once.
 async fn read_datagrams(
     stream: impl AsyncRead + Unpin,
-    socket: Option<OwnedFd>,
+    mut socket: Option<OwnedFd>,
     received: mpsc::Sender<Vec<u8>>,
 ) -> io::Result<()> {
     let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
     loop {
         // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel
         // may delay for 40 ms. The kernel forgets this option, so it is set before each wait.
-        if let Some(socket) = &socket
+        if let Some(tcp) = &socket
             && stream.buffer().is_empty()
         {
-            rustix::net::sockopt::set_tcp_quickack(socket, true)?;
+            let enabled = rustix::net::sockopt::set_tcp_quickack(tcp, true);
+            if let Err(error) = enabled {
+                tracing::debug!(%error, "continuing without TCP_QUICKACK");
+                socket = None;
+            }
         }
 
         let len = stream.read_u16().await?;
