@@ -93,6 +93,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             );
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
+        // The allocator keeps the attachment's address, so that this ADD can get it again.
         self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason.to_string()))
     }
 
@@ -205,6 +206,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                     let msg = format!("the pod {} already has an interface {}", key.container, key.interface);
                     return Err(CniError::new(ErrorCode::AlreadyAttached, msg));
                 }
+                // With EXFULL, the kernel reports that the bridge has no free port number.
                 Err(CreateError::Kernel(error)) if error.errno() == Some(Errno::XFULL) => {
                     return Err(CniError::new(ErrorCode::Kernel, BRIDGE_FULL));
                 }

@@ -177,13 +177,13 @@ impl KubeletConflist {
     /// Writes the configuration to `path`, with the standard plugins that are installed now. Keeps the
     /// plugins that other programs have added to the file. Must be called only when the agent can attach
     /// pods.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be written. A file that cannot be read is an error, too. It stays
+    /// unchanged, because it may have plugins of other programs.
     pub fn install(&self, path: &Path) -> io::Result<()> {
         let mut plugins = own_plugins(&self.paths, installed_plugins(&self.bin_dir));
-        if let Some(installed) = read(path)
-            && let Some(found) = installed["plugins"].as_array()
-        {
-            insert_foreign_plugins(self.paths.names, &mut plugins, found);
-        }
+        insert_foreign_plugins(self.paths.names, &mut plugins, &read_chain(path)?);
 
         let document = Document {
             cni_version: VERSION,
@@ -197,6 +197,25 @@ impl KubeletConflist {
             plugins,
         };
         write(path, &json!(document))
+    }
+}
+
+/// Returns the list of plugins in the file at `path`. It is empty if the file is missing or invalid, because
+/// the runtime then runs no plugins either.
+fn read_chain(path: &Path) -> io::Result<Vec<Value>> {
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => {
+            return Err(io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())));
+        }
+    };
+    match serde_json::from_slice::<Value>(&bytes) {
+        Ok(network) => Ok(network["plugins"].as_array().cloned().unwrap_or_default()),
+        Err(error) => {
+            tracing::debug!(path = %path.display(), %error, "network configuration is invalid");
+            Ok(Vec::new())
+        }
     }
 }
 

@@ -44,15 +44,9 @@ pub struct EndpointInterface {
 /// An endpoint whose attachment is locked.
 struct LockedEndpoint {
     key: AttachmentKey,
-    /// `None` if another request has removed or replaced the endpoint while this one waited for the lock.
-    allocation: Option<Allocation>,
+    /// `None` until Docker has requested the interface.
+    port: Option<PodPort>,
     _lock: KeyGuard,
-}
-
-impl LockedEndpoint {
-    fn port(&self) -> Option<&PodPort> {
-        self.allocation.as_ref()?.port.as_ref()
-    }
 }
 
 /// Returns the name that the container's end of a veth pair has while it is on the node.
@@ -107,9 +101,17 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         match self.allocate_for(name, &key, wanted, None).await {
             Ok(allocation) => Ok(allocation.address),
             Err(error) => {
-                self.detach_now(&key).await?;
+                self.undo_endpoint(&key).await;
                 Err(error.into())
             }
+        }
+    }
+
+    /// Removes what a failed request has created. Only logs its own failure, so that Docker shows the first
+    /// error. The regular search for ended containers retries. The caller holds the attachment's lock.
+    async fn undo_endpoint(&self, key: &AttachmentKey) {
+        if let Err(error) = self.detach_now(key).await {
+            tracing::warn!(container = %key, %error, "cannot remove an incomplete endpoint");
         }
     }
 
@@ -172,7 +174,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 }
                 Err(error) => {
                     self.note_failure(&key.container, &error);
-                    self.detach_now(&key).await?;
+                    self.undo_endpoint(&key).await;
                     Err(error)
                 }
             },
@@ -222,7 +224,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<Option<EndpointInterface>, CniError> {
         let unknown = || failed(format!("weave has no endpoint {id}"));
         let endpoint = self.lock_endpoint_by_id(id).await?.ok_or_else(unknown)?;
-        let port = endpoint.port().ok_or_else(unknown)?;
+        let port = endpoint.port.as_ref().ok_or_else(unknown)?;
         let key = &endpoint.key;
 
         let own = self.files.get(key).unwrap_or_else(|| self.endpoint_attachment(key));
@@ -324,9 +326,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
             return Ok(());
         };
-        if endpoint.allocation.is_some() {
-            self.store_description(&endpoint.key, description).await?;
-        }
+        self.store_description(&endpoint.key, description).await?;
         self.ports.update_containers().await.map_err(failed)
     }
 
@@ -342,7 +342,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
             return Ok(());
         };
-        let Some(port) = endpoint.port() else { return Ok(()) };
+        let Some(port) = &endpoint.port else { return Ok(()) };
         let key = &endpoint.key;
 
         if let Some(registry) = &self.names {
@@ -363,10 +363,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {
         let Some(endpoint) = self.lock_endpoint(matches).await? else { return Ok(()) };
-        if endpoint.allocation.is_some() {
-            self.detach_now(&endpoint.key).await?;
-        }
-        Ok(())
+        self.detach_now(&endpoint.key).await
     }
 
     async fn lock_endpoint_by_id(&self, id: &str) -> Result<Option<LockedEndpoint>, CniError> {
@@ -384,9 +381,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let Some(Allocation { key, .. }) = found else { return Ok(None) };
 
         let lock = self.locks.lock(&key).await;
-        // Another container with the same MAC address may have got the key meanwhile.
+        // Meanwhile, the endpoint may have ended, and another one with its MAC address may have the key.
         let allocation = self.addresses.lookup(key.clone()).await?.filter(matches);
-        Ok(Some(LockedEndpoint { key, allocation, _lock: lock }))
+        Ok(allocation.map(|allocation| LockedEndpoint { key, port: allocation.port, _lock: lock }))
     }
 }
 

@@ -62,7 +62,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if let Some(address) = former {
             match self.addresses.allocate(key.clone(), Some(address), port.clone()).await {
                 Ok(allocation) => return Ok(allocation),
-                // Any address will do. If the allocator itself has failed, the next request reports that.
+                // Any address will do. If the allocator itself has failed, the call below reports that.
                 Err(error) => tracing::debug!(container = %key, %address, %error, "cannot reuse an address"),
             }
         }

@@ -67,7 +67,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
         match undone {
             Ok(()) => Err(error),
-            Err(undo_error) => Err(error.with_details(undo_error.to_string())),
+            Err(undo_error) => {
+                let details = format!("{} {undo_error}", error.details);
+                Err(error.with_details(details.trim_start()))
+            }
         }
     }
 

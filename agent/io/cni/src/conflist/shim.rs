@@ -41,7 +41,7 @@ fn read_program(path: &Path) -> Option<Vec<u8>> {
 }
 
 /// Copies the program `shim` into `bin_dir`, also as `loopback` unless another program has that name. Links
-/// `weave-ipam` to it, unless the agent runs next to Weave Net. Changes nothing that is already installed.
+/// `weave-ipam` to it, unless the agent runs next to Weave Net. Rewrites only the files that differ.
 ///
 /// # Errors
 /// Returns an error if `shim` cannot be read, or `bin_dir` cannot be written to.

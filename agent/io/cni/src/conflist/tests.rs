@@ -204,6 +204,18 @@ fn plugins_of_other_programs_keep_their_place() {
 }
 
 #[test]
+fn unreadable_configuration_is_an_error_and_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(FILE);
+    // Permissions do not stop root, but a link to itself does.
+    std::os::unix::fs::symlink(FILE, &path).unwrap();
+
+    let error = for_kubelet(dir.path()).install(&path).unwrap_err();
+    assert!(error.to_string().starts_with("cannot read"), "{error}");
+    assert!(path.is_symlink());
+}
+
+#[test]
 fn link_to_an_invisible_plugin_is_chained_once_it_exists() {
     let dir = tempfile::tempdir().unwrap();
     let (own, path) = (for_kubelet(dir.path()), dir.path().join(FILE));
