@@ -4,7 +4,7 @@
 //! runtime's errors: a missing network in the Node's condition `Ready`, and a missing plugin in the Events of
 //! a pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -64,29 +64,28 @@ impl Cluster {
     ) {
         // Earlier Events may be about the directory of an earlier DaemonSet.
         let started = Timestamp::now();
-        let mut checked = WaitingPods::new();
-        while waiting.wait_for(|pods| pods.keys().any(|uid| !checked.contains_key(uid))).await.is_ok() {
+        // The UIDs of the pods whose Events were read.
+        let mut checked = BTreeSet::<String>::new();
+        while waiting.wait_for(|pods| first_unchecked(pods, &checked).is_some()).await.is_ok() {
             let before = waiting.borrow().clone();
             sleep(SANDBOX_TIMEOUT).await;
-            checked.retain(|uid, _| before.contains_key(uid));
+            // Forget the pods that no longer wait, so that the set stays small.
+            checked.retain(|uid| before.contains_key(uid));
 
             if !self.are_pods_stuck(&before, &waiting) {
                 continue;
             }
-            let Some((uid, namespace)) = before.into_iter().find(|(uid, _)| !checked.contains_key(uid))
-            else {
-                continue;
-            };
+            let Some((uid, namespace)) = first_unchecked(&before, &checked) else { continue };
 
-            match self.fetch_sandbox_error(&namespace, &uid, started).await {
-                Ok(Some(error)) => warn_of_missing_plugin(context, &error, &uid, &mut waiting).await,
+            match self.fetch_sandbox_error(namespace, uid, started).await {
+                Ok(Some(error)) => warn_of_missing_plugin(context, &error, uid, &mut waiting).await,
                 Ok(None) => {}
                 Err(error) => {
                     tracing::debug!(%error, "cannot read why a pod does not start");
                     continue;
                 }
             }
-            checked.insert(uid, namespace);
+            checked.insert(uid.clone());
         }
     }
 
@@ -122,6 +121,14 @@ impl Cluster {
         }
         Ok(recent.into_iter().max_by_key(|event| event.last_timestamp.0).and_then(|event| event.message))
     }
+}
+
+/// Returns the UID and the namespace of a pod that is not in `checked`.
+fn first_unchecked<'a>(
+    pods: &'a WaitingPods,
+    checked: &BTreeSet<String>,
+) -> Option<(&'a String, &'a String)> {
+    pods.iter().find(|(uid, _)| !checked.contains(*uid))
 }
 
 /// If the runtime's `error` is about a plugin of weave, shows a warning until the pod `uid` no longer waits.

@@ -1,5 +1,7 @@
 //! Keeps the Secret and the ConfigMap filled, and this node's copy of the Secret up to date.
 //!
+//! The ConfigMap records the *first split*: the initial allocation of the pod CIDR ([`universe`]).
+//!
 //! The manifest creates both objects empty. If one is empty again, every agent that knows its contents tries
 //! to fill it. The API server accepts the first write. If an object has unusable contents, the agent
 //! continues with its own copy and shows a warning.
@@ -33,6 +35,8 @@ const WRITE_JITTER: Duration = Duration::from_secs(3);
 
 /// What the agent does about the present contents of an object.
 enum Reaction {
+    /// Keep the last warning, because the contents are unknown until the API server answers.
+    Wait,
     /// Leave the object unchanged, and end an earlier warning.
     Accept,
     /// Leave the object unchanged, and show this warning.
@@ -46,7 +50,7 @@ impl Cluster {
     pub(super) async fn sync_secret(&self, context: &AgentContext) {
         let Some(copy) = &self.secret_copy else { return };
         sync(self.objects(), mesh_secret::NAME, ProblemKind::ClusterSecret, context, |found| {
-            react_to_secret(found, copy)
+            copy_or_offer_secret(found, copy)
         })
         .await;
     }
@@ -63,7 +67,7 @@ impl Cluster {
 }
 
 /// Copies the Secret to this node, or offers this node's copy if the Secret is empty.
-fn react_to_secret(found: &Secret, copy: &DataFile) -> Reaction {
+fn copy_or_offer_secret(found: &Secret, copy: &DataFile) -> Reaction {
     match mesh_secret::read(found) {
         Err(error) => Reaction::Warn(error.to_string()),
         Ok(Some(text)) => match secret_copy::write(copy, &text) {
@@ -111,18 +115,17 @@ async fn sync<K>(
     loop {
         let reaction = match cache.borrow_and_update().current() {
             Some(objects) => match objects.get(name) {
-                Some(found) => Some(react(found)),
-                None => Some(Reaction::Warn(missing_object_warning(name))),
+                Some(found) => react(found),
+                None => Reaction::Warn(missing_object_warning(name)),
             },
-            None => None,
+            None => Reaction::Wait,
         };
         match reaction {
-            // The API server does not answer, so the last warning stays.
-            None => {}
-            Some(Reaction::Accept) => context.notes.set(problem_kind, None),
-            Some(Reaction::Warn(warning)) => context.notes.set(problem_kind, Some(warning)),
+            Reaction::Wait => {}
+            Reaction::Accept => context.notes.set(problem_kind, None),
+            Reaction::Warn(warning) => context.notes.set(problem_kind, Some(warning)),
             // Another agent may write during the delay, so `fill_again` decides on the contents again.
-            Some(Reaction::Fill(_)) => {
+            Reaction::Fill(_) => {
                 sleep(random_delay(WRITE_JITTER)).await;
                 match fill_again(&api, name, &react).await {
                     Ok(()) => {}

@@ -55,25 +55,32 @@ enum SaveError {
 
 /// What the agent knows about the ConfigMap.
 enum RosterObject {
-    /// The API server has not answered.
-    Unknown,
     /// The object or the permission is missing. Deleted Nodes must still be removed then.
     Unavailable(SaveError),
     Found(Box<ConfigMap>),
 }
 
 impl RosterObject {
-    fn from_cache(cache: &ObjectCache<ConfigMap>) -> Self {
+    /// Returns `None` while the API server does not answer.
+    fn from_cache(cache: &ObjectCache<ConfigMap>) -> Option<Self> {
         if let Some(error) = &cache.last_error
             && error.kind == ApiErrorKind::Forbidden
         {
-            return Self::Unavailable(error.clone().into());
+            return Some(Self::Unavailable(error.clone().into()));
         }
-        let Some(objects) = cache.current() else { return Self::Unknown };
-        match objects.get(NAME) {
+        Some(match cache.current()?.get(NAME) {
             Some(object) => Self::Found(Box::new(object.clone())),
             None => Self::Unavailable(SaveError::NoObject),
-        }
+        })
+    }
+
+    /// Returns the stored roster. A malformed one counts as missing, so that the agents write it again.
+    fn roster(&self) -> Option<Roster> {
+        let Self::Found(object) = self else { return None };
+        format::read(object).unwrap_or_else(|error| {
+            tracing::debug!(%error, name = NAME, "treating a malformed roster as empty");
+            None
+        })
     }
 }
 
@@ -124,27 +131,16 @@ impl RosterSync<'_> {
     async fn update(&mut self) -> Vec<String> {
         let object = RosterObject::from_cache(&self.objects.borrow_and_update());
         let listed = self.nodes.borrow_and_update().current().map(nodes::registered);
-        let (config_map, registered) = match (object, listed) {
-            (RosterObject::Found(found), Some(registered)) => (Ok(found), registered),
-            (RosterObject::Unavailable(reason), Some(registered)) => (Err(reason), registered),
+        let (Some(config_map), Some(registered)) = (object, listed) else {
             // Another task reports an API server that does not answer.
-            (RosterObject::Unknown, _) | (_, None) => {
-                self.set_has_roster(false);
-                return Vec::new();
-            }
+            self.set_has_roster(false);
+            return Vec::new();
         };
 
         let mut problems =
             Vec::from_iter(unmarked_machines_warning(&self.context.status.borrow(), &registered));
         let node_count = registered.len();
-        let stored = match &config_map {
-            Ok(object) => format::read(object).unwrap_or_else(|error| {
-                tracing::debug!(%error, name = NAME, "treating a malformed roster as empty");
-                None
-            }),
-            // This matters only if there is a roster to write, and `save` then returns the reason.
-            Err(_reason) => None,
-        };
+        let stored = config_map.roster();
         // The event loop ends only with the agent.
         let Ok(step) = self.context.event_loop.sync_roster(stored, registered).await else { return problems };
         self.set_has_roster(step != RosterStep::Behind);
@@ -166,10 +162,9 @@ impl RosterSync<'_> {
     }
 
     /// Writes the roster into the object after a random delay, unless another agent is faster.
-    /// `config_map` is that object, or why it is unavailable.
     async fn save(
         &mut self,
-        config_map: Result<Box<ConfigMap>, SaveError>,
+        config_map: RosterObject,
         roster: &Roster,
         node_count: usize,
     ) -> Result<(), SaveError> {
@@ -177,7 +172,10 @@ impl RosterSync<'_> {
         if !self.context.membership.borrow().is_confirmed() {
             return Err(SaveError::NoMember);
         }
-        let found = config_map?;
+        let found = match config_map {
+            RosterObject::Found(found) => found,
+            RosterObject::Unavailable(reason) => return Err(reason),
+        };
 
         let jitter = WRITE_JITTER_PER_NODE * u32::try_from(node_count).unwrap_or(u32::MAX);
         let has_changed = timeout(random_delay(jitter), self.objects.clone().changed()).await.is_ok();

@@ -201,22 +201,30 @@ impl<'a> PolicyFeed<'a> {
         loop {
             let discovered = cluster_policy::discover(&self.client).await;
             self.errors.set(Source::Discovery, discovered.as_ref().err());
-            match discovered {
-                Ok(Discovery { availability: answer, warning }) => {
-                    self.notes.set(ProblemKind::UnsupportedPolicies, warning);
-                    let is_absent = answer == Availability::Absent;
-                    let has_changed = Some(answer) != last;
-                    let is_first_absence = has_changed && is_absent && !was_absent;
-                    let needs_second_answer = is_first_absence && self.knows_cluster_policies().await;
-                    if has_changed && !needs_second_answer {
-                        return answer;
-                    }
-                    was_absent = is_absent;
-                    backoff.reset();
-                    sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
+            let Discovery { availability, warning } = match discovered {
+                Ok(discovery) => discovery,
+                Err(error) => {
+                    sleep(error.retry_delay(&mut backoff)).await;
+                    continue;
                 }
-                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            };
+            backoff.reset();
+            self.notes.set(ProblemKind::UnsupportedPolicies, warning);
+
+            match availability {
+                _ if Some(availability) == last => {}
+                Availability::Absent if !was_absent => {
+                    let needs_second_answer = self.knows_cluster_policies().await;
+                    if !needs_second_answer {
+                        return availability;
+                    }
+                }
+                Availability::Absent | Availability::Unreadable | Availability::Served(_) => {
+                    return availability;
+                }
             }
+            was_absent = availability == Availability::Absent;
+            sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
         }
     }
 

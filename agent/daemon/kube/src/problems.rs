@@ -19,10 +19,17 @@ pub(super) fn by_reason(problems: &Problems) -> Vec<ReasonMessage> {
     // `ProblemKind` is ordered by importance.
     sorted.sort_by_key(|problem| problem.kind);
 
+    let mut groups: Vec<(&'static str, Vec<_>)> = Vec::new();
+    for problem in sorted {
+        let Some(reason) = problem.kind.node_reason() else { continue };
+        match groups.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, group)) => group.push(problem),
+            None => groups.push((reason, vec![problem])),
+        }
+    }
+
     let mut messages = Vec::new();
-    // Kinds with the same reason are adjacent in that order.
-    for group in sorted.chunk_by(|one, other| one.kind.node_reason() == other.kind.node_reason()) {
-        let Some(reason) = group.first().and_then(|problem| problem.kind.node_reason()) else { continue };
+    for (reason, group) in groups {
         let sentences: Vec<_> = group.iter().flat_map(|problem| problem.sentences()).collect();
         messages.push(ReasonMessage { reason, message: sentences.join("; ") });
     }

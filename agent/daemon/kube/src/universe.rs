@@ -4,7 +4,7 @@
 //! whose addresses come from one first split form a *universe*. Later peers ask these for addresses
 //! (*donation*).
 //!
-//! The manifest creates it empty. An agent fills it only if it has not changed since the agent read it. So
+//! The object starts empty. An agent fills it only if it has not changed since the agent read it. So
 //! there is one decision, even if many agents start at the same time or cannot reach each other. The decision
 //! has the same value as the vote of a mesh without Kubernetes (docs/adr/0006): the founders, and a random
 //! number that identifies the universe. The founders are the peers that are registered ([`super::nodes`])

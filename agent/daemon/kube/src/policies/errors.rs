@@ -34,7 +34,8 @@ impl FeedErrors {
     /// Warns while a source fails: at once if it lacks a permission, otherwise after `grace`. Never returns.
     pub(super) async fn report(&self, notes: &Notes, grace: Duration) {
         let mut errors = self.0.subscribe();
-        let mut failing_since = None;
+        // When the present outage begins to cause a warning. `None` without an outage.
+        let mut grace_end: Option<Instant> = None;
         loop {
             let current = errors.borrow_and_update().clone();
             let forbidden = current.values().find(|error| error.kind == ApiErrorKind::Forbidden);
@@ -42,16 +43,15 @@ impl FeedErrors {
 
             let outage = current.values().find(|error| error.kind != ApiErrorKind::Forbidden);
             let now = Instant::now();
-            failing_since = if outage.is_some() { failing_since.or(Some(now)) } else { None };
-            let grace_end = failing_since.unwrap_or(now) + grace;
-            let is_in_grace = outage.is_some() && now < grace_end;
-            let warning = if is_in_grace { None } else { outage.map(stale_warning) };
+            grace_end = if outage.is_some() { grace_end.or(Some(now + grace)) } else { None };
+            let grace_left = grace_end.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
+            let warning = if grace_left.is_zero() { outage.map(stale_warning) } else { None };
             notes.set(ProblemKind::StalePolicies, warning);
 
             tokio::select! {
                 // This cannot fail, because `self` has the sender.
                 _ = errors.changed() => {}
-                () = sleep_until(grace_end), if is_in_grace => {}
+                () = sleep_until(now + grace_left), if !grace_left.is_zero() => {}
             }
         }
     }
