@@ -200,7 +200,15 @@ fn ensure_writable(dir: &Path) -> CommandResult {
 }
 
 fn remove_legacy_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult {
-    for old in weave_net::programs(bin_dir).map_err(failed_to("look for Weave Net's plugins in", bin_dir))? {
+    let old_programs = match weave_net::programs(bin_dir) {
+        Ok(found) => found,
+        // The installation also works next to the old programs.
+        Err(error) => {
+            writeln!(terminal.err, "note: cannot look for Weave Net's plugins: {error}")?;
+            return Ok(());
+        }
+    };
+    for old in old_programs {
         fs::remove_file(&old).map_err(failed_to("remove Weave Net's plugin", &old))?;
         writeln!(terminal.out, "removed {}, Weave Net's plugin", old.display())?;
     }

@@ -72,11 +72,15 @@ impl TestPacket {
     fn payload(&self, number: usize, size: u32, headers: usize) -> Vec<u8> {
         let len = usize::try_from(size).unwrap_or(usize::MAX).saturating_sub(headers);
         let number = u32::try_from(number).unwrap_or(u32::MAX);
-        let head = [&self.run[..], &number.to_be_bytes()].concat();
-        // The filler begins so that its last repetition is whole.
-        let skipped = (FILLER_LEN - len % FILLER_LEN) % FILLER_LEN;
-        let filler = self.filler.iter().copied().cycle().skip(skipped).take(len);
-        head.iter().copied().chain(filler.skip(head.len())).collect()
+        let mut payload = [&self.run[..], &number.to_be_bytes()].concat();
+
+        // The packet must end with a whole filler, so a partial one comes first.
+        let room = len.saturating_sub(payload.len());
+        payload.extend_from_slice(&self.filler[FILLER_LEN - room % FILLER_LEN..]);
+        for _ in 0..room / FILLER_LEN {
+            payload.extend_from_slice(&self.filler);
+        }
+        payload
     }
 
     /// Returns the number of the test if `frame` contains the beginning of a test packet of this check.

@@ -2,6 +2,7 @@
 //! connections, and the disk.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use rustix::fs::StatVfsMountFlags;
@@ -30,6 +31,16 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     let bin_dir = &node.paths.bin_dir;
     let conf_dir = &node.paths.conf_dir;
     let plugin = bin_dir.join(node.names.plugin);
+    let network = conflist::path(node.names, conf_dir);
+    // Often only root may enter these directories. The files would seem to be missing then.
+    for path in [&plugin, &network] {
+        if let Err(error) = path.metadata()
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            return vec![Finding::from_error(CHECK, format!("cannot read {}: {error}", path.display()))];
+        }
+    }
+
     if !plugin.is_file() {
         if advice::has_unit_below(&node.root) && !node.agent.is_running() {
             return vec![Finding::skipped(
@@ -44,7 +55,6 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     }
 
     let mut found = Vec::new();
-    let network = conflist::path(node.names, conf_dir);
     let is_migrating = std::env::var_os("WEAVE_MIGRATE_FROM").is_some();
     if !network.is_file() && is_migrating {
         let text = "containers get the old network until this node is switched: see `weave migrate`";

@@ -117,19 +117,21 @@ fn dropping_chains<'a>(
     uplink: Option<&str>,
     suspects: &[&'a ForeignChain],
 ) -> Vec<&'a ForeignChain> {
+    if suspects.is_empty() {
+        return Vec::new();
+    }
     let by_default: Vec<_> = suspects.iter().copied().filter(|chain| chain.drops_by_default()).collect();
-    // Without a verdict, also after a failed probe, the chains that drop by default are the best guess.
-    let verdict = match uplink {
-        Some(device) if !suspects.is_empty() => probe_ports(device, node.ports().into_iter().flatten())
-            .inspect_err(|error| tracing::debug!(%error, device, "cannot probe the agent's ports"))
-            .ok(),
-        _ => None,
-    };
-    match verdict {
-        Some(Verdict::Passed) => Vec::new(),
+    // Without a verdict, the chains that drop by default are the best guess.
+    let Some(device) = uplink else { return by_default };
+    match probe_ports(device, node.ports().into_iter().flatten()) {
+        Ok(Verdict::Passed) => Vec::new(),
         // No chain's policy explains the drop, so a rule in any of the suspects has caused it.
-        Some(Verdict::Dropped) if by_default.is_empty() => suspects.to_vec(),
-        Some(Verdict::Dropped | Verdict::Lost) | None => by_default,
+        Ok(Verdict::Dropped) if by_default.is_empty() => suspects.to_vec(),
+        Ok(Verdict::Dropped | Verdict::Lost) => by_default,
+        Err(error) => {
+            tracing::debug!(%error, device, "cannot probe the agent's ports");
+            by_default
+        }
     }
 }
 

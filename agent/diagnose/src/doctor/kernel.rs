@@ -8,7 +8,8 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_kernel::{Netlink, conntrack};
+use rustix::io::Errno;
+use weave_kernel::{Netlink, conntrack, errno};
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Field, Hook, KeyField, Rule, Set, SourcePorts, Table, TableFamily,
 };
@@ -31,20 +32,16 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         .map(|kind| missing(kind, format!("there are no {kind} devices, so no pod gets a network")))
         .collect();
     for Feature { modules, text, probe } in required_features(node) {
-        if let Err(error) = probe {
-            found.push(missing(
-                modules,
-                format!("nftables cannot {text}, so no pod gets a network ({error})"),
-            ));
-        }
+        let text = format!("nftables cannot {text}, so no pod gets a network");
+        found.extend(judge_probe(probe, missing(modules, text)));
     }
     for Feature { modules, text, probe } in optional_features() {
-        if let Err(error) = probe {
-            let finding = missing(modules, format!("{text} ({error})"));
-            found.push(Finding { severity: Severity::Warning, ..finding });
-        }
+        let warning = Finding { severity: Severity::Warning, ..missing(modules, text.to_owned()) };
+        found.extend(judge_probe(probe, warning));
     }
     found.extend(missing_recent_features(check_batch));
+    // A missing permission makes all probes fail alike.
+    found.dedup();
 
     let release = read(&node.root.join("proc/sys/kernel/osrelease"));
     let release = match release {
@@ -53,6 +50,21 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
     };
     let text = format!("it has the devices and firewall features that the agent uses (Linux {release})");
     or_ok(found, CHECK, text)
+}
+
+/// Returns `if_missing` with the error if the kernel has refused a probe, and `None` if it has accepted it.
+///
+/// A lack of permissions or resources says nothing about the feature, and gets a warning of its own.
+fn judge_probe(probe: io::Result<()>, if_missing: Finding) -> Option<Finding> {
+    let error = probe.err()?;
+    let finding = match errno(&error) {
+        Some(Errno::PERM | Errno::ACCESS | Errno::NOMEM | Errno::NOBUFS | Errno::MFILE | Errno::NFILE) => {
+            Finding::from_error(CHECK, format!("cannot test the kernel's firewall features: {error}"))
+        }
+        // The error for a missing feature depends on the feature, and on the kernel's version.
+        _ => Finding { text: format!("{} ({error})", if_missing.text), ..if_missing },
+    };
+    Some(finding)
 }
 
 /// A feature of the kernel, with the result of a request that needs it.
@@ -106,24 +118,22 @@ fn required_features(node: &Node) -> Vec<Feature> {
 pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -> Vec<Finding> {
     const REMEDY: &str = "install a newer kernel. Linux 5.15 has this feature";
     let empty = || empty_table(TableFamily::Inet);
-    // Without nftables, other findings name the module.
+    // If even an empty table fails, so do the probes of `required_features`, which report the error.
     if check(batch_for(&empty())).is_err() {
         return Vec::new();
     }
     let mut found = Vec::new();
 
     let set = Set { has_ranges: true, ..Set::new(PROBE_NAME, vec![KeyField::Ipv4, KeyField::Port]) };
-    if check(batch_for(&Table { sets: vec![set], ..empty() })).is_err() {
-        let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
-        found.push(Finding::problem(CHECK, text, REMEDY));
-    }
+    let probe = check(batch_for(&Table { sets: vec![set], ..empty() }));
+    let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
+    found.extend(judge_probe(probe, Finding::problem(CHECK, text, REMEDY)));
 
     let mut owned = Batch::new();
     owned.create_owned_table(&empty());
-    if check(owned).is_err() {
-        let text = "nftables has no tables with an owner, so `weave trace` cannot name the rule that drops a packet. Such a kernel may also refuse other rules of the agent";
-        found.push(Finding::warning(CHECK, text, REMEDY));
-    }
+    let text = "nftables has no tables with an owner, so `weave trace` cannot name the rule that drops a \
+                packet. Such a kernel may also refuse other rules of the agent";
+    found.extend(judge_probe(check(owned), Finding::warning(CHECK, text, REMEDY)));
     found
 }
 

@@ -132,6 +132,18 @@ fn kernel_is_judged_by_the_requests_that_it_refuses() {
 }
 
 #[test]
+fn denied_probe_is_not_blamed_on_the_kernel() {
+    let requests = std::cell::Cell::new(0);
+    let found = kernel::missing_recent_features(|_| {
+        requests.set(requests.get() + 1);
+        if requests.get() == 2 { Err(rustix::io::Errno::PERM.into()) } else { Ok(()) }
+    });
+    assert_eq!(found.len(), 1, "{found:?}");
+    assert_eq!(found[0].severity, Severity::Warning);
+    assert!(found[0].text.starts_with("cannot test"), "{found:?}");
+}
+
+#[test]
 fn settings_of_kube_proxy_that_hide_pods_are_problems() {
     let range = "10.32.0.0/12".parse().unwrap();
     let judge = |settings| kube_proxy::judge(&json!({ "kubeproxy.config.k8s.io": settings }), &[range]);

@@ -100,19 +100,14 @@ impl TestPacket {
             (TransportSlice::Icmpv6(message), _) => {
                 self.answer_by_icmp(source, IcmpMessage::from_v6(&message.icmp_type())?, message.payload())
             }
-            (TransportSlice::Tcp(segment), PacketContent::Tcp(_))
-                if self
-                    .is_reply(SocketAddr::new(source, segment.source_port()), segment.destination_port()) =>
-            {
-                Some(if segment.rst() { TraceAnswer::Refused } else { TraceAnswer::Accepted })
+            (TransportSlice::Tcp(segment), PacketContent::Tcp(_)) => {
+                let from = SocketAddr::new(source, segment.source_port());
+                let answer = if segment.rst() { TraceAnswer::Refused } else { TraceAnswer::Accepted };
+                self.is_reply(from, segment.destination_port()).then_some(answer)
             }
-            (TransportSlice::Udp(datagram), PacketContent::Udp(_))
-                if self.is_reply(
-                    SocketAddr::new(source, datagram.source_port()),
-                    datagram.destination_port(),
-                ) =>
-            {
-                Some(TraceAnswer::Accepted)
+            (TransportSlice::Udp(datagram), PacketContent::Udp(_)) => {
+                let from = SocketAddr::new(source, datagram.source_port());
+                self.is_reply(from, datagram.destination_port()).then_some(TraceAnswer::Accepted)
             }
             _ => None,
         }

@@ -29,8 +29,8 @@ impl IptablesVariant {
         }
     }
 
-    /// Returns the output of `iptables-save`. Empty if the program does not exist, because then it has left
-    /// no rules.
+    /// Returns the output of `iptables-save`. Empty if the program is not installed: many nodes have no
+    /// iptables, and their other leftovers must still be found.
     pub(super) fn save(self) -> io::Result<String> {
         let output = match Command::new(format!("{self}-save")).stdin(Stdio::null()).output() {
             Ok(output) => output,

@@ -40,7 +40,8 @@ enum Evidence {
 /// Checks that Weave Net does not run. Its router locks its database. With Docker that file is in a volume,
 /// so the router's port and its process count, too.
 ///
-/// Only evidence of a running router is an error. A search that fails is logged, and the others still run.
+/// Only evidence of a running router is an error, and a search that fails is logged. Agents make this check
+/// at their start, which must also succeed on a host that restricts /proc or has no file locks.
 pub fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
     ensure_no_evidence(find_locked_database(data_dir))?;
     match kernel::has_router_device() {
@@ -52,7 +53,11 @@ pub fn ensure_stopped(data_dir: &Path) -> Result<(), Running> {
         }
         // Without the router's device, the port and the process belong to another program.
         Ok(false) => {}
-        Err(error) => tracing::warn!(%error, "cannot look for the devices of Weave Net"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot look for the devices of Weave Net");
+            // Any program may have the port, so only the process counts.
+            ensure_no_evidence(find_process())?;
+        }
     }
     Ok(())
 }
