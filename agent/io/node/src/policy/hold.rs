@@ -50,6 +50,8 @@ pub struct PacketHold(Arc<Mutex<Option<HoldTable>>>);
 struct HoldTable {
     netfilter: Netlink,
     sources: BTreeMap<IpAddr, HeldSource>,
+    /// The addresses that the last write has put into the kernel's sets. Empty if it has failed.
+    in_kernel: BTreeSet<IpAddr>,
     last_used: Instant,
 }
 
@@ -80,7 +82,8 @@ impl PacketHold {
     /// failure of that in `notes`.
     ///
     /// # Errors
-    /// Returns an error if the kernel cannot queue packets, or another program reads the queue.
+    /// Returns an error if the kernel cannot queue packets, or another program reads the queue. The next call
+    /// tries again.
     pub fn set(&self, addresses: &BTreeSet<IpAddr>, delay: Duration, notes: &Notes) -> io::Result<()> {
         let mut table = lock(&self.0);
         if table.is_none() && !addresses.is_empty() {
@@ -156,7 +159,12 @@ fn report_lost_packets(notes: &Notes, error: &io::Error) {
 impl HoldTable {
     fn create() -> io::Result<Self> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
-        let table = Self { netfilter, sources: BTreeMap::new(), last_used: Instant::now() };
+        let table = Self {
+            netfilter,
+            sources: BTreeMap::new(),
+            in_kernel: BTreeSet::new(),
+            last_used: Instant::now(),
+        };
         table.write_table()?;
         Ok(table)
     }
@@ -191,11 +199,10 @@ impl HoldTable {
             }
         }
 
-        let count_before = self.sources.len();
         for &address in addresses {
             self.sources.entry(address).or_default().release = Release::Pending;
         }
-        if self.sources.len() == count_before {
+        if addresses.is_subset(&self.in_kernel) {
             return Ok(());
         }
         if let Err(error) = self.write_sets() {
@@ -243,7 +250,8 @@ impl HoldTable {
         result.and(written)
     }
 
-    fn write_sets(&self) -> io::Result<()> {
+    fn write_sets(&mut self) -> io::Result<()> {
+        self.in_kernel.clear();
         let mut batch = Batch::new();
         for (family, set) in SETS {
             let id = SetId { table_family: TableFamily::Inet, table: HOLD_TABLE, set };
@@ -252,7 +260,9 @@ impl HoldTable {
             batch.clear_set(id);
             batch.add_elements(id, &elements);
         }
-        self.netfilter.transaction(&batch.finish())
+        self.netfilter.transaction(&batch.finish())?;
+        self.in_kernel = self.sources.keys().copied().collect();
+        Ok(())
     }
 }
 
