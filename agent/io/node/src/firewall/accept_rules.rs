@@ -165,10 +165,14 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
-        if !has_rule(program, &rule)? {
-            run(program, Operation::Insert(&rule))?;
-            changed.push(format!("{program} -I {rule}"));
+        match has_rule(program, &rule) {
+            Ok(true) => continue,
+            Ok(false) => {}
+            // Insert it anyway. A missing rule cuts pods off, while a duplicate is harmless.
+            Err(error) => tracing::debug!(%error, "cannot check whether an accept rule exists"),
         }
+        run(program, Operation::Insert(&rule))?;
+        changed.push(format!("{program} -I {rule}"));
     }
     Ok(changed)
 }

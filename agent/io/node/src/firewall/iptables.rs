@@ -78,6 +78,10 @@ pub(super) fn has_our_comment(line: &str) -> bool {
 }
 
 /// Returns whether a rule exists.
+///
+/// # Errors
+/// Returns an error if iptables cannot tell, for example because another process keeps its lock. Some versions
+/// also fail if a chain or a match that the rule names is missing.
 pub(super) fn has_rule(program: &str, rule: &str) -> io::Result<bool> {
     let output = command(program, Operation::Check(rule)).output()?;
     match output.status.code() {
