@@ -1,7 +1,7 @@
 //! The elements of the sets in the nftables tables `inet weave` and `bridge weave`, and their encoding.
 //!
 //! The rules (`render.rs`) look packets up in the sets, and `desired.rs` fills them. A *block* is one of
-//! 256 equal parts of the pods' range.
+//! 256 equal parts of the pods' range. A pod's *port* is its device on the bridge.
 
 mod set;
 
@@ -58,9 +58,9 @@ pub(crate) enum Element {
     Source { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
     /// A whole block of overlay addresses of that peer.
     Block { mac: Mac, first: Ipv4Addr },
-    /// The IPv6 addresses that belong to a [`Element::Source`].
+    /// [`Element::Source`] for IPv6. A pod's IPv6 address ends with its IPv4 address, and the key has only that.
     Source6 { mac: Mac, first: Ipv4Addr, last: Ipv4Addr },
-    /// The IPv6 addresses that belong to a [`Element::Block`].
+    /// [`Element::Block`] for IPv6, by the same part of the address.
     Block6 { mac: Mac, first: Ipv4Addr },
     /// The MAC address of a peer's VXLAN device.
     Sender(Mac),
@@ -118,13 +118,9 @@ impl Element {
     /// Returns the set to which the element belongs.
     pub(crate) const fn set(&self) -> Set {
         match self {
-            Self::Pod { address: IpAddr::V6(_), .. } => Set::Pods6,
-            Self::Source6 { .. } => Set::Sources6,
-            Self::Block6 { .. } => Set::Blocks6,
-            Self::Hidden(IpAddr::V6(_)) => Set::Hidden6,
-            Self::Node(IpAddr::V6(_)) => Set::Nodes6,
             Self::Frame { .. } => Set::Frames,
-            Self::Pod { .. } => Set::Pods,
+            Self::Pod { address: IpAddr::V4(_), .. } => Set::Pods,
+            Self::Pod { address: IpAddr::V6(_), .. } => Set::Pods6,
             Self::PortMac { .. } => Set::PortMacs,
             Self::PortAddress { .. } => Set::PortAddresses,
             Self::Port { .. } => Set::Ports,
@@ -134,7 +130,9 @@ impl Element {
             Self::Masqueraded(IpAddr::V4(_)) => Set::Masqueraded4,
             Self::Masqueraded(IpAddr::V6(_)) => Set::Masqueraded6,
             Self::Source { .. } => Set::Sources,
+            Self::Source6 { .. } => Set::Sources6,
             Self::Block { .. } => Set::Blocks,
+            Self::Block6 { .. } => Set::Blocks6,
             Self::Sender(_) => Set::Senders,
             Self::ExternalPod(_) => Set::ExternalPods,
             Self::Origin { .. } => Set::Origins,
@@ -143,8 +141,10 @@ impl Element {
             Self::HttpPort(_) => Set::HttpPorts,
             Self::Listener(SocketAddr::V4(_)) => Set::Listeners,
             Self::Listener(SocketAddr::V6(_)) => Set::Listeners6,
-            Self::Hidden(_) => Set::Hidden,
-            Self::Node(_) => Set::Nodes,
+            Self::Hidden(IpAddr::V4(_)) => Set::Hidden,
+            Self::Hidden(IpAddr::V6(_)) => Set::Hidden6,
+            Self::Node(IpAddr::V4(_)) => Set::Nodes,
+            Self::Node(IpAddr::V6(_)) => Set::Nodes6,
             Self::Translation { from: IpAddr::V4(_), .. } => Set::Translations,
             Self::Translation { from: IpAddr::V6(_), .. } => Set::Translations6,
             Self::Hairpin(IpAddr::V4(_)) => Set::Hairpins,
@@ -175,6 +175,7 @@ impl Element {
             Self::PortAddress { port, address } => join(&[&device(port), &address.octets()]),
             Self::Port { port } => device(port).to_vec(),
             Self::Origin { device: name, .. } => device(name).to_vec(),
+            // These two sets test whether two fields of a packet have the same address.
             Self::OwnQuote(address) => address.octets().repeat(2),
             Self::Hairpin(address) => octets(*address).repeat(2),
             Self::Peer4(address) | Self::ExternalPod(address) => address.octets().to_vec(),

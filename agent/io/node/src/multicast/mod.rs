@@ -96,14 +96,6 @@ impl EntryCache {
         }
         self.entries.take()
     }
-
-    /// Stores the entries that an update has applied, or else schedules the next attempt.
-    fn on_update(&mut self, result: Result<Update, KernelError>, now: Instant) {
-        match result {
-            Ok(Update::Applied(entries)) => self.entries = Some(entries),
-            Ok(Update::NotReady) | Err(_) => self.verify_at = now + RETRY_INTERVAL,
-        }
-    }
 }
 
 /// What an update does with the entries of a peer whose listing has not arrived.
@@ -148,7 +140,11 @@ impl Multicast {
             let unlisted = if now < keeps_earlier_until { Unlisted::Keep } else { Unlisted::Remove };
             let result = block_in_place(|| self.update(&netlink, applied, unlisted, &mut excess));
             self.report(&excess, result.as_ref().err()).await;
-            cache.on_update(result, Instant::now());
+            if let Ok(Update::Applied(entries)) = result {
+                cache.entries = Some(entries);
+            } else {
+                cache.verify_at = Instant::now() + RETRY_INTERVAL;
+            }
 
             sleep(UPDATE_INTERVAL).await;
             tokio::select! {

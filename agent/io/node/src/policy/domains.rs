@@ -122,7 +122,7 @@ impl Domains {
 
     /// Lets resolutions expire if that is due, or if a pod has too many. Returns true if any have.
     ///
-    /// Each search also allows a reader that could not start another attempt.
+    /// The same timer paces the retries of a reader that could not start: see [`ReaderState::allow_retry`].
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let is_due = self.next_expiry <= now || lock(&self.shared.resolutions).needs_early_expiry(uptime());
         if !is_due {

@@ -256,7 +256,10 @@ impl PolicyEngine {
             Request::Ipv6 { range, reply } => {
                 self.compiler.set_ipv6(range);
                 let result = lock(&self.table).prepare_ipv6(range);
-                if let Err(Err(error)) = reply.send(result) {
+                // The caller reports an error, unless it has stopped waiting.
+                if let Err(unsent) = reply.send(result)
+                    && let Err(error) = unsent
+                {
                     tracing::debug!(%error, "cannot prepare network policies for IPv6");
                 }
             }

@@ -124,7 +124,7 @@ impl PolicyTable {
     /// range. This is much cheaper than [`Self::apply`].
     ///
     /// If the kernel refuses, they count as the table's content anyway, so that [`Self::restore`] adds them.
-    pub(super) fn open_addresses(
+    pub(super) fn add_openings(
         &mut self,
         mut openings: BTreeSet<Opening>,
         ipv6: Option<Ipv6Range>,
@@ -222,7 +222,11 @@ impl PolicyTable {
     /// Returns an error if the kernel's lists cannot be read.
     pub fn denials(&self) -> io::Result<Vec<Denial>> {
         let mut denials = Vec::new();
-        let tables = self.applied.as_ref().map_or(&[TableFamily::Inet][..], nftables::table_families);
+        let tables: &[TableFamily] = match &self.applied {
+            Some(ruleset) => nftables::table_families(ruleset),
+            // Only this table belongs to every ruleset.
+            None => &[TableFamily::Inet],
+        };
         for &table in tables {
             for direction in [Direction::Egress, Direction::Ingress] {
                 for family in [IpFamily::V4, IpFamily::V6] {

@@ -66,11 +66,23 @@ pub(super) fn has_chain(table: &Table, name: &str) -> bool {
 
 /// Inserts rules at the start of a chain, which must exist.
 pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-    let found = table.chains.iter_mut().find(|other| other.name == chain);
-    debug_assert!(found.is_some(), "the table has no chain {chain}");
-    if let Some(chain) = found {
+    if let Some(chain) = existing_chain(table, chain) {
         chain.rules.splice(..0, rules);
     }
+}
+
+/// Adds a rule at the end of a chain, which must exist.
+pub(super) fn append(table: &mut Table, chain: &str, rule: Rule) {
+    if let Some(chain) = existing_chain(table, chain) {
+        chain.rules.push(rule);
+    }
+}
+
+/// Finds a chain. All names are constants, so a missing one is a bug that fails the tests of the rules.
+fn existing_chain<'a>(table: &'a mut Table, name: &str) -> Option<&'a mut Chain> {
+    let found = table.chains.iter_mut().find(|chain| chain.name == name);
+    debug_assert!(found.is_some(), "the table has no chain {name}");
+    found
 }
 
 /// Returns a chain at a hook of the kernel.

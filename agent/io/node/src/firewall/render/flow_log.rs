@@ -25,7 +25,7 @@ use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table
 use weave_proto::Names;
 
 use super::common::{
-    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, base_chain, chain, not_marked_for_masquerade, rule,
+    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, append, base_chain, chain, not_marked_for_masquerade, rule,
     without_dnat,
 };
 use crate::firewall::elements::device;
@@ -59,6 +59,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
 }
 
 /// Returns the rules that choose which of the connections that leave by a device this node counts.
+/// [`CHAIN`] counts a connection, and `accept` lets it pass uncounted.
 fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
     let bridge = device(names.bridge);
     let mut rules = vec![
@@ -82,6 +83,7 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
         // This node replaces an outside host's address, so no other node sees it. Clients of Services are
         // left out, because they would fill the log of every node.
         without_dnat(from_other_host.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX)).goto(CHAIN),
+        // Of the remaining connections, only those that a local pod has opened count.
         rule().differs(Field::INPUT_NAME, bridge).accept(),
         // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
         // opened it.
@@ -128,9 +130,7 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
 
 /// Adds the chains that count each untracked answer of the node as a connection of the pod that gets it.
 fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamily]) {
-    if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
-        output.rules.push(flow_counters::untracked().goto(UNTRACKED_OUTPUT));
-    }
+    append(table, "output", flow_counters::untracked().goto(UNTRACKED_OUTPUT));
 
     let answers = vec![
         rule()

@@ -45,12 +45,13 @@ const INFORMATIONAL: [u8; 1] = [0x80];
 
 const TYPE_AND_CODE: Field = Field::payload(Layer::Transport, 0, 2);
 const MTU: Field = Field::payload(Layer::Transport, 4, 4);
-const QUOTED_NEXT_HEADER: Field = Field::payload(Layer::Transport, 14, 1);
-/// The destination of the quoted packet, which starts after eight bytes.
-const QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, 24, 4);
-const QUOTED_DESTINATION6: Field = Field::payload(Layer::Transport, 32, 16);
-/// The IPv4 address at the end of [`QUOTED_DESTINATION6`].
-const EMBEDDED_QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, 44, 4);
+/// Where the quoted packet starts: after the header of ICMP or ICMPv6.
+const QUOTE_AT: u32 = 8;
+const QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, QUOTE_AT + 16, 4);
+const QUOTED_NEXT_HEADER: Field = Field::payload(Layer::Transport, QUOTE_AT + 6, 1);
+const QUOTED_DESTINATION6: Field = Field::payload(Layer::Transport, QUOTE_AT + 24, 16);
+/// The end of [`QUOTED_DESTINATION6`]. A pod's IPv6 address ends with its IPv4 address.
+const EMBEDDED_QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, QUOTE_AT + 36, 4);
 
 /// Matches packets whose protocol is known and is not ICMP, nor ICMPv6 if pods have IPv6. They need none of
 /// these checks.
@@ -110,8 +111,8 @@ pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
 
     let from_outside =
         differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);
-    let too_fast =
-        from_outside.clone().ipv6().rate_above(DESTINATION6, RATES, ERRORS_PER_SECOND, ERRORS_PER_SECOND);
+    let burst = ERRORS_PER_SECOND;
+    let too_fast = from_outside.clone().ipv6().rate_above(DESTINATION6, RATES, ERRORS_PER_SECOND, burst);
     let note = from_outside.add_to_set([QUOTED_DESTINATION6, MTU], narrow_paths::SET);
     table.chains.push(chain("narrow_path", vec![too_fast.verdict(Verdict::Return), note]));
     table.sets.extend(narrow_paths::sets());

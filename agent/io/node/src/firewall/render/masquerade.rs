@@ -24,6 +24,8 @@ const INVALID_OUT: &str = "invalid_out";
 /// Lower source ports get no range: the kernel maps them to privileged ports, as NFS servers require.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
+/// Returns the chains that select the packets to masquerade, choose their source port, and drop those that
+/// [`check_invalid`] has found.
 pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
     let mut masquerade = Vec::new();
     let mut invalid = Vec::new();
@@ -99,6 +101,7 @@ fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
         let from_range = rule().udp().at_least(SOURCE_PORT, first.to_be_bytes());
         rules.push(from_range.masquerade_to_ports(choice, first, last));
     }
+    // Keep an ephemeral TCP port ephemeral if it is taken.
     if choice == SourcePorts::Keep {
         let from_client = rule().tcp().at_least(SOURCE_PORT, FIRST_CLIENT_PORT.to_be_bytes());
         rules.push(from_client.masquerade_to_ports(choice, FIRST_CLIENT_PORT, u16::MAX));
@@ -111,10 +114,12 @@ fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
 /// first and last port of each range, highest first.
 fn port_ranges(reserved: &BTreeSet<u16>) -> Vec<(u16, u16)> {
     let mut ranges = Vec::new();
-    for (lowest, mut last) in
-        [(FIRST_CLIENT_PORT, u16::MAX), (FIRST_UNPRIVILEGED_PORT, FIRST_CLIENT_PORT - 1)]
-    {
-        for &port in reserved.range(lowest..=last).rev() {
+    let ephemeral = (FIRST_CLIENT_PORT, u16::MAX);
+    let below_ephemeral = (FIRST_UNPRIVILEGED_PORT, FIRST_CLIENT_PORT - 1);
+    for (lowest, highest) in [ephemeral, below_ephemeral] {
+        // The highest port that is neither in a range yet nor known to be reserved.
+        let mut last = highest;
+        for &port in reserved.range(lowest..=highest).rev() {
             if port < last {
                 ranges.push((port + 1, last));
             }

@@ -60,7 +60,7 @@ impl Shared {
         let openings = resolutions.openings(learned);
         let ipv6 = resolutions.ipv6();
         drop(resolutions);
-        table.open_addresses(openings, ipv6)
+        table.add_openings(openings, ipv6)
     }
 
     /// Stores an error for the status, in place of the previous one.
