@@ -56,6 +56,17 @@ pub struct KeyLink {
     pub udp_port: Option<u16>,
 }
 
+/// What the caller must do about a peer's offer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OfferAction {
+    /// Call [`LinkOffers::negotiate`], because the offer has no session yet.
+    Negotiate,
+    /// Send a record in the open session with this own index. The peer repeats its offer until it gets one.
+    Confirm(u32),
+    /// Do nothing, because the link is down or leads to another peer.
+    Ignore,
+}
+
 /// The two indices of a session, as seen by this peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Indices {
@@ -203,14 +214,18 @@ impl LinkOffers {
         offers
     }
 
-    /// Stores a peer's offer. Returns the own index of its session if that is already open. Otherwise the
-    /// caller should try [`Self::negotiate`]. The offer is ignored unless the link is up and leads to `peer`.
-    pub fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> Option<u32> {
-        let entry = self.all.get_mut(&link).filter(|entry| entry.link.peer == peer)?;
-        let remote = offer.index;
+    /// Stores a peer's offer, if the link is up and leads to `peer`.
+    pub fn on_peer_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) -> OfferAction {
+        let Some(entry) = self.all.get_mut(&link).filter(|entry| entry.link.peer == peer) else {
+            return OfferAction::Ignore;
+        };
+        let offered = entry.own.map(|own| Indices { own: own.index, remote: offer.index });
         entry.peer_offer = Some(offer);
-        let own = entry.own?.index;
-        if entry.open_indices == Some(Indices { own, remote }) { Some(own) } else { None }
+
+        match entry.open_indices {
+            Some(open) if offered == Some(open) => OfferAction::Confirm(open.own),
+            Some(_) | None => OfferAction::Negotiate,
+        }
     }
 
     /// Derives the session from both offers of a link. The caller must open it.

@@ -180,7 +180,9 @@ impl Sessions {
     /// threads have no count for it.
     pub fn expire(&mut self, received: impl Fn(u32) -> Option<u64>, now: Instant) -> Vec<u32> {
         for (&index, session) in &mut self.all {
-            session.set_received(received(index).unwrap_or(0), now);
+            if let Some(records) = received(index) {
+                session.set_received(records, now);
+            }
         }
         self.note_replaced(now);
 

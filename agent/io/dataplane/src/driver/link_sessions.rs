@@ -10,7 +10,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Message, SessionOffer};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sessions::LinkEnd;
-use weave_sessions::offers::{KeyLink, OfferParams, SessionInputs};
+use weave_sessions::offers::{KeyLink, OfferAction, OfferParams, SessionInputs};
 use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::keys::Suite;
 use weave_topology::LinkId;
@@ -36,9 +36,9 @@ impl Driver {
 
     pub(super) fn on_offer(&mut self, link: LinkId, peer: PeerName, offer: SessionOffer) {
         match self.links.on_peer_offer(link, peer, offer) {
-            // The peer repeats its offer, so it has not received a record yet.
-            Some(index) => self.send_key_confirmation(index),
-            None => self.open_negotiated_session(link),
+            OfferAction::Confirm(index) => self.send_key_confirmation(index),
+            OfferAction::Negotiate => self.open_negotiated_session(link),
+            OfferAction::Ignore => {}
         }
     }
 

@@ -146,8 +146,9 @@ impl World {
         match packet {
             Packet::Offer(link, offer) => {
                 match self.ends[end].links.on_peer_offer(link, PEERS[1 - end], offer) {
-                    Some(index) => self.record(end, index),
-                    None => self.negotiate(end, link),
+                    OfferAction::Confirm(index) => self.record(end, index),
+                    OfferAction::Negotiate => self.negotiate(end, link),
+                    OfferAction::Ignore => {}
                 }
                 self.tick(end);
             }

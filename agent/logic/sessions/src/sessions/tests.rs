@@ -54,6 +54,14 @@ fn unconfirmed_session_sends_key_confirmations_at_growing_intervals() {
 }
 
 #[test]
+fn missing_count_does_not_keep_a_session_live() {
+    let (mut sessions, now) = two();
+    let later = now + SILENCE_TIMEOUT;
+    sessions.expire(|_| None, later);
+    assert!(!sessions.get(11).unwrap().is_live(later));
+}
+
+#[test]
 fn session_with_link_is_preferred_to_newer_one_without() {
     let (mut sessions, now) = two();
     sessions.expire(|_| Some(5), now);
