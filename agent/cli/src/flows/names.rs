@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_flow_log::{End, FlowReport, is_called};
+use weave_flow_log::{End, FlowReport, end_matches};
 use weave_proto::Cidr;
 use weave_proto::peer::flows::FlowFilter;
 use weave_proto::ports::DNS_ADDRESS;
@@ -59,7 +59,7 @@ impl<'a> LogNames<'a> {
     }
 
     fn contains(&self, name: &str) -> bool {
-        self.ends.iter().any(|end| is_called(end, name))
+        self.ends.iter().any(|end| end_matches(end, name))
     }
 
     /// Returns a note if neither the log nor a container of this node has the namespace.

@@ -55,14 +55,14 @@ pub(crate) fn is_address(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok() || text.parse::<Cidr>().is_ok()
 }
 
-/// Like [`is_called`], but a group of outside hosts may also have any address.
+/// Like [`end_matches`], but a group of outside hosts may also have any address.
 fn may_be(end: &End, text: &str) -> bool {
-    is_called(end, text) || (matches!(end, End::Hosts { .. }) && is_address(text))
+    end_matches(end, text) || (matches!(end, End::Hosts { .. }) && is_address(text))
 }
 
 /// Returns whether `text` is a name or the address of the end, or a network with its address. Any text
 /// matches [`End::Many`], which may include the wanted end.
-pub fn is_called(end: &End, text: &str) -> bool {
+pub fn end_matches(end: &End, text: &str) -> bool {
     match end {
         End::Workload(workload) => names_workload(text, workload),
         End::Container { name, workload } => {

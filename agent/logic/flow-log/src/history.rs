@@ -32,6 +32,12 @@ struct Bucket {
 }
 
 impl Bucket {
+    /// Returns whether `earlier` is in the same minute, hour or day. This bucket's age selects the unit.
+    fn has_same_period(self, earlier: Self, now: u64) -> bool {
+        let length = bucket_length(now.abs_diff(self.last.into()));
+        u64::from(self.last) / length == u64::from(earlier.last) / length
+    }
+
     fn absorb(&mut self, other: Self) {
         self.last = self.last.max(other.last);
         self.connections = self.connections.saturating_add(other.connections);
@@ -65,8 +71,7 @@ impl History {
         self.buckets.sort_unstable();
         // `dedup_by` removes the later bucket, so the earlier one takes its connections first.
         self.buckets.dedup_by(|later, earlier| {
-            let length = bucket_length(now.abs_diff(later.last.into()));
-            let is_joined = u64::from(later.last) / length == u64::from(earlier.last) / length;
+            let is_joined = later.has_same_period(*earlier, now);
             if is_joined {
                 earlier.absorb(*later);
             }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::end::End;
 
 pub use self::local::{Holders, Occupant};
-pub use self::remote::RemoteHolders;
+pub use self::remote::{Departure, RemoteHolders};
 
 /// How long a former holder is remembered. Its connections may be read a minute later, and then wait a minute
 /// for their names.
@@ -121,7 +121,8 @@ mod tests {
 
         // The answer takes 500 ms. Without the handover, the first holder would seem to stay until 1600.
         let mut remote = RemoteHolders::default();
-        remote.note_handover(address, holders.last_departure_ms(address).unwrap(), 1110);
+        let until_ms = holders.last_departure_ms(address).unwrap();
+        remote.note_handover(Departure { address, until_ms }, 1110);
         remote.forget_outdated(2000);
         remote.insert(&[address], holders.answer(&[address], 2000), 0, 2500);
         assert_eq!(remote.name(address, 1050), Naming::Known(end("job")));

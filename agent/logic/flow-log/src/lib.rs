@@ -43,12 +43,13 @@ pub use controller::{
 };
 pub use coverage::{Loss, RETENTION};
 pub use end::{End, Workload};
-pub use filter::is_called;
+pub use filter::end_matches;
 pub use flow::{Flow, FlowKey, Protocol, Verdict};
-pub use holders::{Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
+pub use holders::{Departure, Holder, Holders, HoldersAnswer, Naming, Occupant, RemoteHolders};
 pub use log::FlowLog;
 pub use open_connections::{OpenConnections, Origin};
 pub use report::{FlowReport, Gap, GapKind, NodeFlows, ReportBuilder};
 pub use saved::SavedLog;
 pub use sighting::{Observation, ObservationKind, Sighting, SightingKey};
+pub use table::DamagedTable;
 pub use totals::NamespaceTotals;

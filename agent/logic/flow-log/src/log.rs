@@ -1,8 +1,8 @@
 //! The flows of one node, in bounded memory that is shared fairly.
 //!
 //! Each flow belongs to a *share*: that of its source, or that of its destination if the source is outside
-//! the mesh. To *fold* a flow is to add it to the remainder of its share. So no connection is lost before it
-//! is seven days old, only its details.
+//! the mesh. A share's *remainder* is a flow without the other end, protocol and port. To *fold* a flow is to
+//! add it to that remainder. So no connection is lost before it is seven days old, only its details.
 //!
 //! - Before a flow goes to a remainder, outside hosts and the runs of a job are joined into groups, which
 //!   keep port and name.
@@ -25,6 +25,7 @@ use crate::groups::{host_group, is_in_group, max_hosts};
 use crate::history::History;
 use crate::saved::SavedLog;
 use crate::sighting::{MIN_REPEATS, Observation, ObservationKind};
+use crate::table::DamagedTable;
 
 /// Limits the log's memory, in bytes.
 pub(crate) const MAX_BYTES: usize = 5 << 20;
@@ -76,6 +77,7 @@ struct Share {
 struct LoggedFlow {
     key: FlowKey,
     history: History,
+    /// Whether connections were repeated, or were accepted and stayed open. Those of a scan are neither.
     is_sustained: bool,
 }
 
@@ -166,8 +168,11 @@ impl FlowLog {
         }
     }
 
-    /// Loads a saved log. `None` if it is damaged: a flow refers to an end that the file lacks.
-    pub fn from_saved(saved: SavedLog, now: u64) -> Option<Self> {
+    /// Loads a saved log.
+    ///
+    /// # Errors
+    /// Returns an error if a flow refers to an end that the file lacks.
+    pub fn from_saved(saved: SavedLog, now: u64) -> Result<Self, DamagedTable> {
         let coverage = saved.coverage.unwrap_or_else(|| Coverage::from_old_agent(saved.written));
         let mut log = Self { coverage, ..Self::new(saved.started) };
         for (key, history) in saved.flows.into_flows()? {
@@ -175,7 +180,7 @@ impl FlowLog {
         }
         log.expire(now);
         log.make_room(now);
-        Some(log)
+        Ok(log)
     }
 
     /// Returns the log as it is written to the disk.
@@ -216,15 +221,8 @@ impl FlowLog {
             return self.note_late_reply(key, observation.time_ms / 1000, now);
         }
 
-        // Connections that did not fit keep their destination and port only if they come from outside the
-        // mesh.
-        let is_from_outside_hosts =
-            *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder();
-        if is_from_outside_hosts {
-            let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
-            return self.add(&FlowKey { source, ..key.clone() }, observation, now);
-        }
-
+        let group = as_outside_clients(key);
+        let key = group.as_ref().unwrap_or(key);
         let id = ShareId::of(key);
         self.count_in_share(&id, key, observation, now);
         self.limit_share(&id, key, now);
@@ -376,6 +374,18 @@ impl FlowLog {
         self.ends = ends;
         self.flow_bytes = bytes;
     }
+}
+
+/// Returns the key with outside hosts as its source, if only the source is unknown. Connections that did not
+/// fit keep their destination and port only if they come from outside the mesh.
+fn as_outside_clients(key: &FlowKey) -> Option<FlowKey> {
+    let lacks_only_source =
+        *key.source == End::Many && *key.destination != End::Many && !key.is_plain_remainder();
+    if !lacks_only_source {
+        return None;
+    }
+    let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
+    Some(FlowKey { source, ..key.clone() })
 }
 
 fn flow_bytes(key: &FlowKey) -> usize {

@@ -8,6 +8,7 @@
 //! policy. The true values are in a separate field, which that version ignores.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
@@ -137,14 +138,25 @@ impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
     }
 }
 
+/// A flow in a file or a response refers to an end that its table lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DamagedTable;
+
+impl fmt::Display for DamagedTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("it is damaged")
+    }
+}
+
+impl std::error::Error for DamagedTable {}
+
 impl<T> FlowTable<T> {
-    /// Returns the flows. `None` if a row refers to an end that the table lacks.
-    pub(crate) fn into_flows(mut self) -> Option<Vec<(FlowKey, T)>> {
+    pub(crate) fn into_flows(mut self) -> Result<Vec<(FlowKey, T)>, DamagedTable> {
         let mut flows = Vec::with_capacity(self.rows.len());
         for (position, row) in self.rows.into_iter().enumerate() {
             let mut key = FlowKey {
-                source: Arc::clone(self.ends.get(row.source)?),
-                destination: Arc::clone(self.ends.get(row.destination)?),
+                source: Arc::clone(self.ends.get(row.source).ok_or(DamagedTable)?),
+                destination: Arc::clone(self.ends.get(row.destination).ok_or(DamagedTable)?),
                 protocol: row.protocol,
                 port: row.port,
                 denied_by: row.denied_by,
@@ -154,7 +166,7 @@ impl<T> FlowTable<T> {
             }
             flows.push((key, row.value));
         }
-        Some(flows)
+        Ok(flows)
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {

@@ -59,8 +59,7 @@ impl LogFile {
             let shift = content.log.move_to_steady_clock(clocks);
             content.shift(shift);
             let Content { log, baseline, pending } = content;
-            let log =
-                FlowLog::from_saved(log, clocks.steady).ok_or_else(|| io::Error::other("it is damaged"))?;
+            let log = FlowLog::from_saved(log, clocks.steady).map_err(io::Error::other)?;
             Ok(State { log, baseline, pending, has_rebooted })
         })
     }

@@ -10,7 +10,8 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
 use weave_flow_log::{
-    Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol, Sighting,
+    Baseline, Departure, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol,
+    Sighting,
 };
 use weave_node::net::own;
 use weave_os::time::unix_time;
@@ -255,7 +256,7 @@ impl FlowLogger {
             self.namer.push(sighting, domains);
         }
         for ((address, until_ms), read_ms) in handovers {
-            self.namer.remote.note_handover(address, until_ms, read_ms);
+            self.namer.remote.note_handover(Departure { address, until_ms }, read_ms);
         }
         for loss in losses {
             self.log.note_loss(loss, None, clock::now());

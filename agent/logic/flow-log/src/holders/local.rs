@@ -44,7 +44,7 @@ struct Tenancy {
     /// `None` if it had the address when the agent started.
     since_ms: Option<u64>,
     /// When connections stop waiting for a better name, and get the provisional one.
-    named_by_ms: u64,
+    naming_deadline_ms: u64,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl FormerTenancy {
 impl Tenancy {
     /// Returns `None` while the occupant's name is pending.
     fn to_holder(&self, until_ms: Option<u64>, now_ms: u64) -> Option<Holder> {
-        if self.occupant.is_provisional && now_ms < self.named_by_ms {
+        if self.occupant.is_provisional && now_ms < self.naming_deadline_ms {
             return None;
         }
         Some(Holder { end: Arc::clone(&self.occupant.end), since_ms: self.since_ms, until_ms })
@@ -81,7 +81,7 @@ impl Holders {
         }
 
         let since_ms = if self.is_started { Some(now_ms) } else { None };
-        let named_by_ms = now_ms + PROVISIONAL_TIMEOUT_MS;
+        let naming_deadline_ms = now_ms + PROVISIONAL_TIMEOUT_MS;
         for (address, occupant) in occupants {
             match self.present.get_mut(&address) {
                 // The API server may forget a pod before its sandbox is removed. The pod keeps its proper
@@ -89,7 +89,7 @@ impl Holders {
                 Some(_) if occupant.is_provisional => {}
                 Some(tenancy) => tenancy.occupant = occupant,
                 None => {
-                    self.present.insert(address, Tenancy { occupant, since_ms, named_by_ms });
+                    self.present.insert(address, Tenancy { occupant, since_ms, naming_deadline_ms });
                 }
             }
         }

@@ -30,11 +30,12 @@ pub struct RemoteHolders {
 }
 
 /// Identifies a holder that has left.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Departure {
-    address: IpAddr,
-    /// On the clock of the address's node.
-    until_ms: u64,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Departure {
+    /// The address that it had.
+    pub address: IpAddr,
+    /// When it has left, on the clock of the address's node.
+    pub until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -91,11 +92,11 @@ impl RemoteHolders {
     }
 
     /// Notes a *handover*: all connections after `read_ms` belong to the successors of the holder that has
-    /// left at `until_ms`, on the clock of its own node. The cached answer for the address is forgotten.
-    pub fn note_handover(&mut self, address: IpAddr, until_ms: u64, read_ms: u64) {
-        self.answers.remove(&address);
+    /// left. The cached answer for its address is forgotten.
+    pub fn note_handover(&mut self, departure: Departure, read_ms: u64) {
+        self.answers.remove(&departure.address);
         if self.handovers.len() < MAX_HANDOVERS {
-            self.handovers.entry(Departure { address, until_ms }).or_insert(read_ms);
+            self.handovers.entry(departure).or_insert(read_ms);
         }
     }
 

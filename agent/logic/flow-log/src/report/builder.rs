@@ -10,6 +10,7 @@ use crate::clock::period;
 use crate::coverage::{Loss, LossRecord, Scope};
 use crate::end::EndPool;
 use crate::flow::{Flow, FlowKey};
+use crate::table::DamagedTable;
 
 /// The memory of a flow in a report with all its nodes, without its ends and texts.
 const FLOW_BYTES: usize = 800;
@@ -80,8 +81,11 @@ impl ReportBuilder {
 
     fn add_answer(&mut self, node: &str, answer: NodeFlows) {
         let NodeFlows { started, flows, late_replies, pending, now, losses } = answer;
-        let Some(flows) = flows.into_flows() else {
-            return self.add_gap(node, GapKind::NoAnswer, "its answer is invalid".to_owned());
+        let flows = match flows.into_flows() {
+            Ok(flows) => flows,
+            Err(DamagedTable) => {
+                return self.add_gap(node, GapKind::NoAnswer, "its answer is invalid".to_owned());
+            }
         };
         self.count_answer(started);
 
