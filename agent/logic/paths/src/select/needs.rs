@@ -33,9 +33,10 @@ impl PeerState {
         let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
         self.session_until = idle_at.filter(|&idle_at| now < idle_at);
 
-        // In the same network, the evidence of a failing path must stay, because it gets the peer a link.
+        // `needs_link` requests a link for a peer in the same network only while its path shows the failure.
+        let shows_failure = !self.is_remote() && self.is_failing(context.best_path(), now);
         let is_idle = self.session_until.is_none();
-        if is_idle && (self.is_remote() || !self.is_failing(context.best_path(), now)) {
+        if is_idle && !shows_failure {
             self.forget_paths();
         }
         if self.is_remote() && self.alive_paths().next().is_none() {
@@ -116,7 +117,7 @@ impl PeerState {
     /// Returns whether a path works well enough to do without a QUIC connection.
     fn is_sound(&self, id: PathId, now: Instant) -> bool {
         // Late replies of an idle peer in a large mesh show a busy node, which a handshake would make busier.
-        if self.info.is_sparse && !self.is_remote() && !self.traffic.has_any(now) {
+        if self.is_idle_in_large_mesh(now) {
             // While the peer waits for its first probe of `fastdp`, only `sleeve` shows whether UDP passes.
             let probed = if self.awaits_survey() { PathId::SLEEVE } else { id };
             let is_down = self.paths.get(&probed).is_some_and(|path| path.health.is_down());

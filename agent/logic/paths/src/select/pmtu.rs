@@ -231,24 +231,35 @@ impl Pmtu {
 
     /// Adds a probe to the running test, or starts a test with it. Returns its size.
     fn add_probe(&mut self, nonce: u64, usage: Usage, health: &Health, now: Instant) -> u32 {
-        let is_raise_due = self.raise_at.is_some_and(|at| at <= now);
-        if is_raise_due && self.test.is_none() {
-            self.too_large = None;
-            self.raise_at = None;
-        }
-
-        let size = self.test.as_ref().map_or_else(|| self.next_size(), |test| test.size);
-        let test =
-            self.test.get_or_insert_with(|| SizeTest { size, sent: BTreeMap::new(), spans_a_reply: false });
+        let mut test = match self.test.take() {
+            Some(running) => running,
+            None => self.start_test(now),
+        };
         test.spans_a_reply = test.has_path_replied(health);
         test.sent.insert(nonce, now);
 
         // The next probe is needed only if this one is lost. Without traffic, and after the last one, wait
         // until that is certain.
         let waits_for_loss = usage == Usage::Idle || test.sent.len() >= MIN_LOST_PROBES;
-        let round_trip = SIZE_PROBE_INTERVAL.max(health.round_trip.unwrap_or_default());
-        self.next_probe_at = now + if waits_for_loss { health.reply_timeout } else { round_trip };
+        let delay = if waits_for_loss {
+            health.reply_timeout
+        } else {
+            health.round_trip.map_or(SIZE_PROBE_INTERVAL, |trip| trip.max(SIZE_PROBE_INTERVAL))
+        };
+        self.next_probe_at = now + delay;
+
+        let size = test.size;
+        self.test = Some(test);
         size
+    }
+
+    /// Returns a test of the next size. If the raise timer has expired, the lost size is forgotten first.
+    fn start_test(&mut self, now: Instant) -> SizeTest {
+        if self.raise_at.is_some_and(|at| at <= now) {
+            self.too_large = None;
+            self.raise_at = None;
+        }
+        SizeTest { size: self.next_size(), sent: BTreeMap::new(), spans_a_reply: false }
     }
 
     /// Handles a reply that confirms `len` bytes. Returns when the probe was sent, if it belongs to the

@@ -50,10 +50,7 @@ impl Overlay {
         };
         let selected_id = selected.map(|selected| selected.id);
 
-        // While packets wait for the first reply, the report shows the path that is expected to work. With a
-        // single NAT, that is the direct one. Otherwise it is a relay.
-        let expects_relay = state.awaits_path() && state.info.obstacle != Some(Obstacle::Nat);
-        let expected_relay = if expects_relay { self.path_along_links(state) } else { None };
+        let expected_relay = self.expected_relay(state);
         let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
@@ -66,6 +63,15 @@ impl Overlay {
             encryption_required: context.encryption_required,
             rejected: rejected_paths(state, selected_id, &context, now),
         })
+    }
+
+    /// Returns the path through a relay that is expected to work, while packets wait for the first reply.
+    /// With a single NAT, the direct path is expected instead.
+    fn expected_relay(&self, state: &PeerState) -> Option<Path> {
+        if !state.awaits_path() || state.info.obstacle == Some(Obstacle::Nat) {
+            return None;
+        }
+        self.path_along_links(state)
     }
 }
 

@@ -33,10 +33,13 @@ impl PeerState {
 
     /// Returns whether a peer of a large mesh has no traffic, and nothing shows that `fastdp` to it fails.
     fn is_idle_on_fastdp(&self, now: Instant) -> bool {
-        self.info.is_sparse
-            && !self.is_remote()
-            && !self.traffic.has_any(now)
-            && !self.is_failing(PathId::FASTDP, now)
+        self.is_idle_in_large_mesh(now) && !self.is_failing(PathId::FASTDP, now)
+    }
+
+    /// Returns whether a peer of a large mesh has no traffic. [Remote](super::remote) peers do not count,
+    /// because they have their own rules.
+    pub(super) fn is_idle_in_large_mesh(&self, now: Instant) -> bool {
+        self.info.is_sparse && !self.is_remote() && !self.traffic.has_any(now)
     }
 }
 
