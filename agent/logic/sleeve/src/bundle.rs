@@ -117,7 +117,8 @@ impl Bundle {
         capacity.min(self.bytes.len())
     }
 
-    /// Removes the last packet if it is a TCP ACK that `next` supersedes.
+    /// Removes the last packet if it is a TCP ACK that `next` supersedes. The caller must then
+    /// [push](Self::push) `next`, because the bundle does not know where the packet before that one starts.
     #[inline]
     pub(crate) fn drop_superseded_ack(&mut self, inner: &InnerHeaders, next: &[u8], flags: Flags) {
         if self.is_empty() || self.last_flags != flags {
@@ -172,7 +173,7 @@ impl Bundle {
     }
 
     /// Returns a probe with zeros up to `len` bytes, as far as they fit. It uses the buffer, so the bundle
-    /// must be empty.
+    /// must be empty. The probe itself must have at most [`BUFFER_LEN`] bytes.
     pub(crate) fn pad_probe(&mut self, probe: &[u8], len: usize) -> &[u8] {
         debug_assert!(self.is_empty());
         let len = len.clamp(probe.len(), self.bytes.len());

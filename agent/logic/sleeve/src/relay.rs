@@ -9,8 +9,8 @@
 //! * **The header is not authenticated.** If an attacker changes it, the receiver or the record's own
 //!   protection drops the frame.
 //! * **An off-path attacker cannot use a relay for its own frames.** The *receiver index* is a random number
-//!   that the relay has sent only to its neighbour, over their link. The data plane also checks that the frame
-//!   comes from that neighbour's address.
+//!   that the relay has sent only to its neighbour, over their link. The data plane also checks that the
+//!   frame comes from that neighbour's address.
 //! * **Frames do not circulate.** There is a hop limit. A frame never returns to the node that it came from,
 //!   nor to the node that encrypted the record. A frame never contains another frame.
 
