@@ -100,6 +100,7 @@ pub(super) fn attach(
     }
     attachments.remove_stale()?;
 
+    // New labels can take an attached container out of a network policy, which the operator must notice.
     let addresses = Vec::from_iter(attachments.present.iter().map(|allocation| allocation.address));
     let earlier_policies = policies_at(agent, &addresses);
     let attached = attachments.attach_all_or_none(agent, &wanted, labels, terminal)?;
@@ -143,7 +144,7 @@ pub(super) fn detach(
         wanted.iter().filter_map(|&choice| select(&detachable, choice, &wanted)).collect()
     };
     for allocation in &detached {
-        attachments.remove(allocation)?;
+        attachments.remove(key_of(allocation))?;
     }
     address::print(detached.iter().map(|allocation| (allocation.address, allocation)), args.output, terminal)
 }

@@ -52,6 +52,8 @@ pub(crate) enum ClientError {
 
 impl ClientError {
     /// Returns whether an agent that restarts can cause this error. A later request may then succeed.
+    ///
+    /// Refusals count, because an agent refuses requests while it stops or starts.
     pub(crate) const fn is_transient(&self) -> bool {
         matches!(self, Self::NotRunning(_) | Self::NoAnswer(_) | Self::Broken { .. } | Self::Refused(_))
     }
@@ -195,9 +197,19 @@ impl AgentClient {
         last_failure::read(&self.socket)
     }
 
-    /// Returns whether an agent accepts a connection from this process. Waits for one that is restarting.
-    pub(crate) fn is_running(&self) -> bool {
-        self.connect().is_ok()
+    /// Returns whether an agent listens at the socket. Waits for one that is restarting.
+    ///
+    /// # Errors
+    /// Returns an error if that stays unknown, for example because this user may not connect.
+    pub(crate) fn is_running(&self) -> Result<bool, ClientError> {
+        use io::ErrorKind::{ConnectionRefused, InvalidInput, NotADirectory, NotFound};
+        match self.connect() {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => Ok(false),
+            // No agent can listen at a path that leads through a file, or is too long for a socket.
+            Err(error) if matches!(error.kind(), NotADirectory | InvalidInput) => Ok(false),
+            Err(error) => Err(self.connect_error(error)),
+        }
     }
 
     fn connect(&self) -> io::Result<UnixStream> {

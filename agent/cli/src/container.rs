@@ -3,18 +3,22 @@
 //! The agent's status has an *allocation* for each attached interface, and may know its container by other
 //! names than the node. An allocation belongs to a network namespace if an interface in that namespace has
 //! the allocation's MAC address.
+//!
+//! A name is looked up in several places. If one of them fails, such as a runtime that hangs, the operator gets
+//! a note and the search continues.
 
 mod runtime;
 
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use weave_cni::netns::PodNetns;
+use weave_cni::netns::{NetnsError, PodNetns};
 use weave_proto::local::cni::{CniError, mac_to_text};
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::labels::ContainerLabels;
 use weave_status::containers;
+use weave_status::render::clean_lines;
 
 use self::runtime::{inspect, namespace_of_process};
 use super::error::{CommandError, CommandResult};
@@ -40,11 +44,8 @@ pub(super) struct Container {
 }
 
 /// Returns the IDs under which the status lists a container that the node knows by `name`.
-///
-/// This is the last attempt for a name that no agent knows, and that may be no container at all. So the result
-/// is empty, and no error, if nothing of that name can be opened.
 pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> CommandResult<Vec<&'a str>> {
-    let Ok((_, netns)) = open_on_node(name) else { return Ok(Vec::new()) };
+    let Some((_, netns)) = try_name(name) else { return Ok(Vec::new()) };
     let mut ids = Vec::new();
     for allocation in containers::all(status) {
         if is_inside(allocation, &netns)? {
@@ -57,18 +58,35 @@ pub(super) fn ids_on_node<'a>(status: &'a Status, name: &str) -> CommandResult<V
 /// Opens the container of an allocation, which the node knows by its ID or by the name of its network
 /// namespace. `None` if none of these names opens a network namespace with the allocation's interface.
 pub(super) fn open_attached(allocation: &AllocationStatus) -> CommandResult<Option<(Container, PodNetns)>> {
-    let mut names = namespace_names(&allocation.container)
-        .map_err(|error| CommandError::failed(format!("cannot read {NAMED_NAMESPACES}: {error}")))?;
+    let mut names = Vec::new();
+    match namespace_names(&allocation.container) {
+        Ok(found) => names.extend(found),
+        Err(error) => print_note(&format!("cannot read {NAMED_NAMESPACES}: {error}")),
+    }
     names.push(containers::id(allocation).to_owned());
+
     for name in names {
-        // Each name is a guess. It can stand for nothing, or for an unrelated process or container.
-        if let Ok((container, netns)) = open_on_node(&name)
+        // The name can also stand for an unrelated process or container.
+        if let Some((container, netns)) = try_name(&name)
             && is_inside(allocation, &netns)?
         {
             return Ok(Some((container, netns)));
         }
     }
     Ok(None)
+}
+
+/// Like [`open_on_node`], for a name that need not be a container's. `None` if it leads to no network namespace,
+/// or after a note on why the lookup has failed.
+fn try_name(name: &str) -> Option<(Container, PodNetns)> {
+    match open_on_node(name) {
+        Ok(opened) => Some(opened),
+        Err(CommandError::NoSuchContainer(_) | CommandError::NoOwnNamespace(_)) => None,
+        Err(error) => {
+            print_note(&error.to_string());
+            None
+        }
+    }
 }
 
 /// Returns the names that `ip netns` has for the network namespace with this ID, which is the number of its
@@ -84,14 +102,8 @@ fn namespace_names(id: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry?;
-        match bare_namespace(entry.path()) {
-            Ok(namespace) if namespace.id == id => {
-                names.push(entry.file_name().to_string_lossy().into_owned())
-            }
-            Ok(_) => {}
-            // The namespace was just deleted, or the entry links to a process that has ended.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        if try_path(&entry.path()).is_some_and(|namespace| namespace.id == id) {
+            names.push(entry.file_name().to_string_lossy().into_owned());
         }
     }
     Ok(names)
@@ -100,8 +112,13 @@ fn namespace_names(id: &str) -> io::Result<Vec<String>> {
 /// Finds a container, which need not be attached, and opens its network namespace.
 pub(super) fn open_on_node(name: &str) -> CommandResult<(Container, PodNetns)> {
     let container = find_on_node(name)?;
-    let netns = PodNetns::open(&container.netns.to_string_lossy()).map_err(CniError::from)?;
-    Ok((container, netns))
+    match PodNetns::open(&container.netns.to_string_lossy()) {
+        Ok(netns) => Ok((container, netns)),
+        Err(error @ (NetnsError::Gone { .. } | NetnsError::Own { .. })) => {
+            Err(CommandError::NoOwnNamespace(CniError::from(error).to_string()))
+        }
+        Err(error @ NetnsError::Inaccessible { .. }) => Err(CniError::from(error).into()),
+    }
 }
 
 /// Returns whether the interface of an allocation is in this network namespace.
@@ -128,32 +145,43 @@ pub(super) fn is_inside(allocation: &AllocationStatus, netns: &PodNetns) -> Comm
 /// container of a runtime.
 fn find_on_node(name: &str) -> CommandResult<Container> {
     if name.contains('/') {
-        return bare_namespace(name.into()).map_err(|error| cannot_open(Path::new(name), &error));
+        // A pod's `NAMESPACE/NAME` also has a slash. After this error, callers try the agent's names.
+        return bare_namespace(name.into())
+            .map_err(|error| CommandError::NoSuchContainer(cannot_open(Path::new(name), &error)));
     }
-    if let Some(container) = existing_namespace(&Path::new(NAMED_NAMESPACES).join(name))? {
+    if let Some(container) = try_path(&Path::new(NAMED_NAMESPACES).join(name)) {
         return Ok(Container { names: vec![name.to_owned()], ..container });
     }
     if let Some(process_id) = parse_process_id(name)
-        && let Some(container) = existing_namespace(&namespace_of_process(process_id))?
+        && let Some(container) = try_path(&namespace_of_process(process_id))
     {
         return Ok(container);
     }
     inspect(name, RUNTIMES)
 }
 
-/// Like [`bare_namespace`]. `None` if the path does not exist, or is too long to exist.
-fn existing_namespace(path: &Path) -> CommandResult<Option<Container>> {
+/// Like [`bare_namespace`]. `None` if the path does not exist, or after a note on why it cannot be examined.
+fn try_path(path: &Path) -> Option<Container> {
     match bare_namespace(path.to_owned()) {
-        Ok(container) => Ok(Some(container)),
+        Ok(container) => Some(container),
+        // The operator's word can be too long for a file name.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename) => {
-            Ok(None)
+            None
         }
-        Err(error) => Err(cannot_open(path, &error)),
+        Err(error) => {
+            print_note(&cannot_open(path, &error));
+            None
+        }
     }
 }
 
-fn cannot_open(netns: &Path, error: &io::Error) -> CommandError {
-    CommandError::NoSuchContainer(format!("cannot open the network namespace {}: {error}", netns.display()))
+fn cannot_open(netns: &Path, error: &io::Error) -> String {
+    format!("cannot open the network namespace {}: {error}", netns.display())
+}
+
+fn print_note(note: &str) {
+    // A failure of standard error cannot be reported anywhere.
+    let _ = writeln!(io::stderr(), "note: {}", clean_lines(note));
 }
 
 /// Parses a process ID as `/proc` spells it. A name such as `0042` can only be the start of a container's ID.

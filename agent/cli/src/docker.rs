@@ -9,8 +9,6 @@ use std::{fs, io};
 use clap::Args;
 use weave_settings::DOCKER_SOCKET;
 
-use super::backend::ResetItem;
-
 /// The directory in which Docker looks for such files.
 const PLUGINS: &str = "/etc/docker/plugins";
 /// The file's name. Docker takes the part before the dot as the name of the drivers.
@@ -40,30 +38,18 @@ impl DockerArgs {
         weave_files::replace(&file, content(run_dir)?.as_bytes(), 0o644)
     }
 
-    /// Removes the file if it names the socket in `run_dir`. Returns `None` if it is missing, or belongs to
-    /// another agent. A file that cannot be read stays, and the item has the error.
-    pub(super) fn remove(&self, run_dir: &Path) -> Option<ResetItem> {
-        let file = self.file();
-        match names_socket_in(&file, run_dir) {
-            Ok(true) => Some(ResetItem::remove_file(&file)),
-            Ok(false) => None,
-            Err(error) => Some(ResetItem::of_file(file.display().to_string(), Err(error))),
+    /// Returns whether the file exists, and names the socket in `run_dir` and not that of another agent.
+    pub(super) fn is_installed(&self, run_dir: &Path) -> io::Result<bool> {
+        use io::ErrorKind::{NotADirectory, NotFound};
+        match fs::read(self.file()) {
+            Ok(found) => Ok(found == content(run_dir)?.as_bytes()),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
     pub(super) fn file(&self) -> PathBuf {
         self.docker_plugin_dir.as_deref().unwrap_or_else(|| Path::new(PLUGINS)).join(FILE)
-    }
-}
-
-/// Returns whether `file` exists, and names the socket in `run_dir`.
-fn names_socket_in(file: &Path, run_dir: &Path) -> io::Result<bool> {
-    match fs::read(file) {
-        Ok(found) => Ok(found == content(run_dir)?.as_bytes()),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(false)
-        }
-        Err(error) => Err(error),
     }
 }
 
@@ -79,9 +65,9 @@ mod tests {
     fn unreadable_file_is_reported_and_missing_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let args = DockerArgs { docker_plugin_dir: Some(dir.path().to_owned()) };
-        assert!(args.remove(dir.path()).is_none());
+        assert!(!args.is_installed(dir.path()).unwrap());
 
         fs::create_dir(args.file()).unwrap();
-        assert!(args.remove(dir.path()).unwrap().outcome.is_err());
+        assert_eq!(args.is_installed(dir.path()).unwrap_err().kind(), io::ErrorKind::IsADirectory);
     }
 }

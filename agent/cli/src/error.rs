@@ -52,9 +52,12 @@ pub(super) enum CommandError {
     NoSuchPeer(#[from] NoSuchPeer),
     #[error(transparent)]
     WeaveNetRuns(#[from] weave_net::Running),
-    /// Neither the node nor its runtimes know a container by this name.
+    /// Neither the node nor its runtimes have found a container by this name. The agent may still know one.
     #[error("{0}")]
     NoSuchContainer(String),
+    /// The container has no network namespace of its own: it is not running, or uses that of the node.
+    #[error("{0}")]
+    NoOwnNamespace(String),
     /// An error that callers only print, with its exit status.
     #[error("{1}")]
     Message(Exit, String),
@@ -98,8 +101,14 @@ impl CommandError {
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
             // The reader has all that it wants, as in `weave status | head -1`.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
-            Self::Client(_) | Self::NoSuchPeer(_) | Self::WeaveNetRuns(_) => Exit::Failed,
-            Self::NoSuchContainer(_) | Self::Output(_) | Self::Json(_) | Self::Agent(_) => Exit::Failed,
+            Self::Client(_)
+            | Self::NoSuchPeer(_)
+            | Self::WeaveNetRuns(_)
+            | Self::NoSuchContainer(_)
+            | Self::NoOwnNamespace(_)
+            | Self::Output(_)
+            | Self::Json(_)
+            | Self::Agent(_) => Exit::Failed,
         }
     }
 }

@@ -294,9 +294,10 @@ fn perform(
     }
 }
 
-/// Returns whether a command uses the names and ports of `--second-names`. The option is missing outside the
-/// agent's pod, and on a node that has it from its join token. So commands also look on the node for signs of
-/// these names.
+/// Returns whether a command uses the device names and ports with which weave runs next to Weave Net.
+///
+/// `option` is `--second-names`. It is missing outside the agent's pod, and on a node that has it from its
+/// join token. So commands also look on the node for signs of these names.
 fn has_second_names(option: Option<bool>, command: &Action) -> bool {
     if option == Some(true) {
         true

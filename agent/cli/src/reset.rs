@@ -131,7 +131,7 @@ fn depart(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Option<Departure>> {
     let mesh = if LOCKED.at(&args.data_dir).exists() { MeshKind::Locked } else { MeshKind::Unlocked };
-    if agent.is_running() {
+    if agent.is_running()? {
         if !args.force {
             return Err(CommandError::failed(
                 "the agent is running: use --force, so that it hands its addresses to another peer and stops",
@@ -184,7 +184,14 @@ fn remove_objects(
 ) -> Vec<ResetItem> {
     let run_dir = paths.run_dir.as_path();
     let mut items = cni_files::remove(paths.names, &args.cni, &args.netavark);
-    items.extend(args.docker.remove(run_dir));
+    match args.docker.is_installed(run_dir) {
+        Ok(true) => items.push(ResetItem::remove_file(&args.docker.file())),
+        Ok(false) => {}
+        // The file may not exist, or may belong to another agent.
+        Err(error) => {
+            terminal.print_notes([format!("cannot read {}: {error}", args.docker.file().display())])
+        }
+    }
     match backend.attached_containers() {
         Ok(count) => terminal.print_notes(detachment_note(count)),
         Err(error) => terminal.print_notes([format!("cannot count the attached containers: {error}")]),

@@ -53,7 +53,7 @@ fn requires_encryption(status: &Status) -> bool {
 pub(super) fn end(agent: &AgentClient) -> CommandResult {
     agent.execute(&Request::Shutdown {})?;
     let started = Instant::now();
-    while agent.is_running() {
+    while agent.is_running()? {
         if started.elapsed() > STOP_TIMEOUT {
             let message = format!(
                 "an agent still runs {} s after it was stopped: {}",
@@ -66,7 +66,7 @@ pub(super) fn end(agent: &AgentClient) -> CommandResult {
     }
 
     std::thread::sleep(RESTART_TIME);
-    if agent.is_running() {
+    if agent.is_running()? {
         let message = format!("the agent has stopped, and was started again: {}", advice(agent.run_dir()));
         return Err(CommandError::failed(message));
     }

@@ -32,7 +32,9 @@ pub(super) struct Attachments<'a> {
     pub(super) present: Vec<AllocationStatus>,
     /// The interfaces of `weave attach` that have lost their address to another peer, or ended with a restart
     /// of the container.
-    pub(super) stale: Vec<AllocationStatus>,
+    stale: Vec<AllocationStatus>,
+    /// The interfaces that this command has created, and removes again if it fails.
+    created: Vec<AttachmentKey>,
 }
 
 impl<'a> Attachments<'a> {
@@ -65,7 +67,7 @@ impl<'a> Attachments<'a> {
         if let Some(first) = present.first() {
             container.id.clone_from(&first.container);
         }
-        Ok(Self { run_dir, container, netns, present, stale })
+        Ok(Self { run_dir, container, netns, present, stale, created: Vec::new() })
     }
 
     /// Returns the interfaces that `weave attach` has created, also the stale ones. A container runtime removes
@@ -76,25 +78,23 @@ impl<'a> Attachments<'a> {
     }
 
     pub(super) fn remove_stale(&self) -> CommandResult {
-        self.stale.iter().try_for_each(|stale| self.remove(stale))
+        self.stale.iter().try_for_each(|stale| self.remove(key_of(stale)))
     }
 
     /// Like [`Self::attach_all`], but removes the new interfaces again after an error. Prints a note for each
     /// one that it cannot remove.
     pub(super) fn attach_all_or_none(
-        &mut self,
+        mut self,
         agent: &AgentClient,
         wanted: &[AddressChoice],
         labels: &[(String, String)],
         terminal: &mut Terminal<'_>,
     ) -> CommandResult<Vec<AllocationStatus>> {
-        let count_before = self.present.len();
         let result = self.attach_all(agent, wanted, labels);
         if result.is_err() {
-            // `add` appends each new interface.
-            for new in self.present.split_off(count_before) {
-                if let Err(error) = self.remove(&new) {
-                    terminal.print_notes([format!("the container may keep {}: {error}", new.address)]);
+            for key in &self.created {
+                if let Err(error) = self.remove(key.clone()) {
+                    terminal.print_notes([format!("the container may keep {}: {error}", key.interface)]);
                 }
             }
         }
@@ -140,11 +140,12 @@ impl<'a> Attachments<'a> {
         self.ensure_no_runtime_interface()?;
         let interface = self.free_interface_name();
         let address = if let AddressChoice::Fixed(address) = choice { Some(address) } else { None };
+        let key = AttachmentKey { container: self.container.id.clone(), interface: interface.clone() };
         let add = Add {
             pod_uid: None,
             names: self.container.names.clone(),
             labels: self.container.labels.clone(),
-            key: AttachmentKey { container: self.container.id.clone(), interface: interface.clone() },
+            key: key.clone(),
             network: NETWORK.to_owned(),
             netns: self.container.netns.to_string_lossy().into_owned(),
             begun: now(),
@@ -153,6 +154,7 @@ impl<'a> Attachments<'a> {
             given: None,
         };
         request_accepted(self.run_dir, Call::Add(add), &self.netns.descriptors())?;
+        self.created.push(key);
 
         let new = self.listed_allocation(agent, &interface)?;
         self.present.push(new.clone());
@@ -192,8 +194,8 @@ impl<'a> Attachments<'a> {
     }
 
     /// Removes an interface, and frees its address.
-    pub(super) fn remove(&self, allocation: &AllocationStatus) -> CommandResult {
-        let del = Del { key: key_of(allocation), network: NETWORK.to_owned(), begun: now() };
+    pub(super) fn remove(&self, key: AttachmentKey) -> CommandResult {
+        let del = Del { key, network: NETWORK.to_owned(), begun: now() };
         Ok(perform(self.run_dir, Call::Del(del), &self.netns.descriptors())?)
     }
 }

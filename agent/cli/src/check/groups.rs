@@ -100,11 +100,11 @@ fn query(group: &BTreeSet<PeerName>, chosen: &BTreeSet<PeerName>) -> PeerQuery {
 fn merged(mut report: CheckReport, further: CheckReport, chosen_nodes: usize) -> CheckReport {
     // In each group, the node tests its paths to the other chosen nodes again. Count them only once.
     let repeated_paths = chosen_nodes.saturating_sub(1);
-    report.tested += further.tested.saturating_sub(repeated_paths);
+    report.tested = report.tested.saturating_add(further.tested.saturating_sub(repeated_paths));
     // A report does not say which of the repeated paths are encrypted or have IPv6. So these two sums are upper
     // bounds.
-    report.encrypted = report.tested.min(report.encrypted + further.encrypted);
-    report.ipv6 = report.tested.min(report.ipv6 + further.ipv6);
+    report.encrypted = report.tested.min(report.encrypted.saturating_add(further.encrypted));
+    report.ipv6 = report.tested.min(report.ipv6.saturating_add(further.ipv6));
     report.findings.extend(further.findings);
     report.limited.extend(further.limited);
     match (&mut report.firewall, further.firewall) {

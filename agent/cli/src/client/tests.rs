@@ -1,4 +1,4 @@
-//! Tests how the client reads the answers to requests for policies.
+//! Tests how the client detects an agent, and reads the answers to requests for policies.
 
 use std::os::unix::net::UnixListener;
 use std::thread;
@@ -25,6 +25,17 @@ pub(crate) fn failure(code: FailureCode) -> Answer {
 
 fn bundle_from(answer: Answer) -> Result<Option<PolicyBundle>, ClientError> {
     with_answer(answer, |agent| agent.policy_bundle(MembersRequest::ShowPolicies {}))
+}
+
+#[test]
+fn inaccessible_socket_does_not_count_as_a_stopped_agent() {
+    let run_dir = tempfile::tempdir().unwrap();
+    let agent = AgentClient::at(run_dir.path());
+    assert!(!agent.is_running().unwrap());
+
+    // Unlike a file mode, a link to itself also stops root.
+    std::os::unix::fs::symlink(SOCKET, run_dir.path().join(SOCKET)).unwrap();
+    assert!(matches!(agent.is_running(), Err(ClientError::Broken { .. })));
 }
 
 #[test]

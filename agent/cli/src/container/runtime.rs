@@ -67,8 +67,11 @@ pub(super) fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container>
     Err(not_found(name, &misses))
 }
 
-/// Returns the error for a container that no runtime has described. The container may still exist if a
-/// runtime has not answered.
+/// Returns the error for a container that no runtime has described. Its message has each runtime's reason.
+///
+/// If all commands have ended by themselves, it is [`CommandError::NoSuchContainer`], after which callers try the
+/// agent's names. That includes a client whose daemon is stopped: an unused installation of Docker must not hide
+/// the containers of other runtimes.
 fn not_found(name: &str, misses: &[Miss]) -> CommandError {
     let mut parts = vec![format!("there is no network namespace, process or container {name:?}")];
     parts.extend(misses.iter().map(Miss::to_string));
@@ -103,7 +106,7 @@ fn parse_answer(name: &str, answer: &str) -> CommandResult<Option<Container>> {
 /// Parses the process ID of the container `name`. Runtimes report 0 for a container that is not running.
 fn parse_running_process(name: &str, process_id: &str) -> CommandResult<u32> {
     match process_id.parse() {
-        Ok(0) => Err(CommandError::failed(format!(
+        Ok(0) => Err(CommandError::NoOwnNamespace(format!(
             "the container {name} is not running, so it has no address. `weave attach` needs a running container"
         ))),
         Ok(process_id) => Ok(process_id),

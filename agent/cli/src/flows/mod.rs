@@ -140,8 +140,10 @@ struct Search {
     has_unknown_names: bool,
 }
 
-/// Requests the flows. If the names select nothing, translates them and prints a note for each unknown one.
-/// Only that needs the whole log.
+/// Requests the flows by the names as the operator has written them.
+///
+/// If these select nothing, requests the whole log to find its own names for the same ends, such as a pod's
+/// workload. Prints a note for each name that stays unknown.
 fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult<Search> {
     let node = args.node.as_deref();
     let mut filter = args.filter();
@@ -197,7 +199,9 @@ fn ensure_complete(agent: &AgentClient, args: &FlowsArgs, mut report: FlowReport
     if have_all_answered(&report) { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
-/// Removes one missing answer for each node that may be absent. Two nodes can have the same host name.
+/// Removes the missing answers of the nodes whose absence is normal.
+///
+/// A gap names its node by the host name, which two nodes can share. So each absent node excuses only one gap.
 fn remove_excused_gaps(report: &mut FlowReport, status: &Status) {
     let nodes = expected_nodes(status);
     for name in excused(status).keys().filter_map(|peer| nodes.get(peer)) {
@@ -235,7 +239,8 @@ fn parse_name(text: &str) -> Result<String, FilterError> {
     }
 }
 
-/// Refuses an invalid network, unless it is an address as `weave ps` prints it.
+/// Refuses an invalid `ADDRESS/PREFIX`. Accepts an address as `weave ps` prints it, such as 10.32.0.5/12,
+/// although its host bits make it no network.
 fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
     let has_network_form = end.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok());
     if !has_network_form {

@@ -28,7 +28,8 @@ pub(crate) fn consequences(
     after: &Values,
     source: Source,
 ) -> CommandResult<Vec<String>> {
-    let mesh = status.membership.clone().unwrap_or_default();
+    // The notes are about members, and a mesh without a list has none.
+    let Some(mesh) = &status.membership else { return Ok(Vec::new()) };
     let answers = ask(agent, Vec::from_iter(reachable_peers(status)))?;
 
     let mut nodes_by_note: BTreeMap<String, Vec<String>> = BTreeMap::new();

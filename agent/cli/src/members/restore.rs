@@ -47,7 +47,7 @@ pub(super) fn run(
     let peer = backup.peer;
     let details = Details::RestoredNode { peer };
 
-    if agent.is_running() {
+    if agent.is_running()? {
         if agent.status()?.name == peer {
             return Ok(Outcome::unchanged().with_details(details));
         }

@@ -101,14 +101,14 @@ pub(crate) fn run(agent: &AgentClient, args: &RevokeArgs, terminal: &mut Termina
     let change = request_revocation(agent, &status, args, peers)?;
     let limit = if args.no_wait { Duration::ZERO } else { REMOVAL_TIMEOUT };
     if args.output.json {
-        follow_in_json(agent, &status, change, limit, terminal)
+        wait_and_print_json(agent, &status, change, limit, terminal)
     } else {
-        follow_in_text(agent, &status, change, limit, terminal)
+        wait_and_print_text(agent, &status, change, limit, terminal)
     }
 }
 
 /// Waits for the nodes, and up to `limit` for the addresses. Prints each result as soon as it is known.
-fn follow_in_text(
+fn wait_and_print_text(
     agent: &AgentClient,
     before: &Status,
     change: Change,
@@ -123,8 +123,8 @@ fn follow_in_text(
     rollout.result()
 }
 
-/// Like [`follow_in_text`], but prints one document at the end.
-fn follow_in_json(
+/// Like [`wait_and_print_text`], but prints one document at the end.
+fn wait_and_print_json(
     agent: &AgentClient,
     before: &Status,
     change: Change,
@@ -166,7 +166,10 @@ impl Change {
     }
 }
 
-/// Revokes the peers. With `--invitation`, cancels that first, and revokes all that it has admitted by then.
+/// Revokes the peers that the operator has confirmed.
+///
+/// With `--invitation`, cancels that first, and revokes all that it has admitted by then instead. A leaked
+/// invitation can admit further nodes while the operator reads the question.
 fn request_revocation(
     agent: &AgentClient,
     status: &Status,

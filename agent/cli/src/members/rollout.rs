@@ -178,7 +178,10 @@ fn unless_restarting<T>(result: Result<T, ClientError>) -> CommandResult<Option<
     }
 }
 
-/// Returns the answers of the peers that have a list. [`node_state`] reports all others as unconfirmed.
+/// Returns the progress of the peers that report one.
+///
+/// No failure of a peer is final, because the change may be restarting its agent. The next poll asks it again,
+/// and [`node_state`] reports it as unconfirmed until then.
 fn ask(agent: &AgentClient, peers: Vec<PeerName>) -> CommandResult<BTreeMap<PeerName, ListProgress>> {
     let mut answers = BTreeMap::new();
     let query =
