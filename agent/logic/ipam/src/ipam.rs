@@ -405,7 +405,7 @@ impl Ipam {
     /// Returns true while this peer may own less than it knows. Then it gives no address to a container or to
     /// another peer.
     fn is_in_doubt(&self) -> bool {
-        self.awaits_member()
+        self.awaits_accept()
             || self.catch_up.awaits_state()
             || self.founded().is_none_or(Universe::may_have_lost_addresses)
     }

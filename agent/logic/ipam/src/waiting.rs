@@ -42,10 +42,10 @@ pub enum WaitingFor {
     #[error("waiting for other peers to confirm which addresses this one owns")]
     Neighbours,
     #[error(
-        "this node is restored from a backup, so its addresses may be in use elsewhere: wait until a member connects, or run \
-         `weave admin accept` if none is left"
+        "this node is restored from a backup, so its addresses may be in use elsewhere: see in `weave status` \
+         who is back, and then run `weave admin accept`"
     )]
-    Member,
+    AdminAccept,
     /// This machine is outside a cluster, and no Node has confirmed its new addresses.
     #[error(
         "waiting until the Kubernetes cluster has saved this machine's new addresses: that needs a Node in reach and the API \

@@ -70,8 +70,8 @@ impl Ipam {
             Phase::Electing(election) => return election.waiting_for(&self.peers.keys().copied().collect()),
             Phase::Founded(founded) => founded,
         };
-        if self.awaits_member() {
-            WaitingFor::Member
+        if self.awaits_accept() {
+            WaitingFor::AdminAccept
         } else if self.is_in_doubt() {
             WaitingFor::Neighbours
         } else if !self.unsaved.is_empty() {

@@ -98,7 +98,7 @@ impl Ipam {
 
     /// Returns whether a restore keeps this peer from giving out addresses. The bridge needs the node's own
     /// address, [`AttachmentKey::expose`], so the restriction begins only once that is allocated.
-    pub(super) fn awaits_member(&self) -> bool {
+    pub(super) fn awaits_accept(&self) -> bool {
         self.membership.is_restored && self.allocations.by_key.contains_key(&AttachmentKey::expose())
     }
 

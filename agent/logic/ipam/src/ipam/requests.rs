@@ -152,9 +152,9 @@ impl Ipam {
         self.process_claims(now);
         // A claim may have given an address to a key for which a second request waits.
         self.answer_pending(|ipam, waiting| ipam.renew(&waiting.operation));
-        // A restored peer must stop once it has the node's own address, so each pass checks `awaits_member`.
+        // A restored peer must stop once it has the node's own address, so each pass checks for that.
         while self.wants_address()
-            && !self.awaits_member()
+            && !self.awaits_accept()
             && let Some(address) = self.allocations.space.next_free(now)
         {
             self.allocate_first(address);

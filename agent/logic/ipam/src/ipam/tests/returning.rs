@@ -208,7 +208,7 @@ fn restored_admin_node_gives_out_addresses_only_after_the_wait_for_a_ring() {
     reply_to(&mut ipam, Request::Allocate { key: AttachmentKey::expose(), port: None }, now).unwrap();
     let error = allocate(&mut ipam, "pod", now).unwrap_err();
     assert!(matches!(error, RequestError::NotReady { .. }), "{error:?}");
-    assert!(error.to_string().contains("weave admin accept"), "{error}");
+    assert!(error.to_string().contains("and then run `weave admin accept`"), "{error}");
 
     let later = now + Duration::from_secs(60);
     ipam.handle_membership(Membership::default(), later);
