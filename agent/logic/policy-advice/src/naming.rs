@@ -85,7 +85,7 @@ pub(crate) fn is_single(workload: &Workload) -> bool {
 /// suggested selector.
 pub(crate) fn naming_labels(workload: &Workload, is_running: bool) -> Vec<(&str, &str)> {
     let mut labels = candidate_labels(workload);
-    labels.retain(|(_, value)| !names_run(workload, value));
+    labels.retain(|(_, value)| !is_value_of_one_run(workload, value));
 
     // Without labels, only its name selects a container. A stopped one with a generated name never returns.
     let may_return = !has_random_name(workload) && !is_numbered(&workload.name);
@@ -142,7 +142,7 @@ fn has_words(name: &str, words: &str) -> bool {
 }
 
 /// Returns whether the next run or release probably has another value in this label.
-fn names_run(workload: &Workload, value: &str) -> bool {
+fn is_value_of_one_run(workload: &Workload, value: &str) -> bool {
     if is_lasting(workload) || WorkloadClass::of(workload) == WorkloadClass::NomadJob {
         // The name of such a workload stays. So a part of it stays too, even if it looks generated.
         return value.split('-').any(|part| is_generated(part) && !workload.name.contains(part));
@@ -153,7 +153,7 @@ fn names_run(workload: &Workload, value: &str) -> bool {
     value == workload.name && has_name_of_one_run(workload)
 }
 
-/// Returns whether a controller has a name such as `backup-17`, which its next run will not have.
+/// Returns whether an owner of pods, such as a Job, has a name like `backup-17` that its next run will lack.
 fn has_name_of_one_run(workload: &Workload) -> bool {
     // If a label varies, the log has already cut the suffix of the run from the workload's name.
     let is_suffix_cut = workload.labels.iter().any(|(_, value)| value == VARYING_VALUE);

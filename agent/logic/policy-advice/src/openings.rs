@@ -14,10 +14,13 @@ use weave_proto::text::abridged;
 
 /// The most other ends that one opening names.
 const MAX_NAMED: usize = 5;
+/// No connection goes to port 0.
+const LOWEST_PORT: u16 = 1;
 /// Stands for any host on the internet. No private or reserved range has it.
 const OUTSIDE_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 17, 255, 254));
 
-/// Returns one sentence for each opening. Both states must have the same pods and nodes.
+/// Returns one sentence for each opening, and one for each changed policy that cannot be checked for lack of
+/// a pod. Both states must have the same pods and nodes.
 pub fn openings(before: &ClusterState, after: &ClusterState) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for pod in after.pods.values() {
@@ -150,7 +153,7 @@ impl PodChange<'_> {
         ends
     }
 
-    /// Returns the numbers for which a port of a rule may stand. Each pod can give a name to another number.
+    /// Returns the numbers for which a port of a rule may stand. A named port can differ from pod to pod.
     fn numbers_of(&self, port: &PortMatch) -> Vec<PortRange> {
         match port {
             &PortMatch::Numbers { protocol, first, last } => vec![PortRange { protocol, first, last }],
@@ -166,7 +169,8 @@ impl PodChange<'_> {
 
     /// Divides all ports into ranges that each rule treats alike.
     fn port_spans(&self) -> Vec<PortRange> {
-        let mut starts = BTreeSet::from([(Protocol::Tcp, 1), (Protocol::Udp, 1), (Protocol::Sctp, 1)]);
+        let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+        let mut starts = BTreeSet::from(protocols.map(|protocol| (protocol, LOWEST_PORT)));
         let rules = self.policies.iter().flat_map(|policy| policy.rules(self.direction).unwrap_or_default());
         for port in rules.flat_map(|rule| rule.ports.iter().flatten()) {
             for PortRange { protocol, first, last } in self.numbers_of(port) {

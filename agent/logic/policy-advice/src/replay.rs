@@ -119,7 +119,8 @@ impl Change<'_> {
 
         let is_known = self.before.knows(&flow.key.source) && self.before.knows(&flow.key.destination);
         // The log lacks the addresses of many outside hosts, so an `ipBlock` may match them all.
-        let may_match_block = has_many_hosts(flow) && (has_blocks(&old) || has_blocks(&new));
+        let may_match_block =
+            has_many_hosts(flow) && [&old, &new].into_iter().any(is_denied_despite_ip_block);
         if !is_known || may_match_block || self.after.may_allow_by_name(flow) {
             Effect::Uncertain(deniers(&new))
         } else if old.is_allowed() {
@@ -175,7 +176,7 @@ fn has_many_hosts(flow: &Flow) -> bool {
 
 /// Returns whether the connection is denied because no rule allows it, and an isolating policy has an
 /// `ipBlock`.
-fn has_blocks(verdict: &Verdict<'_>) -> bool {
+fn is_denied_despite_ip_block(verdict: &Verdict<'_>) -> bool {
     for decision in [&verdict.egress, &verdict.ingress] {
         if let Decision::Isolated(policies) = decision
             && policies.iter().flat_map(|policy| policy.peers()).any(|peer| matches!(peer, Peer::Block(_)))

@@ -138,7 +138,7 @@ fn variations(flow: &Flow, cluster: &Cluster, lookups: &Lookups<'_>) -> Vec<Vari
 
 /// Returns the flow from a host that may replace its source. Probes always come from a pod's own node.
 fn from_successor(flow: &Flow, cluster: &Cluster) -> Option<Variation> {
-    if node_role(flow, cluster) == Some(NodeRole::Prober) {
+    if matches!(node_role(flow, cluster), Some(NodeRole::Prober | NodeRole::Exempt)) {
         return None;
     }
     let (change, end) = successor(&flow.key.source, cluster)?;

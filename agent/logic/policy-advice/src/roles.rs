@@ -18,8 +18,10 @@ const SECONDS_PER_HOUR: u64 = 3600;
 /// Why a node connects to a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeRole {
-    /// It connects to its own pod in a way that gets no rule, wherever the pod runs. Usually that is a probe.
+    /// It makes the declared probes of its own pod. They need no rule, wherever the pod runs.
     Prober,
+    /// It connects to its own pod for any purpose, and a rule for that is needless or impossible.
+    Exempt,
     /// It has connected only to its own pods, whose probes are not known, or do not explain so many
     /// connections.
     PossibleProber,
@@ -42,11 +44,11 @@ pub(crate) fn node_role(flow: &Flow, cluster: &Cluster) -> Option<NodeRole> {
 fn role_of_own_node(flow: &Flow, cluster: &Cluster) -> NodeRole {
     // Policies always admit a pod's own node. Without Kubernetes, no scheduler moves the pod to another.
     if !cluster.is_kubernetes() {
-        return NodeRole::Prober;
+        return NodeRole::Exempt;
     }
     // The log has port 0 for a protocol such as ICMP, which no rule can name.
     if flow.key.port == 0 {
-        return NodeRole::Prober;
+        return NodeRole::Exempt;
     }
 
     let Some(workload) = flow.key.destination.workload() else { return NodeRole::PossibleProber };

@@ -215,7 +215,7 @@ impl Collector<'_> {
 
     fn add_ingress(&mut self, subject: ApplicationId, flow: &Flow, port: Port) {
         let client = match node_role(flow, self.cluster) {
-            Some(NodeRole::Prober) => return,
+            Some(NodeRole::Prober | NodeRole::Exempt) => return,
             Some(NodeRole::PossibleProber) => {
                 self.traffic.entry(subject).or_default().possible_probes.insert(port);
                 return;
@@ -289,8 +289,8 @@ impl Collector<'_> {
         }
     }
 
-    /// Returns the peers that stand for the destination of a flow. A destination with a domain name needs
-    /// none.
+    /// Returns the peers that stand for the destination of a flow. The list is empty for a destination with
+    /// a domain name, which is allowed by that name, and for one whose labels and address are unknown.
     fn servers(&self, flow: &Flow) -> Vec<RulePeer> {
         let end = &*flow.key.destination;
         if let Some(id) = self.application(end) {
@@ -312,6 +312,7 @@ impl Collector<'_> {
         {
             return RulePeer::networks(self.all_addresses(), Reason::ManyServers);
         }
+        // `add_presumed_lookups` makes up this end, so it belongs to no application.
         if *end == usual_dns_server() {
             return vec![RulePeer::certain(Peer::UsualDnsServer)];
         }

@@ -223,13 +223,14 @@ impl Document<'_> {
             Direction::Ingress => "from",
             Direction::Egress => "to",
         };
-        if peers == [Peer::Anyone] {
+        if peers.contains(&Peer::Anyone) {
+            // An empty list matches all peers.
             self.lines.push(format!("  - {field}: []"));
         } else {
             self.lines.push(format!("  - {field}:"));
-        }
-        for &peer in peers {
-            self.write_peer(peer);
+            for &peer in peers {
+                self.write_peer(peer);
+            }
         }
         self.lines.push(format!("    ports: [{}]", port_items(ports).join(", ")));
     }
@@ -260,7 +261,7 @@ impl Document<'_> {
                 let is_part = |range: &Cidr| block.contains(range.first()) && range.prefix() > block.prefix();
                 ip_block(block, self.cluster.pod_ranges().find(is_part))
             }
-            // An empty list matches all peers.
+            // It has no item: `write_rule` writes an empty list instead.
             Peer::Anyone => return,
         };
         self.lines.push(format!("    - {item}"));
