@@ -224,7 +224,8 @@ impl Router {
     }
 
     /// Sends a message of the data plane on a link: a [`SessionOffer`](weave_proto::peer::SessionOffer) or a
-    /// [`VxlanSource`](weave_proto::peer::VxlanSource).
+    /// [`VxlanSource`](weave_proto::peer::VxlanSource). If the connection still waits for admission, so does
+    /// the message.
     pub fn send_on_link(&mut self, link: LinkId, message: Message) {
         if self.topology.peer_of(link).is_some() {
             self.outputs.push_back(Output::Send { link, message });
@@ -287,9 +288,9 @@ impl Router {
             // The queue is empty. If an event has happened, the next steps turn its changes into further
             // outputs.
             let Some(now) = self.unpublished.last_event() else {
-                return self
-                    .unstored
-                    .take_due(MeshSize::of(&self.topology), self.unpublished.last_publication());
+                // Each event is followed by a publication, so that has the latest time that the router knows.
+                let now = self.unpublished.last_publication();
+                return self.unstored.take_due(MeshSize::of(&self.topology), now);
             };
             if self.reachable.is_up_to_date() {
                 self.publish(now);

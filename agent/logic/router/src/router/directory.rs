@@ -8,7 +8,7 @@
 //!   versions. If its own hash differs, it replies with its versions.
 //!
 //! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its
-//! owner, because pods run on while their agent is down. An empty directory sends none of these messages.
+//! owner, because pods run on while their agent is down. An empty directory starts no exchange.
 
 mod schedule;
 
@@ -181,6 +181,7 @@ impl<C: Replicated> DirectoryState<C> {
         self.send_versions_on_new_links(mesh);
 
         if self.comparisons.due() <= now {
+            // This peer's UID may have changed since its last listing.
             self.sign_listing(mesh);
             self.send_summary(mesh);
             self.comparisons.restart_timer(now);
@@ -253,16 +254,24 @@ impl<C: Replicated> DirectoryState<C> {
                     self.send_listing(mesh, link, owner);
                 }
             }
-            DirectoryMessage::Summary(hash) if hash == self.summary() => {}
-            DirectoryMessage::Summary(_) if self.versions().next().is_some() => {
-                self.comparisons.on_difference();
-                self.send_versions(mesh, link);
-            }
-            // This peer has no versions to reply with, and starts no comparison itself. Its empty summary
-            // makes the neighbour send all versions.
-            DirectoryMessage::Summary(_) => mesh.send::<C>(link, DirectoryMessage::Summary(EMPTY_SUMMARY)),
+            DirectoryMessage::Summary(hash) => self.on_summary(mesh, link, hash),
         }
         Ok(())
+    }
+
+    /// Starts an exchange of versions if a neighbour's summary differs from this peer's.
+    fn on_summary(&mut self, mesh: &mut Mesh<'_>, link: LinkId, hash: u64) {
+        if hash == self.summary() {
+            return;
+        }
+        if self.versions().next().is_some() {
+            self.comparisons.on_difference();
+            self.send_versions(mesh, link);
+        } else {
+            // This peer has no versions to reply with, and starts no comparison itself. Its empty summary
+            // makes the neighbour send all versions.
+            mesh.send::<C>(link, DirectoryMessage::Summary(EMPTY_SUMMARY));
+        }
     }
 
     /// Notes the announced versions that this peer lacks, and requests those whose owners it knows.

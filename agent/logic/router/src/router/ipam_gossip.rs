@@ -9,8 +9,8 @@
 //!
 //! The first split among two dozen peers changes the state a hundred times within seconds. So the first
 //! change is sent at once, and later ones together after an interval that grows with the number of
-//! neighbours. A neighbour gets nothing that it already received, from this peer or from the peer where the
-//! change came from.
+//! neighbours. Where possible, a message leaves out what the neighbour has already received, from this peer
+//! or from the source of the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -137,6 +137,7 @@ impl Router {
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.note_if_rejected(from, result);
 
+        // The allocator reports by an output that the sender is behind, and that output lacks its state.
         self.ipam_gossip.being_merged = Some(ReceivedState { sender: from, state });
         self.run_until_idle(now);
         self.ipam_gossip.being_merged = None;

@@ -57,8 +57,8 @@ impl Router {
         self.directories.settings.set_own(mesh, ListedSettings { dns_domain, ipv6_range });
     }
 
-    /// Returns the ranges of the peers with another prefix. Unreachable peers count, because their pods may
-    /// still run.
+    /// Returns the ranges of the peers with another prefix. The listings of unreachable peers count,
+    /// because their pods may still run.
     pub(super) fn other_ipv6_ranges(&self) -> BTreeSet<Cidr> {
         let listings = self.directories.settings.listings().values();
         let listed = listings.filter_map(|peer| peer.listing.entries.ipv6_range);
@@ -74,9 +74,13 @@ impl Router {
         others
     }
 
-    /// Sends the range on each new link, and forgets former neighbours.
-    pub(super) fn send_ipv6_range(&mut self) {
+    /// Forgets the ranges that former neighbours have sent. Their listed ranges stay.
+    pub(super) fn forget_unlinked_ipv6_ranges(&mut self) {
         self.ipv6.last_received.retain(|&peer, _| self.topology.link_to(peer).is_some());
+    }
+
+    /// Sends this peer's range on each link that has not carried it yet.
+    pub(super) fn send_ipv6_range(&mut self) {
         let Some(range) = self.ipv6_range() else { return };
         let before = std::mem::replace(&mut self.ipv6.last_sent, self.topology.links().collect());
         for (peer, &link) in &self.ipv6.last_sent {

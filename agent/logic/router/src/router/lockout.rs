@@ -1,4 +1,4 @@
-//! Takes all paths from peers whose cluster secret is no longer accepted.
+//! Stops all traffic with peers whose cluster secret is no longer accepted.
 //!
 //! VXLAN needs no agent, so an unreachable peer normally keeps its path. A failed handshake cannot end that
 //! path: any host can cause one, and a stolen node need not attempt one. Instead, each peer must show itself
@@ -42,7 +42,9 @@ enum Contact {
 /// The checks of one unconfirmed peer.
 #[derive(Debug, Default)]
 struct Checks {
+    /// All checks in which it was reachable.
     passed: u32,
+    /// The checks since it was last reachable.
     missed: u32,
 }
 
@@ -57,7 +59,7 @@ enum Standing {
 impl Checks {
     fn add(&mut self, contact: Contact) -> Standing {
         match contact {
-            // Nothing is left to take from a peer that is unknown.
+            // A link proves an accepted secret. A forgotten peer has no path to end, so its checks stop too.
             Contact::Linked | Contact::Unknown => Standing::Confirmed,
             Contact::Reachable => {
                 self.passed += 1;

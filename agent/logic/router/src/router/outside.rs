@@ -75,10 +75,8 @@ impl OutsidePeers {
         Self { listed: saved.clone(), saved, ..Self::default() }
     }
 
-    /// Takes the machines and their host names from the stored roster.
-    fn read_roster(&mut self, stored: Option<&Roster>, of_nodes: BTreeSet<PeerName>) {
-        self.of_nodes = of_nodes;
-        let Some(roster) = stored else { return };
+    /// Adds the machines of a roster, with their host names.
+    fn add_listed(&mut self, roster: &Roster) {
         for peer in roster.addresses.keys() {
             self.listed.insert(*peer, roster.nicknames.get(peer).cloned());
         }
@@ -107,7 +105,10 @@ impl Router {
     ) -> RosterStep {
         // The roster of another mesh counts as absent.
         let stored = stored.filter(|roster| self.ipam.is_same_universe(&roster.ring));
-        self.outside.read_roster(stored, of_nodes);
+        self.outside.of_nodes = of_nodes;
+        if let Some(roster) = stored {
+            self.outside.add_listed(roster);
+        }
         self.roster_checks.set_saved(stored.map(|roster| roster.addresses.clone()).unwrap_or_default());
         self.pass_outside_peers(now);
         let is_merged = match stored {
@@ -162,8 +163,8 @@ impl Router {
         Roster { addresses, nicknames, ring }
     }
 
-    /// Merges the roster's ring, unless a [rival key](super::keys) has signed it. Returns true if this peer's
-    /// ring contains it.
+    /// Merges the roster's ring, unless a [rival key](super::keys) has signed it. Returns true if the
+    /// allocator has applied it, now or earlier. Invalid parts are left out.
     fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
         let digest = weave_ipam::digest(ring);
         if self.outside.merged == Some(digest) {

@@ -3,6 +3,7 @@
 //! Event handlers only note in `Unpublished` what has changed. `Router::poll_output` then calls `publish`
 //! once for many events.
 //!
+//! * The *overlay* selects the path of the pods' packets to each peer.
 //! * A *snapshot* is the state that the kernel must be configured for.
 //! * The *terms* say whether this peer requires encryption of the packets that it exchanges with one
 //!   neighbour.
@@ -39,8 +40,8 @@ impl Published {
 }
 
 impl Router {
-    /// Publishes what has changed since the last call. Changes of paths and of this peer's addresses never
-    /// wait.
+    /// Publishes the changes that are due. A large mesh may delay changes of other peers, but never those of
+    /// paths or of this peer's addresses.
     pub(super) fn publish(&mut self, now: Instant) {
         let changes = self.unpublished.take_due(MeshSize::of(&self.topology), now);
         self.publish_changes(changes, now);
@@ -59,6 +60,7 @@ impl Router {
         if concerns_overlay {
             self.update_overlay(&peers, now);
             self.send_terms();
+            self.forget_unlinked_ipv6_ranges();
             self.send_ipv6_range();
         }
 

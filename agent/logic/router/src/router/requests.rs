@@ -54,7 +54,7 @@ impl Router {
         self.ipam.handle_request(EXPOSE_REQUEST, request, now);
     }
 
-    /// Refuses all open requests that give addresses away, if this peer has a clone.
+    /// Refuses the callers' open requests that give addresses away, if this peer has a clone.
     pub(super) fn refuse_address_requests(&mut self, now: Instant) {
         let Some(other) = self.topology.duplicate_identity(now) else { return };
         for request in std::mem::take(&mut self.address_requests) {

@@ -104,7 +104,7 @@ impl Router {
         Some(status)
     }
 
-    /// Says how one end of a path causes its obstacle. `None` if only the other end does.
+    /// Says how one end of a path causes its obstacle. `None` if it does not, or has no known nickname.
     fn describe_obstacle(&self, end: PeerName, obstacle: Obstacle) -> Option<String> {
         let nickname = self.nickname(end)?;
         match obstacle {
@@ -161,7 +161,8 @@ impl Router {
         self.refused.by_reason()
     }
 
-    /// Returns the host name of a known peer.
+    /// Returns a peer's nickname, from the first source that has one: its advertisement, the saved peers, the
+    /// machines outside the cluster, or the revoked members.
     pub(crate) fn nickname(&self, peer: PeerName) -> Option<Nickname> {
         if let Some(view) = self.topology.peer(peer) {
             return Some(view.advertisement.nickname.clone());
@@ -182,6 +183,7 @@ impl Router {
         let mut status = self.ipam.status(now);
         for share in &mut status.shares {
             share.nickname = self.nickname(share.peer);
+            // The topology has the key of each peer that it knows. Of any other owner, it has seen no proof.
             share.key_unproved =
                 self.topology.peer(share.peer).is_none() && self.topology.known_peer(share.peer).is_none();
         }

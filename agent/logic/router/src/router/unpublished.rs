@@ -32,6 +32,7 @@ pub(super) struct Changes {
 #[derive(Debug)]
 pub(super) struct Unpublished {
     changes: Changes,
+    /// Whether the next publication ignores the limit on snapshots.
     is_urgent: bool,
     last_event: Option<Instant>,
     last_publication: Instant,
@@ -93,6 +94,7 @@ impl Unpublished {
         if !has_changes || size == MeshSize::Small {
             return None;
         }
+        // A time before the clock's origin has passed, so nothing waits for it.
         self.burst_until?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
     }
 

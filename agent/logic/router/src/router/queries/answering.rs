@@ -107,7 +107,7 @@ impl OutgoingAnswer {
         }
         self.sends += 1;
         let rest = self.answer.get(at..)?;
-        Some(rest.get(..MAX_PART).unwrap_or(rest).to_vec())
+        Some(rest[..rest.len().min(MAX_PART)].to_vec())
     }
 }
 
