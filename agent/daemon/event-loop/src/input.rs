@@ -39,7 +39,7 @@ type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
 /// Who has named the peers to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetOrigin {
-    /// The operator of this node. The router always dials these targets.
+    /// The operator of this node. The router dials a short list of these completely, even in a large mesh.
     Operator,
     /// The Kubernetes cluster. All nodes get the same targets, so in a large mesh each dials only a sample.
     Cluster,

@@ -10,8 +10,8 @@
 //!                         status
 //! ```
 //!
-//! They are two tasks. The event loop never waits for a disk, socket or the kernel, so a slow disk delays
-//! replies but not the mesh. If a caller disconnects, its request is cancelled.
+//! They are two tasks, and only the executor does I/O. So the event loop handles inputs during a slow commit,
+//! until the queue of batches is full. If a caller disconnects, its request is cancelled.
 //!
 //! A *turn* is one pass of the loop: it handles what has arrived, and passes the router's outputs to the
 //! executor as one batch. Messages of peers and events of the data plane have their own queues ([`Inbox`]).
@@ -220,12 +220,10 @@ impl EventLoop {
                 self.router.handle_request(RequestId(id), request, now);
             }
             Input::Connect { targets, earlier, origin, done } => {
-                // In a large mesh, the router dials only a sample of the targets, plus those named here.
-                let always_dialed: &[_] = match origin {
-                    TargetOrigin::Operator => &targets,
-                    TargetOrigin::Cluster => &[],
-                };
-                self.router.exempt_from_sample(always_dialed);
+                // In a large mesh, the router dials only a sample of the cluster's targets.
+                if origin == TargetOrigin::Operator {
+                    self.router.exempt_from_sample(&targets);
+                }
                 match earlier {
                     EarlierTargets::Keep => self.router.add_targets(targets, now),
                     EarlierTargets::Remove => self.router.replace_targets(targets, now),

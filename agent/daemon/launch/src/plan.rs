@@ -8,7 +8,6 @@ use std::net::UdpSocket;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use rustix::io::Errno;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::membership::locked::{self, MembershipPlan};
 use weave_controllers::membership::trust::{self, TrustPlan};
@@ -19,6 +18,7 @@ use weave_controllers::migration::old_network;
 use weave_controllers::policy_dir::Folder;
 use weave_kube::Cluster;
 use weave_node::net::overlap;
+use weave_node::net::own::has_device;
 use weave_peer::Secrets;
 use weave_proto::names::USUAL;
 use weave_settings::sources::{Invocation, MeshValues};
@@ -103,7 +103,7 @@ fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
         return Ok(());
     }
     for port in loaded.ipam.allocations.iter().filter_map(|allocation| allocation.port.as_ref()) {
-        if port.host_interface.starts_with(USUAL.port_prefix) && device_exists(&port.host_interface)? {
+        if port.host_interface.starts_with(USUAL.port_prefix) && has_device(&port.host_interface) {
             bail!(
                 "the pods of this node are on the bridge {}: remove --second-names (or WEAVE_SECOND_NAMES)",
                 USUAL.bridge
@@ -111,15 +111,6 @@ fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns whether the node has a network interface with this name.
-pub(crate) fn device_exists(name: &str) -> Result<bool> {
-    match weave_kernel::sys::device_index(name) {
-        Ok(_) => Ok(true),
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => Ok(false),
-        Err(error) => Err(error).with_context(|| format!("cannot look up the device {name}")),
-    }
 }
 
 /// Fails unless the node has the addresses on which the agent must listen.

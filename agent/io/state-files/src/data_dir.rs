@@ -139,7 +139,7 @@ impl DataFile {
         self.write_with(|writer| Ok(serde_json::to_writer(writer, content)?))
     }
 
-    /// Like [`Self::write_json`], but another thread waits for the disk.
+    /// Like [`Self::write_json`], but encodes the text in memory, and lets another thread wait for the disk.
     pub async fn write_json_async(&self, content: &(impl Serialize + Sync)) -> io::Result<u64> {
         let file = self.clone();
         // An error of encoding is raised inside `write_with`, which reports it like any failed write.
@@ -240,21 +240,28 @@ fn first_component(path: &str) -> &str {
 /// directory.
 ///
 /// # Errors
-/// Returns the first error of listing a folder or removing a file.
+/// Returns the first error of listing a folder or removing a file. The other files are still removed.
 pub fn remove_temporary_files(data_dir: &Path) -> io::Result<()> {
-    let mut temporary = files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)?;
+    let mut result = remove_files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
     for kind in ALL {
         // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's
         // own folders.
         if let Some(folder) = kind.at(data_dir).own_folder() {
-            temporary.extend(files_with_prefix(folder, ".")?);
+            let removed = remove_files_with_prefix(folder, ".");
+            result = result.and(removed);
         }
     }
+    result
+}
 
-    for path in temporary {
-        fs::remove_file(path)?;
+/// Tries to remove each file whose name begins with `prefix`. Returns the first error.
+fn remove_files_with_prefix(folder: &Path, prefix: &str) -> io::Result<()> {
+    let mut result = Ok(());
+    for path in files_with_prefix(folder, prefix)? {
+        let removed = fs::remove_file(path);
+        result = result.and(removed);
     }
-    Ok(())
+    result
 }
 
 /// Returns the files whose names begin with `prefix`. A missing folder has none.

@@ -64,7 +64,7 @@ pub(super) async fn serve_connection<C: Control>(
     let line = encode(&answer);
     match timeout(timeouts.answer, write_and_close(&mut stream, &line)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "client closed the control socket before the answer"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot deliver the answer on the control socket"),
         Err(_) => tracing::debug!("client does not read the answer on the control socket"),
     }
 }

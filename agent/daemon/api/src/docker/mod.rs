@@ -137,8 +137,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     /// Answers `RequestAddress`. Docker calls it once per family.
     async fn request_address(&self, request: &Request) -> Result<Cidr> {
         // Only the request for a container has a MAC address. The others reserve an address for the network.
-        let mac = request.requester_mac();
-        let mac = mac.context(
+        let mac = request.requester_mac()?.context(
             "weave does not support --gateway and --aux-address: the gateway is the node's own address",
         )?;
         let wanted = request.wanted_address()?;
@@ -219,7 +218,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 Ok(Response::Empty {})
             }
             NetworkCall::CreateEndpoint => {
-                let mac = request.interface_mac().context("the request has no MacAddress")?;
+                let mac = request.interface_mac()?;
                 self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await?;
                 Ok(Response::Empty {})
             }

@@ -99,8 +99,9 @@ impl Request {
     }
 
     /// Returns the MAC address in a `RequestAddress`. Only the request for a container has one.
-    pub(super) fn requester_mac(&self) -> Option<[u8; 6]> {
-        mac_from_text(self.option("com.docker.network.endpoint.macaddress")?.as_str()?)
+    pub(super) fn requester_mac(&self) -> Result<Option<[u8; 6]>> {
+        let text = self.option("com.docker.network.endpoint.macaddress").and_then(Value::as_str);
+        non_empty(text).map(parse_mac).transpose()
     }
 
     /// Returns the container's name in a `RequestAddress`. Only recent versions of Docker send it.
@@ -112,8 +113,9 @@ impl Request {
         non_empty(self.endpoint_id.as_deref()).context("the request has no EndpointID")
     }
 
-    pub(super) fn interface_mac(&self) -> Option<[u8; 6]> {
-        mac_from_text(self.interface.as_ref()?.mac_address.as_deref()?)
+    pub(super) fn interface_mac(&self) -> Result<[u8; 6]> {
+        let text = self.interface.as_ref().and_then(|interface| interface.mac_address.as_deref());
+        parse_mac(non_empty(text).context("the request has no MacAddress")?)
     }
 
     pub(super) fn interface_address(&self) -> Result<IpAddr> {
@@ -136,6 +138,10 @@ impl Request {
 
 fn non_empty(field: Option<&str>) -> Option<&str> {
     field.filter(|text| !text.is_empty())
+}
+
+fn parse_mac(text: &str) -> Result<[u8; 6]> {
+    mac_from_text(text).with_context(|| format!("{text:?} is not a MAC address"))
 }
 
 /// Parses an address, with or without a prefix length. The error quotes the field as JSON.
@@ -170,6 +176,13 @@ mod tests {
     fn unknown_and_null_fields_are_ignored() {
         let body = br#"{"PoolID":"weave","Options":null,"DiscoveryType":1}"#;
         assert_eq!(Request::parse(body).unwrap().pool_id(), Some("weave"));
+    }
+
+    #[test]
+    fn malformed_mac_address_differs_from_a_missing_one() {
+        let body = br#"{"Options":{"com.docker.network.endpoint.macaddress":"zz"}}"#;
+        assert!(Request::parse(body).unwrap().requester_mac().is_err());
+        assert_eq!(Request::default().requester_mac().unwrap(), None);
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl BoundedListener {
     }
 }
 
-/// Makes a unix socket at `path`. Replaces a socket there if no process listens on it, but no other file.
+/// Makes a unix socket at `path`. Replaces a stale socket there, but no other file.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     if is_stale_socket(path)? {
         fs::remove_file(path)?;
@@ -91,7 +91,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Returns whether `path` is a socket on which no process listens.
+/// Returns whether `path` is a socket on which no process listens, or to which the agent may not connect.
 fn is_stale_socket(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {}
@@ -102,6 +102,8 @@ fn is_stale_socket(path: &Path) -> io::Result<bool> {
     match StdUnixStream::connect(path) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+        // A security module such as SELinux can deny access to the socket that an earlier agent has left.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(true),
         Err(error) => Err(error),
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn check_http_ports(settings: &Settings) -> Result<()> {
             return Ok(());
         }
     };
-    // A write that has failed, for example on a full disk, leaves an empty file.
+    // The predecessor may have no HTTP ports, but a write to a full disk also leaves an empty file.
     if noted.is_empty() {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 //! The report encloses all of `weave launch`, so it also covers options that the parser refuses. A killed agent
 //! cannot report. The next agent reports for it, before it needs much memory itself.
 
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -25,6 +26,8 @@ pub type ReportEnd = Box<dyn FnOnce(Option<&str>)>;
 /// at the agent's end.
 ///
 /// `settings` lead to the API server. Without them, nothing is reported.
+///
+/// This runs before logging is set up. So errors of the presence file are kept, and logged at the end.
 pub fn begin_node_report(run_dir: &Path, settings: Option<Settings>) -> ReportEnd {
     let report = NodeReport::begin(run_dir, move |error| {
         if let Some(settings) = &settings {
@@ -37,44 +40,49 @@ pub fn begin_node_report(run_dir: &Path, settings: Option<Settings>) -> ReportEn
 /// Decides whether the end of an agent leaves the node without one. `publish` then writes that to the Node.
 struct NodeReport<P> {
     run_dir: PathBuf,
-    /// `None` if the presence file is unusable. The agent also runs without it.
-    presence: Option<Presence>,
+    /// The lock that shows other agents that this one runs. The agent also runs without it.
+    presence: io::Result<Presence>,
+    /// Why this start is missing from the presence file, although the file is locked.
+    record_error: Option<io::Error>,
     publish: P,
 }
 
 impl<P: Fn(Option<&str>)> NodeReport<P> {
     fn begin(run_dir: &Path, publish: P) -> Self {
-        let mut presence = match Presence::enter(run_dir) {
-            Ok(presence) => Some(presence),
-            Err(error) => {
-                // The run directory may not exist yet, so this is no warning.
-                tracing::debug!(%error, "cannot lock the presence file");
-                None
+        let mut presence = Presence::enter(run_dir);
+        let mut record_error = None;
+        if let Ok(presence) = &mut presence {
+            match presence.record_start() {
+                Ok(killed) if killed >= MIN_KILLS && !has_listening_agent(run_dir) => publish(Some(KILLED)),
+                Ok(_) => {}
+                Err(error) => record_error = Some(error),
             }
-        };
-        let killed_agents = presence.as_mut().map_or(0, record_start);
-        // An agent of version 0.3.0 has no `Presence`. Only its socket shows that it runs.
-        if killed_agents >= MIN_KILLS && UnixStream::connect(run_dir.join(SOCKET)).is_err() {
-            publish(Some(KILLED));
         }
-        Self { run_dir: run_dir.to_owned(), presence, publish }
+        Self { run_dir: run_dir.to_owned(), presence, record_error, publish }
     }
 
     /// Publishes the end, unless another agent runs or stands by.
     fn end(self, error: Option<&str>) {
-        let is_last = self.presence.is_none_or(|presence| leave(presence) == OtherAgents::Absent);
-        if is_last && !has_responding_agent(&self.run_dir) {
+        if let Some(error) = self.record_error {
+            tracing::warn!(%error, "start was not recorded in the presence file");
+        }
+        let others = match self.presence {
+            Ok(presence) => leave(presence),
+            Err(error) => {
+                // At a first start, the run directory may not have existed, so this is no warning.
+                tracing::debug!(%error, "agent has run without the presence file");
+                OtherAgents::Absent
+            }
+        };
+        if others == OtherAgents::Absent && !has_responding_agent(&self.run_dir) {
             (self.publish)(error);
         }
     }
 }
 
-/// Records this start. Returns the number of killed agents, or 0 if that is unknown.
-fn record_start(presence: &mut Presence) -> usize {
-    presence.record_start().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot record the start in the presence file");
-        0
-    })
+/// Finds an agent of version 0.3.0, which has no [`Presence`], before this one opens the control socket.
+fn has_listening_agent(run_dir: &Path) -> bool {
+    UnixStream::connect(run_dir.join(SOCKET)).is_ok()
 }
 
 /// Ends this agent's presence. If it is unknown whether others run, they count as running.
@@ -132,6 +140,14 @@ mod tests {
         assert_eq!(published.0.take(), []);
         first.end(Some("first"));
         assert_eq!(published.0.take(), [Some("first".to_owned())]);
+    }
+
+    #[test]
+    fn end_is_reported_without_a_presence_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let published = Published::default();
+        published.begin(&dir.path().join("missing")).end(None);
+        assert_eq!(published.0.take(), [None]);
     }
 
     #[test]

@@ -18,7 +18,6 @@ use weave_store::Presence;
 use super::Wiring;
 use super::tasks::EarlyEnd;
 use crate::derived;
-use crate::plan::device_exists;
 
 /// What [`NodeSync`] needs from the parts that have started before it.
 pub(super) struct NodeParts {
@@ -67,7 +66,7 @@ impl Wiring {
 
         // The device shows that multicast was on in the last run.
         let ends_multicast =
-            !settings.network.multicast && device_exists(weave_kernel::names::MULTICAST_VXLAN)?;
+            !settings.network.multicast && own::has_device(weave_kernel::names::MULTICAST_VXLAN);
         let node_sync = NodeSync {
             name: parts.name,
             bridge_mac: own::bridge_mac(settings.names)?,

@@ -40,10 +40,11 @@ impl Wiring {
     /// Starts the engine for the policies of a cluster or of a folder. Without either, removes those of an
     /// earlier run.
     pub(super) fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
-        let kubernetes = &settings.kubernetes;
-        if kubernetes.kubernetes && kubernetes.expect_npc {
+        let is_in_cluster = settings.kubernetes.kubernetes;
+        // `EXPECT_NPC` is Weave Net's switch for its network policy controller.
+        if is_in_cluster && settings.kubernetes.expect_npc {
             self.spawn_engine(settings, pods)
-        } else if kubernetes.kubernetes {
+        } else if is_in_cluster {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
             PolicyTable::open().and_then(|mut table| table.remove()).context(NO_ACCESS)
         } else if settings.has_container_policies() {

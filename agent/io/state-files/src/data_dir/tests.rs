@@ -68,6 +68,19 @@ fn unwritable_directory_gives_the_same_error_each_time() {
 }
 
 #[test]
+fn cleaning_continues_after_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join(format!("{}folder", weave_files::TEMPORARY_PREFIX))).unwrap();
+    let log = FLOW_LOG.at(dir.path());
+    log.write("").unwrap();
+    let temporary = log.path().with_file_name(".tmp123456");
+    fs::write(&temporary, "").unwrap();
+
+    assert!(remove_temporary_files(dir.path()).is_err());
+    assert!(!temporary.exists());
+}
+
+#[test]
 fn cleaning_finds_all_own_files_and_no_others() {
     for_each_file(|file, dir| {
         file.write("damaged").unwrap();
