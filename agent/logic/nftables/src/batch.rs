@@ -19,9 +19,11 @@ const DELETE_SET: u16 = kind::SUBSYSTEM | NFT_MSG_DELSET;
 const DELETE_ELEMENTS: u16 = kind::SUBSYSTEM | NFT_MSG_DELSETELEM;
 /// The number of messages that only begin and end a transaction.
 const DELIMITERS: usize = 2;
-/// Most elements in one message. The length of a list is a 16-bit number, and an element has at most 120
-/// bytes.
+/// The maximum number of elements in one message.
 const ELEMENTS_PER_MESSAGE: usize = 512;
+/// A message of this many bytes gets no further element. Its list must stay below 64 KiB, and the largest key
+/// and value that the kernel accepts take less than 1 KiB.
+const FULL_MESSAGE_LEN: usize = 60 * 1024;
 
 /// Where a new rule goes in its chain. The kernel ignores it for other objects.
 #[derive(Clone, Copy)]
@@ -203,6 +205,9 @@ impl Batch {
                 message.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
                     for element in portion {
                         element.encode(list);
+                        if list.encoded_len() >= FULL_MESSAGE_LEN {
+                            break;
+                        }
                     }
                 });
             });

@@ -173,6 +173,7 @@ impl Rule {
         self.load([field]).with(Expression::Differs(prefix.into()))
     }
 
+    /// Matches packets whose field is at least `value`. Both are compared as big-endian numbers.
     pub fn at_least(self, field: Field, value: impl AsRef<[u8]>) -> Self {
         self.load([field]).with(Expression::AtLeast(value.as_ref().to_vec()))
     }
@@ -218,6 +219,7 @@ impl Rule {
         self.equals(Field::PROTOCOL, [IPPROTO_ICMPV6]).equals(ICMP_TYPE, [kind as u8])
     }
 
+    /// Adds the fields to a set as one key, and counts the packet there. Ends the rule if the set is full.
     pub fn add_to_set(self, fields: impl IntoIterator<Item = Field>, set: &str) -> Self {
         self.load(fields).with(Expression::AddToSet(set.to_owned()))
     }
@@ -268,7 +270,7 @@ impl Rule {
         self.with(Expression::Count(counter.to_owned()))
     }
 
-    /// Accepts the packet, in a form that iptables can list. The comment has at most 255 bytes.
+    /// Accepts the packet, in a form that iptables can list. The comment is cut after 255 bytes.
     pub fn iptables_accept(self, comment: &str) -> Self {
         self.with(Expression::Comment(comment.to_owned())).with(Expression::CountHere).accept()
     }
@@ -301,6 +303,7 @@ impl Rule {
         self.load([family.destination()]).with(Expression::DestinationNatByMap(family, map.to_owned()))
     }
 
+    /// Translates the source address, and chooses a random source port.
     pub fn source_nat(self, address: IpAddr) -> Self {
         self.with(Expression::SourceNat(address))
     }
@@ -314,6 +317,7 @@ impl Rule {
         self.with(Expression::Masquerade(ports))
     }
 
+    /// Masquerades with a source port in `first..=last`.
     pub fn masquerade_to_ports(self, ports: SourcePorts, first: u16, last: u16) -> Self {
         self.with(Expression::MasqueradeToPorts(ports, first..=last))
     }

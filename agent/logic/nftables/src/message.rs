@@ -22,7 +22,8 @@ const NLA_ALIGNTO: usize = 4;
 /// # Panics
 ///
 /// The methods that append an attribute panic if it exceeds 65,535 bytes, which netlink cannot encode. The
-/// caller must split a long list into several messages.
+/// caller must limit the length of names, and split a long list into several messages, as [`crate::Batch`]
+/// does.
 #[derive(Debug, Clone)]
 pub struct Message(Vec<u8>);
 
@@ -47,6 +48,11 @@ impl Message {
         let mut list = Self(Vec::new());
         append(&mut list);
         list.0
+    }
+
+    /// Returns the number of bytes so far, including all headers.
+    pub(crate) const fn encoded_len(&self) -> usize {
+        self.0.len()
     }
 
     /// Appends bytes as they are.
@@ -125,7 +131,7 @@ pub(crate) fn be_u64(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Sets further flags in the header of a finished message.
+/// Sets further flags in the header of `message`, which must come from [`Message::finish`].
 pub(crate) fn add_flags(message: &mut [u8], flags: u16) {
     for (byte, added) in message[FLAGS].iter_mut().zip(flags.to_ne_bytes()) {
         *byte |= added;

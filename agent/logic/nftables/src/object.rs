@@ -77,7 +77,8 @@ impl Object {
         }
     }
 
-    /// Returns whether `found`, as the kernel lists it, is this object. It may have more attributes.
+    /// Returns whether `found`, as the kernel lists it, has all attributes of this object. It may have more.
+    /// The table family and the kind are not compared.
     pub fn is_covered_by(&self, found: &Self) -> bool {
         is_covered(&self.attributes, &found.attributes)
     }
@@ -142,7 +143,7 @@ fn grouped(objects: &[Object]) -> BTreeMap<GroupKey<'_>, Vec<&Object>> {
 
 /// Returns whether `found` has each attribute of `desired` with the same value. It may have more, because
 /// later kernels report more. A repeated attribute is a list, whose length must be equal. A missing attribute
-/// equals zero.
+/// equals zero, because the kernel omits some that are zero, such as the flags of a set.
 fn is_covered(desired: &[u8], found: &[u8]) -> bool {
     let mut found_values = BTreeMap::<u16, Vec<&[u8]>>::new();
     for (kind, value) in each_attribute(found) {

@@ -91,7 +91,8 @@ pub enum MapValue {
 #[expect(missing_docs, reason = "the names explain the other fields")]
 pub struct Set {
     pub name: Cow<'static, str>,
-    /// The key's fields: at least one, and at most five, because nft packs their types into 32 bits.
+    /// The key's fields: at least one, and at most five, because nft packs their types into 32 bits. A key
+    /// with [`KeyField::Raw`] has at most four, and its other fields must be [`KeyField::Device`].
     pub key: Vec<KeyField>,
     /// The maximum number of elements. With a limit, the kernel uses a faster hash table of fixed size.
     pub size: Option<u32>,

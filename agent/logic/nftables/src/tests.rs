@@ -91,6 +91,25 @@ fn elements_are_decoded_as_they_were_encoded() {
 }
 
 #[test]
+fn largest_elements_are_split_into_messages_without_loss() {
+    // The kernel allows keys of 64 bytes, and names of 255.
+    let largest = |number: u32| Element {
+        end: vec![u8::MAX; 64],
+        verdict: Some(Verdict::Jump("c".repeat(255))),
+        ..Element::new(number.to_be_bytes().repeat(16))
+    };
+    let written: Vec<_> = (0..1000).map(largest).collect();
+    let mut batch = Batch::new();
+    batch.add_elements(SET, &written);
+
+    let mut read = Vec::new();
+    for message in batch.finish() {
+        Element::decode_all(&describe(&message).attributes, |element| read.push(element));
+    }
+    assert_eq!(read, written);
+}
+
+#[test]
 fn a_transaction_has_begin_end_and_one_acknowledgement() {
     let elements: Vec<_> =
         (0..10_000_u32).map(|number| Element::new([number.to_be_bytes(); 9].concat())).collect();

@@ -151,12 +151,13 @@ pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> V
 /// counts even if it selects no pod now, or if an earlier rule accepts its pods.
 pub fn restricts_port(cluster: &ClusterState, pod: &Pod, protocol: Protocol, port: u16) -> bool {
     let policies = cluster.policies_of(pod, Direction::Ingress);
+    // A source without a pod, a node or an address matches only the rules that apply to every source.
     let from_anywhere = Connection { source: Endpoint::default(), destination: pod.into(), protocol, port };
     if !decide(cluster, &policies, Direction::Ingress, &from_anywhere).is_allowed() {
         return true;
     }
 
-    // A ClusterNetworkPolicy denies only pods, which the connection above does not stand for.
+    // The ingress rules of a ClusterNetworkPolicy deny selected pods, so that source has missed them.
     ingress_denials(&policies).any(|rule| rule.has_port(&from_anywhere, NamedPorts::Match))
 }
 

@@ -138,10 +138,10 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
     } else {
         sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
         chains.extend(inet_chains(ruleset));
-    }
-    if table_family == TableFamily::Inet && ruleset.watches_dns() {
-        sets.extend(domains::fixed_sets(ruleset));
-        chains.extend(domains::fixed_chains(ruleset));
+        if ruleset.watches_dns() {
+            sets.extend(domains::fixed_sets(ruleset));
+            chains.extend(domains::fixed_chains(ruleset));
+        }
     }
 
     sets.extend(ruleset.sets.iter().flat_map(|(name, set)| kernel_sets(name, set, families(ruleset))));
@@ -318,9 +318,11 @@ fn note_untracked(ruleset: &Ruleset) -> Chain {
 }
 
 /// Pads the name of a device with zeros. A comparison without them would match every name that begins with
-/// it.
-fn padded_name(device: &str) -> String {
-    format!("{device:\0<IFNAMSIZ$}")
+/// it. A name that is too long for a device is cut. It then lacks the final zero, and matches no device.
+fn padded_name(device: &str) -> Vec<u8> {
+    let mut name = device.as_bytes().to_vec();
+    name.resize(IFNAMSIZ, 0);
+    name
 }
 
 /// Returns the rule that sends a packet to the chain of its sender's policies.

@@ -3,8 +3,9 @@
 //! The standard kinds of policies have no other way to select nodes for ingress. No real namespace has a dot
 //! in its name. So an older agent or another network plugin selects nothing by such a rule.
 //!
-//! A joining node chooses its own host name. So in a locked mesh, `weave policy apply` *binds* each name of
-//! the policies to a peer, and the admin key signs that with the policies.
+//! A joining node chooses its own host name, so it could claim one that a policy allows. In a *locked* mesh,
+//! an admin key signs the policies. There, `weave policy apply` *binds* each host name in them to one node,
+//! and the signature covers these bindings.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +72,7 @@ impl ClusterState {
     pub fn label_nodes(&mut self, naming: NodeNaming) {
         let bindings = self.namespaces.get(BINDINGS_NAMESPACE);
         for node in self.nodes.values_mut() {
+            // The node's name has the form of a MAC address, and Kubernetes allows no colon in a label.
             let peer = node.name.replace(':', "-");
             let host_name = match naming {
                 NodeNaming::Advertised => node.nickname.as_deref(),
@@ -85,7 +87,8 @@ impl ClusterState {
 }
 
 impl Policy {
-    /// Returns how agents before 0.5.0 depart from this policy. `None` if no rule selects nodes by labels.
+    /// Returns how agents before 0.5.0 depart from this policy. `None` if no rule selects nodes by labels. If
+    /// the rules have both effects, the unsafe [`OlderAgentEffect::AdmitsMore`] counts.
     pub fn older_agent_effect(&self) -> Option<OlderAgentEffect> {
         let mut effect = None;
         for rule in self.ingress.iter().chain(&self.egress).flatten() {

@@ -185,7 +185,8 @@ impl Resolutions {
         self.has_rules_for(pod) && known.is_some_and(|known| !known.has_answer())
     }
 
-    /// Returns an allowed outside name that has had the address of a pod at or after this time.
+    /// Returns the last name that a policy allows, but whose answer was refused because it had the address of
+    /// a pod. `None` if there was none at or after `since`.
     pub fn refused_name(&self, since: u64) -> Option<&DomainName> {
         self.last_refused.as_ref().filter(|refused| refused.time >= since).map(|refused| &refused.name)
     }
@@ -290,7 +291,9 @@ impl Resolutions {
     pub fn valid_by_pod(&self) -> BTreeMap<Ipv4Addr, Vec<Resolution>> {
         let mut by_pod: BTreeMap<_, _> = self.sets.keys().map(|&pod| (pod, Vec::new())).collect();
         for resolution in self.all().filter(|resolution| resolution.expires > self.expired_until) {
-            by_pod.entry(resolution.pod).and_modify(|list| list.push(resolution));
+            if let Some(list) = by_pod.get_mut(&resolution.pod) {
+                list.push(resolution);
+            }
         }
         by_pod
     }

@@ -49,8 +49,8 @@ impl Addresses {
         is_changed
     }
 
-    /// Returns whether the API server reports this address for the pod, or only the IPv6 address that follows
-    /// from it.
+    /// Returns whether the API server reports this address for the pod. For a pod that reports only IPv6, the
+    /// IPv6 address that ends with it counts.
     pub(super) fn is_reported(&self, pod: &Pod, address: Ipv4Addr) -> bool {
         ipv4_addresses(pod, self.ipv6).any(|reported| reported == address)
     }

@@ -103,6 +103,7 @@ impl Chains {
                 Action::Deny => &ChainVerdict::Deny,
                 Action::Pass => pass,
             };
+            // Even a Pass denies these containers: without labels, it is unknown which tier decides on them.
             if let Some(conditions) = self.unlabelled_conditions(side, rule) {
                 rules.push(ChainRule { conditions, verdict: ChainVerdict::Deny });
             }
@@ -130,6 +131,7 @@ impl Chains {
             Condition::PeerAndPort(self.add_set(SetKey::Blocks(blocks))),
         ];
         if let Some(ports) = &rule.ports {
+            // An unknown destination has no named ports, so only the numbered ones can match.
             conditions.push(self.port_condition(&RulePorts::new(side, ports).numbers)?);
         }
         Some(conditions)
@@ -212,6 +214,7 @@ impl Chains {
         }
         let mut conditions = vec![Condition::Domain(self.add_set(SetKey::Domains(Arc::new(patterns))))];
         if let Some(ports) = ports {
+            // Only pods give names to their ports.
             conditions.push(self.port_condition(&ports.numbers)?);
         }
         Some(conditions)

@@ -21,7 +21,8 @@ impl Compiler {
         cluster
     }
 
-    /// Removes the reported addresses that now belong to other pods. Only pods that change are copied.
+    /// Removes the reported addresses that the rules do not use for their pod: those that another pod has now,
+    /// and IPv6 addresses outside the ruleset's range. Only pods that change are copied.
     fn remove_lost_addresses(&self, cluster: &mut Snapshot) {
         // The snapshot lists the pods in the order of the map from which it was copied.
         for (name, pod) in self.cluster.pods.keys().zip(&mut cluster.pods) {

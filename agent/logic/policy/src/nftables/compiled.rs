@@ -49,6 +49,7 @@ fn kernel_set(name: &str, set: &Elements, family: IpFamily) -> Set {
         Elements::Addresses(_) => vec![address],
         Elements::Ports(_) => vec![KeyField::Protocol, KeyField::Port],
         Elements::PodPorts(_) | Elements::Blocks(_) => vec![address, KeyField::Protocol, KeyField::Port],
+        // A pod's address, and one that it has resolved.
         Elements::Domains(_) => vec![address, address],
     };
     let has_ranges = matches!(set, Elements::Ports(_) | Elements::Blocks(_));
@@ -80,16 +81,25 @@ fn kernel_rules(compiled: &ChainRule, direction: Direction, families: &[IpFamily
         ChainVerdict::Deny => Verdict::Goto(deny_chain(direction).to_owned()),
         ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
     };
-    let compares_addresses =
-        compiled.conditions.iter().any(|condition| !matches!(condition, Condition::Port(_)));
-    // Without addresses, `matching` ignores the family, and one rule matches both.
-    let families = if compares_addresses { families } else { &[IpFamily::V4] };
+    if let Some(rule) = matching_only_ports(&compiled.conditions) {
+        return vec![rule.verdict(verdict)];
+    }
 
     let mut rules = Vec::new();
     for &family in families {
         rules.push(matching(&compiled.conditions, direction, family).verdict(verdict.clone()));
     }
     rules
+}
+
+/// Like [`matching`], but for both families at once. `None` if a condition compares an address.
+fn matching_only_ports(conditions: &[Condition]) -> Option<Rule> {
+    let mut rule = Rule::new();
+    for condition in conditions {
+        let Condition::Port(set) = condition else { return None };
+        rule = rule.within([Field::PROTOCOL, PORT], set);
+    }
+    Some(rule)
 }
 
 /// Returns a rule without a verdict that matches the packets which meet all conditions.

@@ -203,7 +203,7 @@ pub(super) fn receivers(ruleset: &Ruleset) -> Vec<Element> {
     let mut receivers = Vec::new();
     for (address, port) in &ruleset.ports {
         if let Some(chain) = ruleset.ingress.get(address) {
-            receivers.push(elements::jump(padded_name(port).into_bytes(), chain));
+            receivers.push(elements::jump(padded_name(port), chain));
         }
     }
     receivers
@@ -212,6 +212,17 @@ pub(super) fn receivers(ruleset: &Ruleset) -> Vec<Element> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overlong_port_name_is_cut_to_the_key_length() {
+        let pod = std::net::Ipv4Addr::new(10, 32, 0, 2);
+        let ruleset = Ruleset {
+            ports: [(pod, "p".repeat(70_000))].into(),
+            ingress: [(pod, "chain".to_owned())].into(),
+            ..Ruleset::default()
+        };
+        assert_eq!(receivers(&ruleset), [elements::jump(vec![b'p'; 16], "chain")]);
+    }
 
     #[test]
     fn denied_block_applies_to_groups_if_it_has_pods_or_reaches_them() {

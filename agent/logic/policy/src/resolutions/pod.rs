@@ -143,13 +143,13 @@ impl PodResolutions {
             return None;
         }
 
-        let expires = self.expiries.entry(key).or_default();
-        if *expires > now + lifetime {
+        if self.expiries.get(&key).is_some_and(|&expires| expires > now + lifetime) {
             return None;
         }
         // `now` is rounded down to a whole second. Without the extra one, the resolution could end too early.
-        *expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
-        Some(*expires)
+        let expires = now + lifetime + lifetime / SPARE_DIVISOR + 1;
+        self.expiries.insert(key, expires);
+        Some(expires)
     }
 
     /// Returns whether the pod has more than [`MAX_RESOLUTIONS`] valid resolutions, or lacks room.
