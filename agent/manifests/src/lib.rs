@@ -30,7 +30,7 @@ pub use self::annotations::ignored_annotations;
 use self::files::FoundFile;
 pub use self::files::{has_manifest_extension, is_hidden};
 use self::reader::Reader;
-pub use self::yaml::first_document;
+pub use self::yaml::{ParseError, first_document};
 
 /// The content of the manifests.
 #[derive(Debug, Default)]

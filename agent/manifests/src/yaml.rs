@@ -13,7 +13,7 @@ const MAX_ALIAS_VALUES: usize = 250_000;
 
 /// Why a text is not read as YAML or JSON.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ParseError {
+pub enum ParseError {
     #[error("{0}; put a value that begins with * in quotes, such as \"*.example.com\"")]
     UnknownAnchor(Box<serde_saphyr::Error>),
     #[error(
@@ -45,9 +45,9 @@ impl From<serde_saphyr::Error> for ParseError {
     }
 }
 
-/// Returns the first document of a text in YAML. `None` if the text is empty or malformed.
-pub fn first_document(text: &str) -> Option<Value> {
-    parse(text).ok()?.into_iter().next()
+/// Returns the first document of a text in YAML. `None` if the text has no document.
+pub fn first_document(text: &str) -> Result<Option<Value>, ParseError> {
+    Ok(parse(text)?.into_iter().next())
 }
 
 /// Returns all documents of a text.
@@ -75,6 +75,12 @@ pub(super) fn parse(text: &str) -> Result<Vec<Value>, ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn malformed_text_differs_from_an_empty_one() {
+        assert!(matches!(first_document(""), Ok(None)));
+        assert!(matches!(first_document("a: ["), Err(ParseError::Malformed(_))));
+    }
 
     #[test]
     fn parser_errors_are_told_apart_by_their_cause() {

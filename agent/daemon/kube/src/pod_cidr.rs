@@ -110,11 +110,13 @@ impl Cluster {
             Err(error) => return Err(error),
         };
         let Some(text) = object.and_then(|object| object.data?.remove(key)) else { return Ok(Value::Null) };
-        let Some(document) = weave_manifests::first_document(&text) else {
-            tracing::debug!(name, key, "ignoring a ConfigMap without a valid YAML document");
-            return Ok(Value::Null);
-        };
-        Ok(document)
+        match weave_manifests::first_document(&text) {
+            Ok(document) => Ok(document.unwrap_or(Value::Null)),
+            Err(error) => {
+                tracing::debug!(name, key, %error, "ignoring a ConfigMap without a valid YAML document");
+                Ok(Value::Null)
+            }
+        }
     }
 }
 
