@@ -77,7 +77,7 @@ fn find_addresses(agent: &AgentClient, server: &DnsServer, name: &str) -> Comman
 /// Returns the addresses of the named containers, in both families.
 fn container_addresses(agent: &AgentClient, name: &str) -> CommandResult<Vec<IpAddr>> {
     let status = &agent.status()?;
-    let resolver = Resolver { agent, status };
+    let resolver = Resolver::new(agent, status);
     let mut addresses = Vec::new();
     for replica in resolver.replicas(name)? {
         addresses.push(replica.allocation.address);

@@ -49,12 +49,15 @@ impl NetavarkArgs {
         weave_files::replace_with_link(&driver, &std::path::absolute(plugin)?)
     }
 
-    /// Removes the driver if it is a link to `plugin`. `None` if it is missing, or belongs to another program.
+    /// Removes the driver if it is a link to `plugin`. `None` if it is missing, or may belong to another
+    /// program.
     pub(super) fn remove(&self, plugin: &Path) -> Option<ResetItem> {
         let driver = self.driver();
         match is_link_to(&driver, plugin) {
             Ok(true) => Some(ResetItem::remove_file(&driver)),
             Ok(false) => None,
+            // SELinux can deny access to podman's directory, also on a node that has never had the driver.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
             Err(error) => Some(ResetItem::of_file(driver.display().to_string(), Err(error))),
         }
     }

@@ -68,17 +68,17 @@ enum Installed {
 }
 
 fn examine(path: &Path) -> io::Result<Installed> {
-    match path.symlink_metadata() {
-        Ok(metadata) if metadata.is_file() => {}
-        // `install` writes only regular files.
+    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    // `install` writes only regular files that it can read.
+    let content = match path.symlink_metadata() {
+        Ok(metadata) if metadata.is_file() => fs::read(path),
         Ok(_) => return Ok(Installed::Foreign),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Installed::Nothing),
-        Err(error) => return Err(error),
-    }
-    let binary = match fs::read(path) {
+        Err(error) => Err(error),
+    };
+    let binary = match content {
         Ok(binary) => binary,
-        // `install` writes only readable files.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(Installed::Foreign),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(Installed::Nothing),
+        Err(error) if error.kind() == PermissionDenied => return Ok(Installed::Foreign),
         Err(error) => return Err(error),
     };
     // Only shims contain the bundle's name.

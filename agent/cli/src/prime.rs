@@ -84,6 +84,8 @@ impl Outage {
         self.last_answer = Instant::now();
     }
 
+    /// Updates the beginning of the outage. After an orderly stop, that is the last answer. While agents end
+    /// with errors, it stays at the first of these failures.
     fn note_absence(&mut self, agent: &AgentClient) {
         self.began = if agent.last_failure().is_some() {
             *self.first_failure.get_or_insert(self.last_answer)

@@ -36,7 +36,7 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
     }
 
     let mut ids = Vec::new();
-    let resolver = Resolver { agent, status: &status };
+    let resolver = Resolver::new(agent, &status);
     for word in &args.containers {
         for name in names_in(&resolver, word)? {
             let found = resolver.local_ids(name)?;

@@ -6,14 +6,18 @@
 //!
 //! [`local`] selects the one container of this node that a command changes. [`errors`] explains a name that
 //! stands for no container, or for several.
+//!
+//! One node that does not answer must not make all names unusable. So the search continues after such a
+//! failure, and the error for an unknown name lists the failed requests.
 
 mod errors;
 mod local;
 
+use std::cell::RefCell;
 use std::net::IpAddr;
 
 use weave_os::text::trim;
-use weave_proto::local::control::PeerQuery;
+use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
@@ -23,6 +27,7 @@ use weave_status::containers::{self, best_matches, match_allocation};
 use weave_status::peers::{NoSuchPeer, resolve_running};
 use weave_status::render;
 
+use self::errors::FailedRequest;
 pub(super) use self::errors::ambiguous;
 use super::client::AgentClient;
 use super::container;
@@ -82,9 +87,19 @@ impl Candidate {
 pub(super) struct Resolver<'a> {
     pub(super) agent: &'a AgentClient,
     pub(super) status: &'a Status,
+    /// The failed requests of all searches so far.
+    failures: RefCell<Vec<FailedRequest>>,
 }
 
-impl Resolver<'_> {
+impl<'a> Resolver<'a> {
+    pub(super) const fn new(agent: &'a AgentClient, status: &'a Status) -> Self {
+        Self { agent, status, failures: RefCell::new(Vec::new()) }
+    }
+
+    fn record_failure(&self, failure: FailedRequest) {
+        self.failures.borrow_mut().push(failure);
+    }
+
     /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
     /// range's prefix length. For a name with a dot, this can ask the agent: see [`Self::dns_domain`].
     pub(super) fn normalise(&self, text: &str) -> String {
@@ -115,10 +130,15 @@ impl Resolver<'_> {
 
     /// Asks the agent for the mesh's DNS domain, which the status lacks. `None` if DNS is off.
     ///
-    /// A failed request also gives `None`. The domain only allows a further spelling of a name, so the search
-    /// goes on with the name as it is written.
+    /// A failed request is recorded, and also gives `None`: the name can still match as it is written.
     fn dns_domain(&self) -> Option<String> {
-        self.agent.dns(DnsRequest::Settings).ok()?.domain
+        match self.agent.dns(DnsRequest::Settings) {
+            Ok(settings) => settings.domain,
+            Err(error) => {
+                self.record_failure(FailedRequest::Dns(error));
+                None
+            }
+        }
     }
 
     /// Reads `ADDRESS`, the `ADDRESS/PREFIX` of `weave ps`, and the `NAME@ADDRESS` of `weave status policy`.
@@ -199,7 +219,7 @@ impl Resolver<'_> {
         Ok(found)
     }
 
-    fn local_candidates<'a>(
+    fn local_candidates(
         &self,
         allocations: impl IntoIterator<Item = &'a AllocationStatus>,
     ) -> Vec<Candidate> {
@@ -224,7 +244,7 @@ impl Resolver<'_> {
         Ok(best_matches(found, |candidate| match_allocation(&candidate.allocation, &key)))
     }
 
-    /// Returns the containers of other nodes that match `key` in any way.
+    /// Returns the containers of other nodes that match `key` in any way. Records the nodes that fail.
     fn ask_other_nodes(&self, key: &str) -> CommandResult<Vec<Candidate>> {
         let others =
             self.status.router.peers.iter().filter(|peer| peer.reachable && peer.name != self.status.name);
@@ -236,13 +256,13 @@ impl Resolver<'_> {
         };
 
         let mut found = Vec::new();
-        self.agent.ask(query, |answer| {
-            // An agent without a readable answer may have the container. Then the operator can name its
-            // address.
-            let Ok(json) = answer.result else { return };
-            let Ok(allocations) = serde_json::from_value::<Vec<AllocationStatus>>(json) else { return };
-            for allocation in allocations {
-                found.push(Candidate { peer: answer.peer, allocation });
+        self.agent.ask(query, |PeerAnswer { peer, result }| {
+            match result.map(serde_json::from_value::<Vec<AllocationStatus>>) {
+                Ok(Ok(allocations)) => {
+                    found.extend(allocations.into_iter().map(|allocation| Candidate { peer, allocation }));
+                }
+                Ok(Err(error)) => self.record_failure(FailedRequest::Malformed(peer, error)),
+                Err(failure) => self.record_failure(FailedRequest::Query(peer, failure)),
             }
         })?;
         Ok(found)

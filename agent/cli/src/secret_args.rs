@@ -25,11 +25,7 @@ pub(super) fn hide() {
     // A refused secret stays in the command line, so that it is reported. As a variable, an empty one would
     // count as not set.
     if variables.is_empty() || refusal(&all).is_some() {
-        // The second execution also ends up here. It runs as /proc/self/exe, so `ps` and `top` would call the
-        // process "exe".
-        if let Err(error) = rustix::thread::set_name(c"weave") {
-            warn(&format!("cannot set the name of this process: {error}"));
-        }
+        restore_process_name();
         return;
     }
 
@@ -43,6 +39,17 @@ pub(super) fn hide() {
     warn(&format!(
         "cannot hide the secrets of the command line, so all users of this machine can read them: {error}"
     ));
+}
+
+/// Names the process. The second execution runs as /proc/self/exe, so `ps` and `top` would call it "exe".
+fn restore_process_name() {
+    let Err(error) = rustix::thread::set_name(c"weave") else { return };
+    // A first execution still has the name of its binary, so the failure does no harm there.
+    let is_second_execution =
+        SECRETS.iter().any(|(_, variable)| std::env::var_os(option_marker(variable)).is_some());
+    if is_second_execution {
+        warn(&format!("cannot set the name of this process: {error}"));
+    }
 }
 
 /// Prints a warning before logging is set up.

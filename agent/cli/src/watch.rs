@@ -46,9 +46,9 @@ pub(super) fn repeat(
     changes: Changes,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(cannot_watch)?;
     let result = runtime.block_on(async {
-        let mut interrupts = signal(SignalKind::interrupt())?;
+        let mut interrupts = signal(SignalKind::interrupt()).map_err(cannot_watch)?;
         tokio::select! {
             result = run(Arc::new(show), interval, changes, terminal) => result,
             _ = interrupts.recv() => Ok(()),
@@ -57,6 +57,10 @@ pub(super) fn repeat(
     // A request to the agent may still wait for its answer.
     runtime.shutdown_background();
     result
+}
+
+fn cannot_watch(error: impl std::error::Error) -> CommandError {
+    CommandError::failed(format!("cannot repeat the command: {error}"))
 }
 
 async fn run(
@@ -68,8 +72,7 @@ async fn run(
     let mut last: Option<String> = None;
     loop {
         let show = Arc::clone(&show);
-        let output =
-            tokio::task::spawn_blocking(move || capture(&*show)).await.map_err(io::Error::from)??;
+        let output = tokio::task::spawn_blocking(move || capture(&*show)).await.map_err(cannot_watch)??;
         let text = if terminal.is_interactive {
             // Without a size of the window, all lines are shown.
             redrawn(&output, tcgetwinsize(io::stdout()).ok())

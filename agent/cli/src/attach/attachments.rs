@@ -41,7 +41,7 @@ impl<'a> Attachments<'a> {
     /// Opens the container that the operator calls `name`, and finds its interfaces in the agent's status.
     pub(super) fn open(agent: &AgentClient, name: &str, run_dir: &'a Path) -> CommandResult<Self> {
         let status = agent.status()?;
-        let (mut container, netns) = Resolver { agent, status: &status }.open(name)?;
+        let (mut container, netns) = Resolver::new(agent, &status).open(name)?;
 
         // An agent that is still starting has no allocator, and so lists no interfaces.
         let (allocations, lost) = status.ipam.map(|ipam| (ipam.allocations, ipam.lost)).unwrap_or_default();

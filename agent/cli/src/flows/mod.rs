@@ -154,7 +154,7 @@ fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) ->
     let mut unknown_names = Vec::new();
     if args.has_names() && selects_nothing {
         let all = gather(agent, &FlowFilter::default(), node, terminal)?;
-        unknown_names = names::translate(&Resolver { agent, status: &agent.status()? }, &all, &mut filter);
+        unknown_names = names::translate(&Resolver::new(agent, &agent.status()?), &all, &mut filter);
         terminal.print_notes(&unknown_names);
     }
     Ok(Search { report, filter, has_unknown_names: !unknown_names.is_empty() })
@@ -253,7 +253,7 @@ fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
 /// Returns whether `end` is an address of the pod CIDR with its prefix length.
 fn is_printed_address(agent: &AgentClient, end: &str) -> Result<bool, ClientError> {
     match agent.status() {
-        Ok(status) => Ok(Resolver { agent, status: &status }.normalise(end).parse::<IpAddr>().is_ok()),
+        Ok(status) => Ok(Resolver::new(agent, &status).normalise(end).parse::<IpAddr>().is_ok()),
         // Without an agent, there is no pod CIDR.
         Err(ClientError::NotRunning(_)) => Ok(false),
         Err(error) => Err(error),

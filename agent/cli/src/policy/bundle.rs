@@ -10,6 +10,7 @@ use weave_proto::peer::members::{MAX_POLICY_BYTES, MAX_POLICY_FILES, PolicyBundl
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
 
+/// Returns the manifests unchanged if they are valid. Otherwise fails with all their errors.
 pub(super) fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
     if manifests.errors.is_empty() {
         Ok(manifests)

@@ -9,10 +9,11 @@ use weave_policy::{ClusterState, ObjectName, Pod};
 use weave_proto::local::control::PodSelection;
 use weave_status::answers::policies::PolicyObjects;
 use weave_status::containers::split_name;
+use weave_status::peers::NoSuchPeer;
 
 use super::ends::{is_kubernetes, named_pods};
 use crate::client::AgentClient;
-use crate::error::CommandResult;
+use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
 
 pub(super) const NO_POLICIES: &str = "There are no network policies, so all connections are allowed.";
@@ -41,8 +42,10 @@ pub(super) fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandRe
         return Ok(name);
     }
 
-    let of_container = resolver.replicas(text)?.first().map(|found| found.allocation.address);
-    let address = of_container.or_else(|| node_address(resolver, text));
+    let address = match resolver.replicas(text)?.first() {
+        Some(container) => Some(container.allocation.address),
+        None => node_address(resolver, text)?,
+    };
     Ok(address.map_or(name, |address| address.to_string()))
 }
 
@@ -121,8 +124,13 @@ fn object_name(text: &str) -> ObjectName {
     ObjectName::new(namespace, name)
 }
 
-/// Returns the overlay address of the node with this name. `None` unless exactly one node has the name.
-fn node_address(resolver: &Resolver<'_>, text: &str) -> Option<IpAddr> {
-    let node = resolver.node(text).ok()?;
-    resolver.status.router.peers.iter().find(|peer| peer.name == node)?.overlay
+/// Returns the overlay address of the node with this name. `None` if there is no such node, or if it has no
+/// address. Returns an error if several nodes have the name.
+fn node_address(resolver: &Resolver<'_>, text: &str) -> CommandResult<Option<IpAddr>> {
+    let node = match resolver.node(text) {
+        Ok(node) => node,
+        Err(NoSuchPeer::Unknown { .. }) => return Ok(None),
+        Err(error @ NoSuchPeer::Ambiguous { .. }) => return Err(CommandError::usage(error.to_string())),
+    };
+    Ok(resolver.status.router.peers.iter().find(|peer| peer.name == node).and_then(|peer| peer.overlay))
 }

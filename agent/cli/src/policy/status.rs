@@ -33,7 +33,7 @@ pub(crate) fn status(
 ) -> CommandResult {
     let status = agent.status()?;
     let Some(text) = pod else { return show_node(agent, &status, output, terminal) };
-    let name = pod_name(&Resolver { agent, status: &status }, text)?;
+    let name = pod_name(&Resolver::new(agent, &status), text)?;
     show_pod(agent, &name, output, terminal)
 }
 

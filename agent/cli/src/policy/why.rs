@@ -22,7 +22,8 @@ use crate::terminal::Terminal;
 /// Explains the decision about one connection.
 pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let (target, port) = target_and_port(args)?;
-    let resolver = Resolver { agent, status: &agent.status()? };
+    let status = agent.status()?;
+    let resolver = Resolver::new(agent, &status);
     let inquiry = Inquiry::new(&resolver, args, target, port)?;
     if let Some(decision) = inquiry.check_gateway(terminal)? {
         return inquiry.print_entry_decision(decision, terminal);

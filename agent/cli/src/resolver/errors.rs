@@ -1,7 +1,9 @@
 //! Writes the errors for a name that stands for no container, or for several.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use weave_proto::PeerName;
+use weave_proto::local::control::Failure;
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::text::abridged_with;
 use weave_settings::values::did_you_mean;
@@ -9,25 +11,50 @@ use weave_status::containers;
 use weave_status::peers::host_names;
 
 use super::{Candidate, Resolver};
+use crate::client::ClientError;
 use crate::error::CommandError;
 
 /// Limits the lines of the error for an ambiguous name.
 const MAX_LISTED_CANDIDATES: usize = 20;
+/// Limits the failed requests in the error for an unknown name.
+const MAX_LISTED_FAILURES: usize = 5;
+
+/// A failure that may have hidden a container from the search.
+pub(super) enum FailedRequest {
+    /// This node's agent has not sent its DNS domain or names.
+    Dns(ClientError),
+    /// A peer has not sent its containers.
+    Query(PeerName, Failure),
+    /// A peer's answer is no list of containers.
+    Malformed(PeerName, serde_json::Error),
+}
+
+impl FailedRequest {
+    fn describe(&self, nodes: &BTreeMap<PeerName, String>) -> String {
+        match self {
+            Self::Dns(error) => format!("cannot look up DNS names: {error}"),
+            Self::Query(peer, failure) => format!("cannot ask {}: {failure}", node_name(nodes, *peer)),
+            Self::Malformed(peer, error) => {
+                format!("cannot read the answer of {}: {error}", node_name(nodes, *peer))
+            }
+        }
+    }
+}
 
 impl Resolver<'_> {
     /// Returns the error for a name that nothing in the mesh has. It adds the nearest name to `message`, if
-    /// there is one. `further` are names that only the caller knows.
+    /// there is one, and the failed requests. `further` are names that only the caller knows.
     pub(crate) fn unknown_name_error(
         &self,
         message: String,
         text: &str,
         further: impl IntoIterator<Item = String>,
     ) -> CommandError {
-        CommandError::usage(self.with_nearest_name(message, text, further))
+        CommandError::usage(self.with_failures(self.with_nearest_name(message, text, further)))
     }
 
     /// Returns the error for a name that no container of this node has. It adds to `message` which node has
-    /// the container, or else the nearest name.
+    /// the container, or else the nearest name and the failed requests.
     pub(crate) fn not_local_error(&self, message: String, text: &str) -> CommandError {
         let found = match self.in_mesh(text) {
             Ok(found) => found,
@@ -40,11 +67,10 @@ impl Resolver<'_> {
         CommandError::failed(match found.first() {
             Some(found) if found.peer == self.status.name => message,
             Some(found) => {
-                let node =
-                    host_names(self.status).remove(&found.peer).unwrap_or_else(|| found.peer.to_string());
+                let node = node_name(&host_names(self.status), found.peer);
                 format!("{message}. {} is on the node {node}: run the command there", found.name())
             }
-            None => self.with_nearest_name(message, text, []),
+            None => self.with_failures(self.with_nearest_name(message, text, [])),
         })
     }
 
@@ -53,10 +79,21 @@ impl Resolver<'_> {
         let nodes = host_names(self.status);
         let mut lines = BTreeSet::new();
         for candidate in candidates {
-            let node = nodes.get(&candidate.peer).cloned().unwrap_or_else(|| candidate.peer.to_string());
+            let node = node_name(&nodes, candidate.peer);
             lines.insert(format!("{} ({} on {node})", candidate.name(), candidate.allocation.address));
         }
         ambiguous(text, &lines)
+    }
+
+    fn with_failures(&self, message: String) -> String {
+        let nodes = host_names(self.status);
+        let lines: BTreeSet<_> =
+            self.failures.borrow().iter().map(|failed| failed.describe(&nodes)).collect();
+        if lines.is_empty() {
+            return message;
+        }
+        let listed = abridged_with("\n  ", &lines, MAX_LISTED_FAILURES);
+        format!("{message}\nThe search was incomplete:\n  {listed}")
     }
 
     fn with_nearest_name(
@@ -88,13 +125,20 @@ impl Resolver<'_> {
             names.extend(local.workload());
             names.insert(local.name());
         }
-        // If the request fails, the error can still offer a name of this node.
-        if let Ok(dns) = self.agent.dns(DnsRequest::List) {
-            let of_containers = dns.names.into_iter().filter(|listed| listed.container.is_some());
-            names.extend(of_containers.map(|listed| listed.name));
+        match self.agent.dns(DnsRequest::List) {
+            Ok(dns) => {
+                let of_containers = dns.names.into_iter().filter(|listed| listed.container.is_some());
+                names.extend(of_containers.map(|listed| listed.name));
+            }
+            Err(error) => self.record_failure(FailedRequest::Dns(error)),
         }
         names
     }
+}
+
+/// Returns a peer's host name, or else its peer name.
+fn node_name(nodes: &BTreeMap<PeerName, String>, peer: PeerName) -> String {
+    nodes.get(&peer).cloned().unwrap_or_else(|| peer.to_string())
 }
 
 /// Returns the message for a name that stands for several things.

@@ -61,6 +61,15 @@ fn name_in_two_namespaces_is_ambiguous_unless_one_is_default() {
 }
 
 #[test]
+fn error_for_an_unknown_name_lists_the_silent_nodes() {
+    let node = node_with(&["shop"]);
+    node.agent.silence("7a:3f:00:00:00:02".parse().unwrap());
+    let output = node.weave(&["status", "policy", "shop/nobody"]);
+    assert_eq!(output.exit, Exit::Usage);
+    assert!(output.err.contains("cannot ask node2: no link"), "{}", output.err);
+}
+
+#[test]
 fn beginning_of_an_id_changes_no_container() {
     let node = node_with(&["shop"]);
     let exits = ["b7c1", "b7c1f00dcafe"].map(|id| node.weave(&["dns-add", id, "-h", "further"]).exit);

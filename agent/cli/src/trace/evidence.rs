@@ -32,8 +32,9 @@ pub(super) struct Evidence {
     pub(super) whole: TraceReport,
     /// A ping from the first node to its pod. `None` if the packet starts at the node.
     pub(super) from_pod: Option<PingResult>,
-    /// The method between the nodes. `None` if both ends are on the same node, or it is not known.
-    pub(super) method: Option<MethodStatus>,
+    /// The transport between the nodes, or why the first node has not sent its status. `None` if both ends
+    /// are on the same node, or that status names no transport.
+    pub(super) method: Option<Result<MethodStatus, Failure>>,
     /// A ping from node to node. `None` if both ends are on the same node.
     pub(super) between: Option<PingResult>,
     /// A ping from the last node to its pod. `None` if the packet ends elsewhere.
@@ -86,7 +87,11 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
         steps.push(fact("route", describe_route(evidence)));
     }
     if let Some(report) = &evidence.between {
-        let method = evidence.method.as_ref().map_or_else(|| "unknown".to_owned(), describe_method);
+        let method = match &evidence.method {
+            Some(Ok(method)) => describe_method(method),
+            Some(Err(failure)) => format!("unknown ({failure})"),
+            None => "unknown".to_owned(),
+        };
         let text = format!("{} -> {} by {method}", from.place(), to.place());
         let help = format!("`weave check {}` tests the paths of this node", to.place());
         steps.push(evidence.ping_step("path", text, report, &help));

@@ -36,7 +36,7 @@ pub(super) fn find_both(
     args: &TraceArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<TracedPath> {
-    let resolver = Resolver { agent, status };
+    let resolver = Resolver::new(agent, status);
     let from = find_end(&resolver, &args.from, None, terminal)?;
 
     // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
@@ -58,7 +58,7 @@ fn find_destination(
     wants_ipv6: bool,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<(TraceEnd, PacketContent)> {
-    let &Resolver { agent, status } = resolver;
+    let &Resolver { agent, status, .. } = resolver;
     match resolved_address(agent, from, &to.name, wants_ipv6) {
         Ok(Some(address)) => return Ok((with_address(status, address), to.content())),
         Ok(None) => {}

@@ -145,7 +145,7 @@ fn collect(
     let between = last_node.map(|address| ping(agent, sender, address));
     // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only
     // some peers, but it includes the destination of the last test packet.
-    let method = receiver.and_then(|receiver| method(agent, status, sender, receiver));
+    let method = receiver.and_then(|receiver| method(agent, status, sender, receiver).transpose());
     let from_pod = ping_pod(agent, &from);
     let to_pod = ping_pod(agent, &to);
 
@@ -203,14 +203,18 @@ const fn with_port(content: PacketContent, port: u16) -> PacketContent {
     }
 }
 
-/// Returns the method that carries packets from one peer to another. `None` if the sender's status lacks it,
-/// or does not arrive. The trace then shows it as unknown.
-fn method(agent: &AgentClient, status: &Status, from: PeerName, to: PeerName) -> Option<MethodStatus> {
+/// Returns the method that carries packets from one peer to another. `None` if the sender's status lacks it.
+fn method(
+    agent: &AgentClient,
+    status: &Status,
+    from: PeerName,
+    to: PeerName,
+) -> Result<Option<MethodStatus>, Failure> {
     let method_in = |status: &Status| status.router.peers.iter().find(|peer| peer.name == to)?.method.clone();
     if from == status.name {
-        method_in(status)
+        Ok(method_in(status))
     } else {
-        method_in(&ask(agent, from, Query::Status { brief: false }).ok()?)
+        Ok(method_in(&ask(agent, from, Query::Status { brief: false })?))
     }
 }
 

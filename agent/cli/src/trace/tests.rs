@@ -33,7 +33,7 @@ fn evidence(whole: TraceAnswer) -> Evidence {
         service: None,
         whole: report(whole),
         from_pod: accepted(),
-        method: sample().router.connections.iter().find_map(|connection| connection.method.clone()),
+        method: sample().router.connections.iter().find_map(|connection| connection.method.clone()).map(Ok),
         between: accepted(),
         to_pod: accepted(),
         policies: None,

@@ -59,10 +59,11 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// Returns an error if the policies would break something, or if the trial leaves that uncertain. This is
-    /// for dry runs, which always have a trial: [`replay_flows`] fails for them otherwise.
+    /// Returns an error if the policies would break something, or if that is uncertain.
     pub(super) fn ensure_harmless(&self, comparison: &Comparison<'_>) -> CommandResult {
-        let Some(trial) = &self.trial else { return Ok(()) };
+        let Some(trial) = &self.trial else {
+            return Err(CommandError::not_ready("no node has sent its flow log"));
+        };
         if self.isolates_unlabelled && !comparison.had_policies {
             return Err(CommandError::failed("the first policy would isolate the containers named above"));
         }

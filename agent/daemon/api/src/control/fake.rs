@@ -129,6 +129,7 @@ impl FakeAgent {
                 };
                 serde_json::to_value(progress).unwrap()
             }
+            (Query::Find { .. }, _) => serde_json::json!([]),
             (Query::Flows(_), Some(flows)) => flows.clone(),
             _ => serde_json::json!({ "name": peer }),
         }
