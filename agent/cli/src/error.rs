@@ -99,7 +99,7 @@ impl CommandError {
             Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
             Self::Client(ClientError::Refused(failure)) => failure.code.into(),
             Self::Message(exit, _) | Self::Printed(exit) => *exit,
-            // The reader has all that it wants, as in `weave status | head -1`.
+            // The reader has all that it wants, as in `weave flows --follow | head`.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
             Self::Client(_)
             | Self::NoSuchPeer(_)

@@ -3,7 +3,7 @@
 //! `args` lists the commands, and each has a module. [`Backend`] does what needs root.
 //!
 //! Results go to standard output, and errors to standard error. If the reader closes the pipe
-//! (`weave status | head -1`), that is not an error.
+//! (`weave status | head -1`), the command still finishes, and has its usual exit status.
 
 mod address;
 mod api_server_options;
@@ -13,6 +13,7 @@ mod backend;
 mod change_secret;
 mod check;
 mod client;
+mod closed_pipe;
 mod cni_files;
 mod completion;
 mod container;
@@ -81,6 +82,7 @@ pub use local_backend::{Check, Launch};
 use args::{Action, CommandLine, command};
 use backend::{Backend, ResetPaths};
 use client::AgentClient;
+use closed_pipe::DiscardIfClosed;
 use error::{CommandError, CommandResult, Exit};
 use local_backend::LocalBackend;
 use members::lock::{lock, unlock};
@@ -172,12 +174,28 @@ fn run_on(
         Err(help) => return show_help(&help, terminal),
     };
 
+    // An endless command must see the error of a closed pipe, or it would outlive its reader.
+    let out: &mut dyn Write =
+        if is_endless(&line.command) { terminal.out } else { &mut DiscardIfClosed(terminal.out) };
+    let terminal = &mut Terminal {
+        out,
+        err: &mut DiscardIfClosed(terminal.err),
+        shows_progress: terminal.shows_progress,
+        is_interactive: terminal.is_interactive,
+    };
+
     let is_launch = matches!(line.command, Action::Launch(_));
     let result =
         perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
     let Err(error) = result else { return Exit::Done };
     print_error(&error, is_launch, terminal);
     error.exit()
+}
+
+/// Returns whether a command prints results until it is interrupted.
+const fn is_endless(action: &Action) -> bool {
+    matches!(action, Action::Status(args) if args.watch.is_some())
+        || matches!(action, Action::Flows(args) if args.follow)
 }
 
 /// Prints the error of a command, unless that is done already, or the reader has only closed the pipe.

@@ -80,13 +80,10 @@ impl Terminal<'_> {
         Ok(writeln!(self.out, "{}", clean_lines(text))?)
     }
 
-    /// Prints a line of a command that must continue even if the write fails. Returning the error of a closed
-    /// pipe would end the command early, with the exit status 0. Other errors become a note.
+    /// Prints a line of a command that must continue even if the write fails. The error becomes a note.
     pub(super) fn print_interim(&mut self, line: &str) {
-        match writeln!(self.out, "{line}") {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            Err(error) => self.print_notes([format!("cannot print: {error}")]),
+        if let Err(error) = writeln!(self.out, "{line}") {
+            self.print_notes([format!("cannot print: {error}")]);
         }
     }
 

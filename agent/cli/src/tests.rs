@@ -378,6 +378,15 @@ impl Write for ClosedPipe {
 }
 
 #[test]
+fn closed_output_pipe_does_not_hide_a_failure() {
+    let node = node();
+    let args = ["weave", "--run-dir", node.run_dir(), "status", "--strict"];
+    let mut terminal =
+        Terminal { out: &mut ClosedPipe, err: &mut ClosedPipe, shows_progress: false, is_interactive: false };
+    assert_eq!(run_on(args.map(OsString::from), &FakeBackend::default(), &mut terminal), Exit::Problems);
+}
+
+#[test]
 fn closed_output_pipe_is_not_an_error() {
     let node = node();
     for args in [

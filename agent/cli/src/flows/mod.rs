@@ -80,7 +80,7 @@ pub(super) struct FlowsArgs {
 
     /// Keep printing each flow that is new, or is used again after a minute's pause
     #[arg(long, short)]
-    follow: bool,
+    pub follow: bool,
 
     /// Print one JSON object per line
     #[arg(long)]

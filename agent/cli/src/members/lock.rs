@@ -1,7 +1,6 @@
 //! `weave lock` and `weave unlock`: switch a running mesh between admission by a member list and by the
 //! secret alone.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
@@ -61,11 +60,7 @@ pub(crate) fn lock(
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;
     // List this node first.
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
-    match terminal.print_table(&table(&status, &preview)) {
-        // This error would end the command with success, although the mesh is not locked yet.
-        Err(CommandError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => {}
-        result => result?,
-    }
+    terminal.print_table(&table(&status, &preview))?;
     ensure_updated(&status, &preview)?;
 
     terminal.print_notes(remaining_gaps(&status, &preview));

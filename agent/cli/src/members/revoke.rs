@@ -4,7 +4,6 @@
 mod addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use clap::Args;
@@ -204,11 +203,7 @@ fn confirm(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     if !args.yes {
-        match write!(terminal.err, "{}", table(status, peers)) {
-            // This error would end the command with success, although nothing is revoked yet.
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
-            result => result?,
-        }
+        write!(terminal.err, "{}", table(status, peers))?;
     }
     terminal.print_notes(risks(status, peers));
     terminal.print_notes(notes_for_leaving_nodes(agent, peers));

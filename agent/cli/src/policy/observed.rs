@@ -42,10 +42,8 @@ pub(super) fn check(
     } else {
         trial_text(&trial, &report, "These manifests", terminal.screen())
     };
-    // A closed pipe must not hide the exit status.
-    let printed = writeln!(terminal.out, "{text}");
-    ensure_safe(&trial, "the lines above")?;
-    Ok(printed?)
+    writeln!(terminal.out, "{text}")?;
+    ensure_safe(&trial, "the lines above")
 }
 
 /// Returns the one namespace whose flows the manifests can affect. `None` if they can affect several.

@@ -52,10 +52,8 @@ pub(super) fn answer(
     };
 
     let text = if output.json { serde_json::to_string(&answer.to_document())? } else { answer.to_text() };
-    // The error of a closed pipe gives the exit status 0. A denied connection must give 1 even then, so
-    // ignore the error there.
-    let printed = writeln!(terminal.out, "{text}");
-    if answer.verdict.is_allowed() { Ok(printed?) } else { Err(CommandError::Printed(Exit::Failed)) }
+    writeln!(terminal.out, "{text}")?;
+    if answer.verdict.is_allowed() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
 /// Returns the answer for IPv4, unless the question has an IPv6 address. If it names no address and IPv6 has

@@ -191,9 +191,8 @@ impl<'a> Inquiry<'a> {
         } else {
             format!("{} => {} : {} is {}", document.src, document.dst, document.conn, document.ingress)
         };
-        // A closed pipe must not turn a denial into the exit status 0.
-        let printed = terminal.print_line(&text);
-        if allowed { printed } else { Err(CommandError::Printed(Exit::Failed)) }
+        terminal.print_line(&text)?;
+        if allowed { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
     }
 
     fn print_no_policies(&self, terminal: &mut Terminal<'_>) -> CommandResult {
