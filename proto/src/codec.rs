@@ -100,7 +100,7 @@ pub enum DecodeError {
     #[error("malformed {kind} message: {reason}", kind = .kind.name())]
     Malformed { kind: Kind, reason: String },
     #[error("the bytes are not exactly one frame")]
-    NoFrame,
+    NotOneFrame,
     #[error("{kind} message with {extra} bytes after its end", kind = .kind.name())]
     TrailingBytes { kind: Kind, extra: usize },
     #[error("{kind} message lists {count} {what}: at most {max} are allowed", kind = .kind.name())]
@@ -189,10 +189,10 @@ pub fn decode(kind: Kind, version: WireVersion, payload: &[u8]) -> Result<Messag
 /// # Errors
 /// Returns an error unless the bytes are one frame with one valid message.
 pub fn decode_frame(version: WireVersion, frame: &[u8]) -> Result<Option<Message>, DecodeError> {
-    let (head, payload) = frame.split_first_chunk::<HEADER_LEN>().ok_or(DecodeError::NoFrame)?;
+    let (head, payload) = frame.split_first_chunk::<HEADER_LEN>().ok_or(DecodeError::NotOneFrame)?;
     let header = Header::from_bytes(*head);
     if header.len != payload.len() {
-        return Err(DecodeError::NoFrame);
+        return Err(DecodeError::NotOneFrame);
     }
     let Some(kind) = Kind::from_number(header.kind) else { return Ok(None) };
     decode(kind, version, payload).map(Some)

@@ -15,7 +15,7 @@ use crate::peer::{Message, WireVersion};
 pub(super) const KIND: u16 = 18;
 
 /// The longest payload of such a frame. A larger change is sent as the whole state.
-pub(super) const MAX_PAYLOAD: usize = 64 * KIB;
+pub(super) const MAX_LEN: usize = 64 * KIB;
 
 /// The length of the blocks that are searched in the last payload. A shorter match would save nothing.
 const BLOCK: usize = 16;
@@ -66,7 +66,7 @@ impl Encoder {
 
         let difference = between(Kind::Ipam, &self.last, payload)?;
         self.last = payload.to_vec();
-        if difference.len() >= payload.len().min(MAX_PAYLOAD) {
+        if difference.len() >= payload.len().min(MAX_LEN) {
             return Ok(frames);
         }
         let header = Header { len: difference.len(), kind: KIND };

@@ -31,7 +31,7 @@ impl FrameContent {
     const fn max_payload(self) -> usize {
         match self {
             Self::Message(kind) => kind.max_payload(),
-            Self::Difference => difference::MAX_PAYLOAD,
+            Self::Difference => difference::MAX_LEN,
             Self::Unknown => MAX_UNKNOWN_PAYLOAD,
         }
     }

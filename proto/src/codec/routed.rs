@@ -64,7 +64,7 @@ mod tests {
         assert_eq!(decode_routed(&frame), Ok(body));
 
         let wrong_length = [&frame[..7], &[9; 40]].concat();
-        assert_eq!(decode_routed(&wrong_length), Err(RoutedError::Decode(DecodeError::NoFrame)));
+        assert_eq!(decode_routed(&wrong_length), Err(RoutedError::Decode(DecodeError::NotOneFrame)));
         let news = encode_frame(&Message::News(Vec::new()), VERSION).unwrap();
         assert_eq!(decode_routed(&news), Err(RoutedError::NotRoutable(Kind::News)));
     }

@@ -3,6 +3,7 @@
 //!
 //! Each text begins with its purpose, so that a signature of one kind is not valid for another. The
 //! purposes and the order of the fields are part of the wire format: a change invalidates all signatures.
+//! No separator follows a purpose, so no purpose may be a prefix of another.
 
 use std::net::SocketAddr;
 

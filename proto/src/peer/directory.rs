@@ -82,7 +82,8 @@ pub struct NameEntry {
     pub name: String,
     /// The address.
     pub address: IpAddr,
-    /// The start of the container's ID, for the status. Empty if the name belongs to no container.
+    /// The start of the container's ID, for the status. The released wire format has an empty text if the
+    /// name belongs to no container.
     pub container: String,
 }
 

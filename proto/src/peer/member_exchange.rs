@@ -18,8 +18,7 @@ pub struct ContentId(pub u64);
 impl From<&SignedList> for ContentId {
     fn from(signed: &SignedList) -> Self {
         // The signature depends on the whole list, so the list need not be encoded to hash it.
-        let signature = signed.signature.with_key(signed.list.admin_key);
-        Self(fnv1a(signature.r.into_iter().chain(signature.s)))
+        Self(fnv1a(signed.signature.bytes()))
     }
 }
 

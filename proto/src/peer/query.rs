@@ -172,7 +172,8 @@ pub enum Query {
     Handover {
         /// An IPv4 address of the asking peer.
         address: IpAddr,
-        /// When its last holder has left, as in the answer to [`Self::Holders`].
+        /// When its last holder has left, in milliseconds on the asking peer's clock, as in the answer to
+        /// [`Self::Holders`].
         until_ms: u64,
     },
     /// Requests a number that identifies the mesh secrets in use, and their order.

@@ -22,11 +22,16 @@ pub trait Signer: fmt::Debug + Send + Sync {
 }
 
 /// The halves `r` and `s` of a [`Signature`], without its key. The receiver takes the key from the signer's
-/// advertisement.
+/// advertisement, or from the signed member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BareSignature([u8; 32], [u8; 32]);
 
 impl BareSignature {
+    /// Returns the 64 bytes of the signature: `r`, then `s`.
+    pub(super) fn bytes(self) -> impl Iterator<Item = u8> {
+        self.0.into_iter().chain(self.1)
+    }
+
     /// Returns the whole signature.
     pub const fn with_key(self, key: PeerKey) -> Signature {
         Signature { key, r: self.0, s: self.1 }

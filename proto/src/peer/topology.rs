@@ -136,7 +136,7 @@ pub struct AdvertisedLink {
     /// The peer at the other end.
     pub peer: PeerName,
     /// The other end's address. Other peers can connect to it, because a peer connects from its listening
-    /// port. The port is 0 if the link uses TCP.
+    /// port. The released wire format marks a link over TCP by the port 0: see [`Self::udp_addr`].
     pub addr: SocketAddr,
     /// Whether this end opened the connection.
     pub outbound: bool,

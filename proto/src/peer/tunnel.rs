@@ -49,7 +49,7 @@ pub struct SessionOffer {
     pub suites: Vec<u8>,
     /// The number of queues from which the sender sends records.
     pub queues: u8,
-    /// The UDP port that receives records. 0 if the sender only accepts them in QUIC datagrams.
+    /// The UDP port that receives records. The released wire format has 0 for none: see [`Self::udp_port`].
     pub port: u16,
 }
 

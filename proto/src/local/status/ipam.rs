@@ -3,6 +3,9 @@
 //! The *ring* records which peer owns which addresses of the pod CIDR. It begins with the *first split* among
 //! the founding peers, and changes when one peer *donates* addresses to another. A
 //! [checkpoint](crate::peer::checkpoint) is a signed snapshot of the ring.
+//!
+//! The types mirror the released JSON format, which only gains keys. So some states are texts or separate
+//! flags.
 
 use std::fmt;
 use std::net::IpAddr;

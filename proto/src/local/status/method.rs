@@ -2,6 +2,8 @@
 //!
 //! A *method* is a transport for the packets of pods: see [`MethodName`]. A *link* is the control connection
 //! between two agents.
+//!
+//! The field names, such as `via` and `by`, are keys of the released JSON format.
 
 use std::fmt;
 
