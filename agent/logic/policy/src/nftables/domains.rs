@@ -187,7 +187,8 @@ fn queue_rules(
         let [pod, _resolver] = ends(family);
         let rates = set_name(DNS_RATES, family);
         rules.push(Rule::new().ip(family).rate_above(pod, &rates, MAX_DNS_RATE, MAX_DNS_RATE).accept());
+        // The chain also sees the node's own packets of a family that pods lack. No rule above matches them.
+        rules.push(Rule::new().ip(family).queue(DNS_QUEUE));
     }
-    rules.push(Rule::new().queue(DNS_QUEUE));
     rules
 }
