@@ -33,6 +33,9 @@ pub(crate) trait Backend {
     /// Returns an error if the search fails. Then nothing was removed.
     fn handle_leftovers(&self, paths: &WeaveNetPaths, action: LeftoverAction) -> io::Result<Vec<ResetItem>>;
 
+    /// Returns whether Docker is the node's only container runtime.
+    fn has_only_docker(&self) -> bool;
+
     /// Examines this node.
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;
 }

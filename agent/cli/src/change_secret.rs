@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the command waits before it names nodes. A healthy agent reads its secrets every two seconds.
 const NOTE_DELAY: Duration = Duration::from_secs(5);
 /// How long a node may take to answer, in seconds.
-const QUERY_TIMEOUT: u32 = 3;
+const QUERY_TIMEOUT_SECS: u32 = 3;
 /// How many nodes are asked at the same time.
 const PARALLEL_QUERIES: u32 = 64;
 /// The most nodes that a note names.
@@ -58,7 +58,7 @@ pub(super) struct ChangeSecretArgs {
 
 /// Why the command waits for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Delay {
+enum Obstacle {
     OldAgent,
     NoAnswer,
     OtherSecrets,
@@ -66,7 +66,7 @@ enum Delay {
     ExternalNode,
 }
 
-impl Delay {
+impl Obstacle {
     fn advice(self, namespace: &str) -> String {
         match self {
             Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so upgrade it".to_owned(),
@@ -156,17 +156,17 @@ fn wait_for_agents(
     let mut printed_notes = BTreeSet::new();
     loop {
         let names = expected_nodes(&status);
-        let delays = confirmations.ask(agent, &status, &names)?;
-        if delays.is_empty() {
+        let obstacles = confirmations.ask(agent, &status, &names)?;
+        if obstacles.is_empty() {
             return Ok(AgentCount { confirmed: confirmations.confirmed.len(), expected: names.len() });
         }
 
         let is_late = started.elapsed().as_secs() >= args.timeout;
         if is_late || started.elapsed() >= NOTE_DELAY {
-            print_new_notes(&delays, namespace, &mut printed_notes, terminal);
+            print_new_notes(&obstacles, namespace, &mut printed_notes, terminal);
         }
         if is_late {
-            let nodes: Vec<_> = delays.values().flatten().collect();
+            let nodes: Vec<_> = obstacles.values().flatten().collect();
             return Err(CommandError::not_ready(format!(
                 "stopped waiting for {}: repeat the command to continue",
                 abridged(nodes, MAX_NAMED_NODES)
@@ -179,7 +179,7 @@ fn wait_for_agents(
 }
 
 /// The host names of the nodes for which the command waits, by the reason.
-type Delays<'a> = BTreeMap<Delay, BTreeSet<&'a String>>;
+type Obstacles<'a> = BTreeMap<Obstacle, BTreeSet<&'a String>>;
 
 /// Tracks which agents have reported the fingerprint of the Secret's list.
 struct Confirmations {
@@ -204,33 +204,38 @@ impl Confirmations {
         agent: &AgentClient,
         status: &Status,
         names: &'a BTreeMap<PeerName, String>,
-    ) -> CommandResult<Delays<'a>> {
+    ) -> CommandResult<Obstacles<'a>> {
         let awaited =
             names.keys().filter(|peer| !self.skipped.contains(peer) && !self.confirmed.contains(peer));
         let peers = awaited.copied().collect();
-        let query =
-            PeerQuery { peers, query: Query::Secrets {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+        let query = PeerQuery {
+            peers,
+            query: Query::Secrets {},
+            timeout: QUERY_TIMEOUT_SECS,
+            parallel: PARALLEL_QUERIES,
+        };
 
-        let mut delays = Delays::new();
-        agent.ask(query, |answer| match delay(status, &answer, self.fingerprint) {
-            Some(delay) => delays.entry(delay).or_default().extend(names.get(&answer.peer)),
+        let mut obstacles = Obstacles::new();
+        agent.ask(query, |answer| match obstacle(status, &answer, self.fingerprint) {
+            Some(obstacle) => obstacles.entry(obstacle).or_default().extend(names.get(&answer.peer)),
             None => {
                 self.confirmed.insert(answer.peer);
             }
         })?;
-        Ok(delays)
+        Ok(obstacles)
     }
 }
 
-/// Prints a note for each delay, unless `printed` has it already.
+/// Prints a note for each obstacle, unless `printed` has it already.
 fn print_new_notes(
-    delays: &Delays<'_>,
+    obstacles: &Obstacles<'_>,
     namespace: &str,
     printed: &mut BTreeSet<String>,
     terminal: &mut Terminal<'_>,
 ) {
-    for (delay, nodes) in delays {
-        let note = format!("waiting for {}: {}", abridged(nodes, MAX_NAMED_NODES), delay.advice(namespace));
+    for (obstacle, nodes) in obstacles {
+        let note =
+            format!("waiting for {}: {}", abridged(nodes, MAX_NAMED_NODES), obstacle.advice(namespace));
         if !printed.contains(&note) {
             terminal.print_notes([&note]);
             printed.insert(note);
@@ -239,13 +244,13 @@ fn print_new_notes(
 }
 
 /// Returns why an answer does not confirm the fingerprint. `None` if it does.
-fn delay(status: &Status, answer: &PeerAnswer, fingerprint: u64) -> Option<Delay> {
+fn obstacle(status: &Status, answer: &PeerAnswer, fingerprint: u64) -> Option<Obstacle> {
     match &answer.result {
         Ok(reported) if reported.as_u64() == Some(fingerprint) => None,
-        Ok(_) if is_outside(status, answer.peer) => Some(Delay::ExternalNode),
-        Ok(_) => Some(Delay::OtherSecrets),
-        Err(failure) if failure.code == FailureCode::Unsupported => Some(Delay::OldAgent),
-        Err(_) => Some(Delay::NoAnswer),
+        Ok(_) if is_outside(status, answer.peer) => Some(Obstacle::ExternalNode),
+        Ok(_) => Some(Obstacle::OtherSecrets),
+        Err(failure) if failure.code == FailureCode::Unsupported => Some(Obstacle::OldAgent),
+        Err(_) => Some(Obstacle::NoAnswer),
     }
 }
 

@@ -32,12 +32,12 @@ const MAX_PEERS_PER_REQUEST: usize = 2000;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    #[error("cannot reach the agent at {}: {}", .0.display(), why_not_running(.0))]
-    NotRunning(PathBuf),
+    #[error("cannot reach the agent at {}: {reason}", socket.display())]
+    NotRunning { socket: PathBuf, reason: String },
     #[error("only root can use the agent's socket {}: try sudo, or read http://127.0.0.1:6784/status", .0.display())]
     NotPermitted(PathBuf),
-    #[error("the agent at {} did not answer within {} s: is it stopped? See its log", .0.display(), REQUEST_TIMEOUT.as_secs())]
-    NoAnswer(PathBuf),
+    #[error("the agent at {} did not answer within {} s: is it stopped? See its log", socket.display(), limit.as_secs())]
+    NoAnswer { socket: PathBuf, limit: Duration },
     #[error("the request is too long ({0} bytes, at most {MAX_REQUEST}): name fewer peers at a time")]
     TooLong(usize),
     #[error("the connection to the agent at {} failed: {error}", socket.display())]
@@ -55,7 +55,10 @@ impl ClientError {
     ///
     /// Refusals count, because an agent refuses requests while it stops or starts.
     pub(crate) const fn is_transient(&self) -> bool {
-        matches!(self, Self::NotRunning(_) | Self::NoAnswer(_) | Self::Broken { .. } | Self::Refused(_))
+        matches!(
+            self,
+            Self::NotRunning { .. } | Self::NoAnswer { .. } | Self::Broken { .. } | Self::Refused(_)
+        )
     }
 }
 
@@ -136,7 +139,7 @@ impl AgentClient {
         use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
         let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
         let answer = match self.request(&Request::Members { request }) {
-            Err(error @ (ClientError::Broken { .. } | ClientError::NoAnswer(_))) if is_change => {
+            Err(error @ (ClientError::Broken { .. } | ClientError::NoAnswer { .. })) if is_change => {
                 return Err(ClientError::Unconfirmed(error.into()));
             }
             result => result?,
@@ -183,7 +186,7 @@ impl AgentClient {
         let limit = query.time_limit() + REQUEST_TIMEOUT;
         let mut answers = BufReader::new(self.send(&Request::Query(query), limit)?);
         loop {
-            let answer = self.read(&mut answers)?;
+            let answer = self.read(&mut answers, limit)?;
             if let Answer::Peer(answer) = answer {
                 on_answer(answer);
             } else {
@@ -246,40 +249,41 @@ impl AgentClient {
     }
 
     fn request(&self, request: &Request) -> Result<Answer, ClientError> {
-        self.read(&mut BufReader::new(self.send(request, REQUEST_TIMEOUT)?))
+        self.read(&mut BufReader::new(self.send(request, REQUEST_TIMEOUT)?), REQUEST_TIMEOUT)
     }
 
     /// Sends a request. Returns the connection, on which the answer must begin within `limit`.
     fn send(&self, request: &Request, limit: Duration) -> Result<UnixStream, ClientError> {
-        let mut line =
-            serde_json::to_vec(request).map_err(|error| self.transfer_error(io::Error::other(error)))?;
+        let mut line = serde_json::to_vec(request)
+            .map_err(|error| self.transfer_error(io::Error::other(error), limit))?;
         line.push(b'\n');
         if line.len() > MAX_REQUEST {
             return Err(ClientError::TooLong(line.len()));
         }
 
         let mut stream = self.connect().map_err(|error| self.connect_error(error))?;
-        stream.set_read_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
-        stream.set_write_timeout(Some(limit)).map_err(|error| self.transfer_error(error))?;
+        stream.set_read_timeout(Some(limit)).map_err(|error| self.transfer_error(error, limit))?;
+        stream.set_write_timeout(Some(limit)).map_err(|error| self.transfer_error(error, limit))?;
         match stream.write_all(&line) {
             Ok(()) => Ok(stream),
             // The agent has refused the request before its end. The answer has the reason.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(stream),
-            Err(error) => Err(self.transfer_error(error)),
+            Err(error) => Err(self.transfer_error(error, limit)),
         }
     }
 
-    /// Reads one line of the answer.
-    fn read(&self, stream: &mut impl BufRead) -> Result<Answer, ClientError> {
+    /// Reads one line of the answer. `limit` is the timeout that the stream already has.
+    fn read(&self, stream: &mut impl BufRead, limit: Duration) -> Result<Answer, ClientError> {
         let mut line = Vec::new();
         stream
             .take(MAX_ANSWER as u64)
             .read_until(b'\n', &mut line)
-            .map_err(|error| self.transfer_error(error))?;
+            .map_err(|error| self.transfer_error(error, limit))?;
         if line.last() != Some(&b'\n') {
-            return Err(
-                self.transfer_error(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete"))
-            );
+            return Err(self.transfer_error(
+                io::Error::new(io::ErrorKind::UnexpectedEof, "the answer is incomplete"),
+                limit,
+            ));
         }
         let answer = serde_json::from_slice(&line).map_err(|error| self.malformed(error))?;
         if let Answer::Failed(failure) = answer { Err(ClientError::Refused(failure)) } else { Ok(answer) }
@@ -288,7 +292,7 @@ impl AgentClient {
     fn connect_error(&self, error: io::Error) -> ClientError {
         let socket = self.socket.clone();
         if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
-            ClientError::NotRunning(socket)
+            ClientError::NotRunning { reason: why_not_running(&socket), socket }
         } else if error.kind() == io::ErrorKind::PermissionDenied {
             ClientError::NotPermitted(socket)
         } else {
@@ -296,10 +300,10 @@ impl AgentClient {
         }
     }
 
-    fn transfer_error(&self, error: io::Error) -> ClientError {
+    fn transfer_error(&self, error: io::Error, limit: Duration) -> ClientError {
         let socket = self.socket.clone();
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
-            ClientError::NoAnswer(socket)
+            ClientError::NoAnswer { socket, limit }
         } else {
             ClientError::Broken { socket, error }
         }

@@ -15,7 +15,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use weave_cni_server::Paths;
 use weave_cni_server::conflist::{self, ChainedPlugin, Conflist};
-use weave_diagnose::{doctor, weave_net};
+use weave_diagnose::weave_net;
 use weave_proto::Names;
 use weave_proto::names;
 use weave_settings::DEFAULT_DATA_DIR;
@@ -23,7 +23,7 @@ use weave_settings::values::parse_switch;
 
 use self::drivers::install_drivers;
 use self::network::{install_network, remove_legacy_network};
-use super::backend::ResetItem;
+use super::backend::{Backend, ResetItem};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
 use super::netavark::NetavarkArgs;
@@ -93,6 +93,7 @@ pub(super) fn install(
     args: &SetupCniArgs,
     names: &'static Names,
     run_dir: &Path,
+    backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let CniDirs { bin_dir, conf_dir } = &args.dirs;
@@ -100,7 +101,7 @@ pub(super) fn install(
     install_plugins(args, names, terminal)?;
     install_drivers(args, names, run_dir, terminal)?;
 
-    let chained = find_chained_plugins(bin_dir, terminal)?;
+    let chained = find_chained_plugins(bin_dir, backend, terminal)?;
     if !args.hairpin_mode {
         writeln!(terminal.err, "note: hairpin mode stays on, because Services need it")?;
     }
@@ -141,11 +142,14 @@ fn ensure_installable(args: &SetupCniArgs, names: &Names) -> CommandResult {
 }
 
 /// Returns the installed standard plugins, and prints a note for each missing one.
-fn find_chained_plugins(bin_dir: &Path, terminal: &mut Terminal<'_>) -> CommandResult<Vec<ChainedPlugin>> {
+fn find_chained_plugins(
+    bin_dir: &Path,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Vec<ChainedPlugin>> {
     let (chained, missing) = conflist::find_standard_plugins(bin_dir);
-    // Docker does not use the standard plugins. Unit tests expect the notes on any machine.
-    let has_only_docker = !cfg!(test) && doctor::has_only_docker(Path::new("/"));
-    if !has_only_docker {
+    // Docker does not use the standard plugins.
+    if !backend.has_only_docker() {
         for consequence in missing {
             writeln!(terminal.err, "note: {consequence}")?;
         }

@@ -114,7 +114,7 @@ pub(super) fn run(
 fn agent_state(agent: &AgentClient) -> CommandResult<AgentState> {
     match agent.status() {
         Ok(status) => Ok(AgentState::Responding(Box::new(status))),
-        Err(ClientError::NotRunning(_)) => Ok(match agent.last_failure() {
+        Err(ClientError::NotRunning { .. }) => Ok(match agent.last_failure() {
             Some(error) => AgentState::Failed { error },
             None => AgentState::NotRunning,
         }),

@@ -95,7 +95,7 @@ impl CommandError {
 
     pub(super) fn exit(&self) -> Exit {
         match self {
-            Self::Client(ClientError::NotRunning(_)) => Exit::NotRunning,
+            Self::Client(ClientError::NotRunning { .. }) => Exit::NotRunning,
             Self::Client(ClientError::NotPermitted(_)) => Exit::NotPermitted,
             Self::Client(ClientError::Refused(failure)) => failure.code.into(),
             Self::Message(exit, _) | Self::Printed(exit) => *exit,

@@ -201,7 +201,7 @@ fn wait_for_addresses(agent: &AgentClient) -> CommandResult<NodeAddresses> {
                     CommandError::not_ready(format!("this node has no address yet: {reason}"))
                 }
             },
-            Err(error @ ClientError::NotRunning(_)) => error.into(),
+            Err(error @ ClientError::NotRunning { .. }) => error.into(),
             Err(error) => return Err(error.into()),
         };
         if started.elapsed() > START_TIMEOUT {

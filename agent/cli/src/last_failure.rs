@@ -41,37 +41,38 @@ pub(crate) fn launch_dir(words: &[OsString]) -> Option<PathBuf> {
     Some(run_dir.map_or_else(|| DEFAULT_RUN_DIR.into(), PathBuf::from))
 }
 
-/// Calls `launch`, which prints only its error. Passes that on to `err`, and saves it unless another agent
-/// serves the node. If the file cannot be updated, adds a note on `err`.
-pub(crate) fn record<T>(run_dir: &Path, err: &mut dyn Write, launch: impl FnOnce(&mut dyn Write) -> T) -> T {
+/// Removes the saved error. If that fails, prints a note on `err`.
+pub(crate) fn clear(run_dir: &Path, err: &mut dyn Write) {
     let file = run_dir.join(FILE);
     report_file_error(fs::remove_file(&file), &file, err);
+}
 
-    let mut printed = Vec::new();
-    let result = launch(&mut printed);
-    let printed = String::from_utf8_lossy(&printed);
-    print(&printed, err);
-
+/// Records the end of a launch. Saves the `message` of its error, unless another agent serves the node.
+///
+/// Returns the text if it was saved. If the file cannot be updated, prints a note on `err`.
+pub(crate) fn record(run_dir: &Path, message: Option<&str>, err: &mut dyn Write) -> Option<String> {
     let is_served = has_other_agent(&run_dir.join(SOCKET));
-    let updated = match reason_in(&printed) {
-        Some(reason) if !is_served => save(reason, &file),
-        // Another launch may have written the file in the meantime.
-        Some(_) | None => fs::remove_file(&file),
-    };
-    report_file_error(updated, &file, err);
-    result
+    match message {
+        Some(message) if !is_served => save(first_paragraph(message), &run_dir.join(FILE), err),
+        Some(_) | None => {
+            // Another launch may have written the file in the meantime.
+            clear(run_dir, err);
+            None
+        }
+    }
 }
 
-/// Returns the error in what a launch has printed, without the usage that clap adds after an empty line.
-fn reason_in(printed: &str) -> Option<&str> {
-    let message = printed.split_once("\n\n").map_or(printed, |(message, _usage)| message);
-    let reason = message.trim().trim_start_matches("weave: ");
-    if reason.is_empty() { None } else { Some(reason) }
+/// Shortens a message, so that other commands can quote it within their own.
+fn first_paragraph(message: &str) -> &str {
+    message.split_once("\n\n").map_or(message, |(first, _rest)| first).trim()
 }
 
-fn save(reason: &str, file: &Path) -> io::Result<()> {
+fn save(reason: &str, file: &Path, err: &mut dyn Write) -> Option<String> {
     let text = format!("the agent has failed at {} UTC: {reason}", timestamp(unix_time()));
-    weave_files::replace_without_sync(file, text.as_bytes(), 0o600)
+    let result = weave_files::replace_without_sync(file, text.as_bytes(), 0o600);
+    let saved = result.is_ok().then_some(text);
+    report_file_error(result, file, err);
+    saved
 }
 
 fn report_file_error(result: io::Result<()>, file: &Path, err: &mut dyn Write) {

@@ -72,7 +72,6 @@ use std::process::ExitCode;
 use clap::error::ContextKind;
 use clap::{ArgMatches, Command, FromArgMatches};
 use weave_diagnose::weave_net::has_second_bridge;
-use weave_proto::local::control::SOCKET;
 use weave_proto::names;
 use weave_settings::{Settings, second_names};
 use weave_status::render;
@@ -102,76 +101,124 @@ pub fn run(launch: Launch, check: Check, begin_node_report: BeginNodeReport) -> 
     let given = Vec::from_iter(std::env::args_os());
     let extra = std::env::var_os("EXTRA_ARGS").unwrap_or_default();
 
-    let exit = match args::with_extra(&given, &extra.to_string_lossy()) {
-        Ok(words) => with_failure_reports(&words, begin_node_report, |err| {
-            let mut out = io::stdout();
-            let is_interactive = out.is_terminal();
-            let shows_progress = io::stderr().is_terminal();
-            let mut terminal = Terminal { out: &mut out, err, shows_progress, is_interactive };
-            run_on(words.clone(), &backend, &mut terminal)
-        }),
-        Err(error) => with_failure_reports(&given, begin_node_report, |err| {
-            print_unwrapped(&format!("weave: {error}"), err);
-            Exit::Usage
-        }),
+    let extended = args::with_extra(&given, &extra.to_string_lossy());
+    let words = extended.as_ref().unwrap_or(&given);
+
+    let mut terminal = Terminal {
+        out: &mut io::stdout(),
+        err: &mut io::stderr(),
+        shows_progress: io::stderr().is_terminal(),
+        is_interactive: io::stdout().is_terminal(),
+    };
+    let mut run_command = || match &extended {
+        Ok(words) => execute(words.clone(), &backend, &mut terminal),
+        Err(error) => Err(Failure::Refused(error.to_string())),
+    };
+    let exit = match last_failure::launch_dir(words) {
+        Some(run_dir) => launch_with_reports(words, &run_dir, begin_node_report, run_command),
+        None => finish(run_command(), &mut terminal),
     };
     exit.into()
 }
 
-/// Calls `command` with the stream for its errors. If `words` launch an agent, also saves its error for other
-/// commands, and in Kubernetes reports its end at the Node.
-fn with_failure_reports(
-    words: &[OsString],
-    begin_node_report: BeginNodeReport,
-    command: impl FnOnce(&mut dyn Write) -> Exit,
-) -> Exit {
-    let Some(run_dir) = last_failure::launch_dir(words) else { return command(&mut io::stderr()) };
-    // Search the words themselves, because a command line that the parser refuses must be reported, too.
-    if !words.iter().any(|word| word == "--kubernetes") {
-        return last_failure::record(&run_dir, &mut terminal::WrappedStderr, command);
+/// Why the program has ended early.
+enum Failure {
+    /// The words cannot be given to the parser, or its message would reveal a token.
+    Refused(String),
+    /// The parser's whole message, with its own prefix and line ends.
+    Usage(String),
+    Launch(CommandError),
+    Command(CommandError),
+}
+
+impl Failure {
+    fn exit(&self) -> Exit {
+        match self {
+            Self::Refused(_) | Self::Usage(_) => Exit::Usage,
+            Self::Launch(error) | Self::Command(error) => error.exit(),
+        }
     }
 
-    let report_end = begin_node_report(&run_dir, api_server_options::needed_settings(words));
-    let exit = last_failure::record(&run_dir, &mut terminal::WrappedStderr, command);
-    if exit == Exit::Done {
-        report_end(None);
+    /// Returns the message. `None` if it is printed already, or the reader has only closed the pipe.
+    fn message(&self) -> Option<String> {
+        match self {
+            Self::Refused(text) | Self::Usage(text) => Some(text.clone()),
+            Self::Launch(error) | Self::Command(error) => {
+                let is_silent = error.exit() == Exit::Done || matches!(error, CommandError::Printed(_));
+                if is_silent { None } else { Some(render::clean_lines(&error.to_string())) }
+            }
+        }
+    }
+
+    fn print(&self, terminal: &mut Terminal<'_>) {
+        let Some(message) = self.message() else { return };
+        match self {
+            Self::Usage(_) => terminal.write_err(&message),
+            Self::Refused(_) | Self::Launch(_) => terminal.write_err(&format!("weave: {message}\n")),
+            Self::Command(_) => terminal.print_message(&format!("weave: {message}")),
+        }
+    }
+}
+
+/// Prints the failure, if there is one, and returns the exit status.
+fn finish(result: Result<(), Failure>, terminal: &mut Terminal<'_>) -> Exit {
+    let Err(failure) = result else { return Exit::Done };
+    failure.print(terminal);
+    failure.exit()
+}
+
+/// Calls `launch`. Prints its error, saves it for other commands, and in Kubernetes reports the end at the Node.
+fn launch_with_reports(
+    words: &[OsString],
+    run_dir: &Path,
+    begin_node_report: BeginNodeReport,
+    launch: impl FnOnce() -> Result<(), Failure>,
+) -> Exit {
+    // Search the words themselves, because a command line that the parser refuses must be reported, too.
+    let report_end = if words.iter().any(|word| word == "--kubernetes") {
+        Some(begin_node_report(run_dir, api_server_options::needed_settings(words)))
     } else {
-        let saved = last_failure::read(&run_dir.join(SOCKET));
-        report_end(Some(saved.as_deref().unwrap_or("the agent has failed: see its log")));
+        None
+    };
+    let mut terminal = Terminal {
+        out: &mut io::sink(),
+        err: &mut terminal::WrappedStderr,
+        shows_progress: false,
+        is_interactive: false,
+    };
+
+    last_failure::clear(run_dir, terminal.err);
+    let result = launch();
+    let message = result.as_ref().err().and_then(Failure::message);
+    let exit = finish(result, &mut terminal);
+    let saved = last_failure::record(run_dir, message.as_deref(), terminal.err);
+
+    if let Some(report_end) = report_end {
+        let reason = saved.as_deref().unwrap_or("the agent has failed: see its log");
+        report_end(if exit == Exit::Done { None } else { Some(reason) });
     }
     exit
 }
 
-/// Prints a message without fitting it to the terminal's width.
-fn print_unwrapped(message: &str, err: &mut dyn Write) {
-    // A failure of standard error cannot be reported anywhere, and must not change the exit status.
-    let _ = writeln!(err, "{message}");
-}
-
 /// Runs the command in `words`, which begin with the program's name.
-fn run_on(
+fn execute(
     words: impl IntoIterator<Item = OsString>,
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
-) -> Exit {
+) -> Result<(), Failure> {
     let words: Vec<_> = words.into_iter().collect();
     if let Some(refusal) = secret_args::refusal(&words) {
-        print_unwrapped(&format!("weave: {refusal}"), terminal.err);
-        return Exit::Usage;
+        return Err(Failure::Refused(refusal.to_string()));
     }
 
-    let mut command = command();
-    let parsed = command
+    let mut parser = command();
+    let parsed = parser
         .try_get_matches_from_mut(words)
         .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
     let (line, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) if error.use_stderr() => {
-            // A closed standard error must not change the exit status.
-            let _ = print_usage_error(error, terminal);
-            return Exit::Usage;
-        }
-        Err(help) => return show_help(&help, terminal),
+        Err(error) if error.use_stderr() => return Err(usage_failure(error)),
+        Err(help) => return show_help(&help, terminal).map_err(Failure::Command),
     };
 
     // An endless command must see the error of a closed pipe, or it would outlive its reader.
@@ -184,12 +231,9 @@ fn run_on(
         is_interactive: terminal.is_interactive,
     };
 
-    let is_launch = matches!(line.command, Action::Launch(_));
-    let result =
-        perform(line, command, &matches, backend, terminal).and_then(|()| Ok(terminal.out.flush()?));
-    let Err(error) = result else { return Exit::Done };
-    print_error(&error, is_launch, terminal);
-    error.exit()
+    let failure = if matches!(line.command, Action::Launch(_)) { Failure::Launch } else { Failure::Command };
+    perform(line, parser, &matches, backend, terminal).map_err(failure)?;
+    terminal.out.flush().map_err(|error| failure(CommandError::Output(error)))
 }
 
 /// Returns whether a command prints results until it is interrupted.
@@ -198,34 +242,14 @@ const fn is_endless(action: &Action) -> bool {
         || matches!(action, Action::Flows(args) if args.follow)
 }
 
-/// Prints the error of a command, unless that is done already, or the reader has only closed the pipe.
-fn print_error(error: &CommandError, is_launch: bool, terminal: &mut Terminal<'_>) {
-    if error.exit() == Exit::Done || matches!(error, CommandError::Printed(_)) {
-        return;
-    }
-    let message = format!("weave: {error}");
-    if is_launch {
-        // `last_failure` saves this text for other commands, so only `WrappedStderr` may wrap it.
-        print_unwrapped(&render::clean_lines(&message), terminal.err);
-    } else {
-        terminal.print_message(&message);
-    }
-}
-
 /// Prints the help or the version, which clap returns as an error.
-fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> Exit {
-    match write!(terminal.out, "{}", help.render()).and_then(|()| terminal.out.flush()) {
-        Ok(()) => Exit::Done,
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
-        Err(error) => {
-            terminal.print_message(&format!("weave: {}", CommandError::Output(error)));
-            Exit::Failed
-        }
-    }
+fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> CommandResult {
+    write!(terminal.out, "{}", help.render())?;
+    Ok(terminal.out.flush()?)
 }
 
-/// Prints why clap refuses the command line. Returns an error if standard error is closed.
-fn print_usage_error(mut error: clap::Error, terminal: &mut Terminal<'_>) -> io::Result<()> {
+/// Explains why clap refuses the command line.
+fn usage_failure(mut error: clap::Error) -> Failure {
     let note = weave_net::note(&error).or_else(|| other_tools::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
@@ -237,12 +261,11 @@ fn print_usage_error(mut error: clap::Error, terminal: &mut Terminal<'_>) -> io:
     // The parser repeats a word that it refuses. That may be a part of a token, too short for `secret_args`
     // to recognise.
     if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
-        return writeln!(terminal.err, "weave: {}", Refusal::MisplacedToken);
+        return Failure::Refused(Refusal::MisplacedToken.to_string());
     }
-    write!(terminal.err, "{text}")?;
     match note.map(str::to_owned).or_else(|| args::variable_note(&error)) {
-        Some(note) => writeln!(terminal.err, "\n  note: {note}"),
-        None => Ok(()),
+        Some(note) => Failure::Usage(format!("{text}\n  note: {note}\n")),
+        None => Failure::Usage(text.to_string()),
     }
 }
 
@@ -305,7 +328,7 @@ fn perform(
             let paths = ResetPaths { data_dir: args.data_dir.clone(), run_dir, names };
             reset::reset(&agent, &args, &paths, backend, terminal)
         }
-        Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, terminal),
+        Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, backend, terminal),
         Action::Version(args) => version::run(&agent, args, terminal),
         Action::Completion(args) => completion::run(&agent, &args, args::command(), terminal),
         Action::ManPages { dir } => help::write_man_pages(args::built_in_command(), &dir),

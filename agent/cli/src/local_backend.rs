@@ -55,6 +55,10 @@ impl Backend for LocalBackend {
         })
     }
 
+    fn has_only_docker(&self) -> bool {
+        doctor::has_only_docker(Path::new("/"))
+    }
+
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
         doctor::examine(node)
     }

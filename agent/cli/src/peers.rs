@@ -286,10 +286,16 @@ mod tests {
     fn request_without_a_response_hides_no_later_result() {
         let peers = ["first".to_owned(), "second".to_owned()];
         let refusal = ClientError::Refused(Failure::new(FailureCode::Denied, "no"));
-        let results = vec![Err(ClientError::NoAnswer("weave.sock".into())), Err(refusal)];
+        let results = vec![
+            Err(ClientError::NoAnswer {
+                socket: "weave.sock".into(),
+                limit: std::time::Duration::from_secs(35),
+            }),
+            Err(refusal),
+        ];
 
         let (removals, unanswered) = partition_results(&peers, results);
         assert!(matches!(removals.as_slice(), [Removal::Failed { peer: "second", .. }]));
-        assert!(matches!(unanswered, Some(ClientError::NoAnswer(_))));
+        assert!(matches!(unanswered, Some(ClientError::NoAnswer { .. })));
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
                 }
                 outage.note_answer();
             }
-            Err(error @ (ClientError::NotRunning(_) | ClientError::Broken { .. })) => {
+            Err(error @ (ClientError::NotRunning { .. } | ClientError::Broken { .. })) => {
                 outage.note_absence(agent);
                 let has_failed_to_start = timeout.is_none() && outage.began.elapsed() >= START_TIMEOUT;
                 if is_late || has_failed_to_start {

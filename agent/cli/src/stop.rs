@@ -38,7 +38,7 @@ pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandRe
             terminal.print_notes(note);
             Ok(())
         }
-        Err(CommandError::Client(ClientError::NotRunning(_))) => {
+        Err(CommandError::Client(ClientError::NotRunning { .. })) => {
             Ok(writeln!(terminal.err, "note: no agent is running")?)
         }
         Err(error) => Err(error),

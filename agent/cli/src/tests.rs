@@ -13,6 +13,7 @@ use weave_api::control::fake::FakeAgent;
 use weave_diagnose::doctor;
 use weave_diagnose::weave_net::WeaveNetPaths;
 use weave_os::VERSION;
+use weave_proto::local::control::SOCKET;
 use weave_proto::local::status::Status;
 use weave_status::render::View;
 use weave_status::samples::sample;
@@ -48,7 +49,19 @@ struct FakeBackend {
     findings: Vec<doctor::Finding>,
 }
 
+fn run_on(
+    words: impl IntoIterator<Item = OsString>,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> Exit {
+    finish(execute(words, backend, terminal), terminal)
+}
+
 impl Backend for FakeBackend {
+    fn has_only_docker(&self) -> bool {
+        false
+    }
+
     fn is_privileged(&self) -> bool {
         true
     }

@@ -26,7 +26,7 @@ pub(super) fn run(agent: &AgentClient, output: JsonArgs, terminal: &mut Terminal
 
     let agent = match status {
         Ok(status) => render::clean_lines(&status.version),
-        Err(ClientError::NotRunning(_)) => "not running".to_owned(),
+        Err(ClientError::NotRunning { .. }) => "not running".to_owned(),
         Err(error) => format!("unknown: {error}"),
     };
     Ok(writeln!(terminal.out, "weave {VERSION}\nagent {agent}")?)

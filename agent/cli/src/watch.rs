@@ -94,7 +94,9 @@ fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<S
     match show(&mut Terminal { out: &mut out, err: &mut err, shows_progress: false, is_interactive: false }) {
         Ok(()) | Err(CommandError::Printed(_)) => Ok(String::from_utf8_lossy(&out).into_owned()),
         Err(CommandError::Client(
-            error @ (ClientError::NotRunning(_) | ClientError::NoAnswer(_) | ClientError::Broken { .. }),
+            error @ (ClientError::NotRunning { .. }
+            | ClientError::NoAnswer { .. }
+            | ClientError::Broken { .. }),
         )) => Ok(format!("{error}\n")),
         Err(error) => Err(error),
     }

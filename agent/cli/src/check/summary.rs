@@ -169,7 +169,9 @@ impl Summary {
     }
 
     /// Returns whether a warning in a node's status describes a drop that its firewall test has found, too.
-    /// Such a warning has no category of its own, but it quotes the reason of the drop.
+    ///
+    /// The released format of the status has no [`ProblemCategory`] for a firewall's drops. So such a warning
+    /// can be recognised only by the reason that it quotes from the same node's test.
     fn repeats_firewall_test(&self, peer: PeerName, problem: &SharedProblem) -> bool {
         let Some(firewall) = self.firewall_of(peer) else { return false };
         problem.severity == Severity::Warning

@@ -2,6 +2,9 @@
 //!
 //! Each query returns all flows of a *period* that ends now. These periods overlap, so [`KnownFlows`] filters out
 //! the repetitions.
+//!
+//! A report can be partial, for example if a node does not answer. A flow that is missing from all reports for
+//! longer than [`LOOK_BACK`] is not printed. The operator gets a warning when such a [`Gap`] begins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,14 +22,14 @@ use crate::terminal::Terminal;
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
 /// How often the list of nodes is read again. In a large mesh, it takes megabytes.
 const NODES_INTERVAL: Duration = Duration::from_secs(10);
-/// The first period, unless the operator chooses one, in seconds.
-const FIRST_PERIOD: u64 = 60;
-/// The period of all further queries, in seconds. An agent can take a minute to find the names of a
+/// The first period, unless the operator chooses one.
+const FIRST_LOOK_BACK: Duration = Duration::from_secs(60);
+/// The period of all further queries. An agent can take a minute to find the names of a
 /// connection's ends, and logs it only then.
-const PERIOD: u64 = 90;
-/// A flow is printed again after a pause of more than this many seconds. Open connections are noted once a
+const LOOK_BACK: Duration = Duration::from_secs(90);
+/// A flow is printed again after a longer pause than this. Open connections are noted once a
 /// minute.
-const MIN_PAUSE: u64 = 70;
+const MIN_PAUSE: Duration = Duration::from_secs(70);
 
 /// Prints flows until the command is interrupted or the agent ends. Fails if no node has a flow log.
 pub(super) fn run(
@@ -36,14 +39,14 @@ pub(super) fn run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let node = args.node.as_deref();
-    let first_period = filter.since_seconds.unwrap_or(FIRST_PERIOD);
+    let first_period = filter.since_seconds.unwrap_or(FIRST_LOOK_BACK.as_secs());
     let first_filter = FlowFilter { since_seconds: Some(first_period), ..filter.clone() };
-    let poll_filter = FlowFilter { since_seconds: Some(PERIOD), ..filter };
+    let poll_filter = FlowFilter { since_seconds: Some(LOOK_BACK.as_secs()), ..filter };
     let mut nodes = request_nodes(agent, node)?;
     let mut listed_at = Instant::now();
 
-    // The first period can be shorter than `PERIOD`. The second query would then bring older flows, which are
-    // not wanted. So all flows of `PERIOD` begin as known, except for those of the first period.
+    // The first period can be shorter than `LOOK_BACK`. The second query would then bring older flows, which are
+    // not wanted. So all flows of `LOOK_BACK` begin as known, except for those of the first period.
     let mut known = KnownFlows::default();
     known.update(&ask(agent, &nodes, &poll_filter)?.flows);
     let mut report = ask(agent, &nodes, &first_filter)?;
@@ -114,13 +117,13 @@ impl KnownFlows {
         let mut new = Vec::new();
         for flow in flows {
             let earlier = self.0.insert(flow.key.clone(), flow.last);
-            if earlier.is_none_or(|earlier| flow.last.saturating_sub(earlier) > MIN_PAUSE) {
+            if earlier.is_none_or(|earlier| flow.last.saturating_sub(earlier) > MIN_PAUSE.as_secs()) {
                 new.push(flow);
             }
         }
         // A flow that has left the period can return only after a pause, so it need not be known any more.
         let is_listed = |key: &FlowKey| flows.binary_search_by(|flow| flow.key.cmp(key)).is_ok();
-        self.0.retain(|key, last| newest.saturating_sub(*last) <= PERIOD || is_listed(key));
+        self.0.retain(|key, last| newest.saturating_sub(*last) <= LOOK_BACK.as_secs() || is_listed(key));
         new
     }
 

@@ -255,7 +255,7 @@ fn is_printed_address(agent: &AgentClient, end: &str) -> Result<bool, ClientErro
     match agent.status() {
         Ok(status) => Ok(Resolver::new(agent, &status).normalise(end).parse::<IpAddr>().is_ok()),
         // Without an agent, there is no pod CIDR.
-        Err(ClientError::NotRunning(_)) => Ok(false),
+        Err(ClientError::NotRunning { .. }) => Ok(false),
         Err(error) => Err(error),
     }
 }

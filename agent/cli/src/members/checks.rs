@@ -15,38 +15,42 @@ const NOT_LOCKED: &str = "this mesh is not locked: every node with the command o
 const MAY_BE_OUTDATED: &str = "this node reaches no other member, so it may be out of date. When they meet, \
                                `weave status` names the changes that are lost";
 
-/// Returns what locking would do. In Kubernetes, fails with the advice `in_kubernetes`.
-pub(super) fn lock_preview(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<LockPreview> {
+/// Returns what locking would do. In Kubernetes, fails with `kubernetes_advice`.
+pub(super) fn lock_preview(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<LockPreview> {
     let MembersAnswer::Preview(preview) = agent.members(MembersRequest::Preview {})? else {
         return Err(agent.malformed("it sent no list of peers").into());
     };
     if preview.kubernetes {
         return Err(CommandError::failed(format!(
-            "this mesh belongs to a Kubernetes cluster: {in_kubernetes}"
+            "this mesh belongs to a Kubernetes cluster: {kubernetes_advice}"
         )));
     }
     Ok(preview)
 }
 
 /// Returns the status of a node that has nothing to do with Kubernetes.
-pub(super) fn standalone_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
+pub(super) fn standalone_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
     let status = agent.status()?;
-    ensure_standalone(agent, &status, in_kubernetes)?;
+    ensure_standalone(agent, &status, kubernetes_advice)?;
     Ok(status)
 }
 
-/// Fails with the advice `in_kubernetes` if the mesh belongs to a Kubernetes cluster.
-pub(super) fn ensure_standalone(agent: &AgentClient, status: &Status, in_kubernetes: &str) -> CommandResult {
+/// Fails with `kubernetes_advice` if the mesh belongs to a Kubernetes cluster.
+pub(super) fn ensure_standalone(
+    agent: &AgentClient,
+    status: &Status,
+    kubernetes_advice: &str,
+) -> CommandResult {
     // A cluster never has a member list. For a mesh without one, the preview says whether it is a cluster.
     if status.membership.is_none() {
-        lock_preview(agent, in_kubernetes)?;
+        lock_preview(agent, kubernetes_advice)?;
     }
     Ok(())
 }
 
 /// Returns the status of a node in a locked mesh.
-pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> CommandResult<Status> {
-    let status = standalone_status(agent, in_kubernetes)?;
+pub(crate) fn locked_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
+    let status = standalone_status(agent, kubernetes_advice)?;
     if membership(&status)?.admin.is_none() {
         return Err(CommandError::not_ready("this node has no member list yet: `weave status` says why"));
     }
@@ -59,10 +63,10 @@ pub(crate) fn locked_status(agent: &AgentClient, in_kubernetes: &str) -> Command
 /// Returns this node's status if it is the admin node of a locked mesh. Prints the [`outdated_list_note`].
 pub(crate) fn admin_status(
     agent: &AgentClient,
-    in_kubernetes: &str,
+    kubernetes_advice: &str,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Status> {
-    let status = locked_status(agent, in_kubernetes)?;
+    let status = locked_status(agent, kubernetes_advice)?;
     let membership = membership(&status)?;
     if membership.admin != Some(status.name) {
         return Err(CommandError::failed(format!(

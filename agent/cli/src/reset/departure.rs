@@ -55,7 +55,7 @@ pub(super) fn end_agent(
     }
 
     match stop::end(agent) {
-        Ok(()) | Err(CommandError::Client(ClientError::NotRunning(_))) => Ok(departure),
+        Ok(()) | Err(CommandError::Client(ClientError::NotRunning { .. })) => Ok(departure),
         // An agent that runs again would restore what the reset removes, and lose its store.
         Err(error) => {
             let message = format!(
