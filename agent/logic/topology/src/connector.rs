@@ -143,7 +143,7 @@ impl Connector {
 
     /// Takes this peer's new features, which say whether it is behind NAT or a firewall, or uses TCP.
     pub(crate) fn set_own_features(&mut self, features: Features) {
-        self.sparse.keeps_links = features.has(Features::KEEPS_LINKS);
+        self.sparse.set_observed_features(features);
         self.is_hidden = is_hidden(features);
         self.addresses.end_rests();
         self.invalidate();
@@ -205,7 +205,7 @@ impl Connector {
     /// Notes that this peer accepts a link. `dial` is the attempt that led to it, if this peer dialled.
     pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, rng: &mut impl Rng, now: Instant) {
         self.invalidate();
-        self.sparse.pace.on_link(now);
+        self.sparse.on_link(now);
         if link.is_tcp() {
             if let Some(dial) = dial {
                 self.tcp.on_link(dial, link.peer(), rng, now);
@@ -360,7 +360,7 @@ impl Connector {
 
     /// Returns whether pods have traffic with a peer behind an obstacle, and there is no link with it by UDP.
     pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
-        self.sparse.busy.iter().any(|peer| !view.links.has_udp(peer))
+        self.sparse.busy().iter().any(|peer| !view.links.has_udp(peer))
     }
 
     /// Returns whether a link leads to one of the operator's targets.
@@ -376,6 +376,6 @@ impl Connector {
     /// Returns whether a link leads to a TCP target, or to one of few UDP targets. A long list of targets,
     /// such as all Nodes of Kubernetes, does not show that the operator wants a link with any particular one.
     pub(crate) fn leads_to_chosen_target(&self, link: &Link) -> bool {
-        self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.target_count))
+        self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.target_count()))
     }
 }

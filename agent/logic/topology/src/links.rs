@@ -31,7 +31,7 @@ use crate::{Direction, LinkId, LinkUp, PortState};
 
 /// What an advertisement has in place of the address of a link over TCP, which may be that of a proxy. Port 0
 /// marks such a link ([`AdvertisedLink::udp_addr`]). The IP address is a reserved one, which leads to no
-/// host.
+/// host. The released wire format requires an address for each link.
 const TCP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(255, 255, 255, 254)), 0);
 /// How long a duplicate link stays open. This is longer than any useful round trip time.
 pub(crate) const DUPLICATE_LIFETIME: Duration = Duration::from_secs(1);
@@ -164,6 +164,11 @@ impl Link {
     /// Returns whether the other end has accepted the link too.
     pub(crate) const fn is_confirmed(&self) -> bool {
         matches!(self.state, LinkState::InUse | LinkState::Duplicate { .. })
+    }
+
+    /// Returns whether a better link with the peer is in use, or was when this one was removed.
+    pub(crate) const fn is_duplicate(&self) -> bool {
+        matches!(self.state, LinkState::Duplicate { .. })
     }
 
     /// Returns when to close the link. `None` unless it is a duplicate.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 
-use self::seen_addresses::{SeenAddresses, read_witnesses};
+use self::seen_addresses::{SeenAddresses, witnessed_addresses};
 use crate::links::Links;
 use crate::name_circle::NameCircle;
 use crate::peers::{Peers, link_to};
@@ -96,7 +96,7 @@ impl MeshSnapshot {
 
     /// Like [`Self::addresses`], but reads the newest advertisements, and also works for this peer.
     pub(crate) fn read_addresses(&self, peer: PeerName, peers: &Peers) -> Vec<SocketAddr> {
-        read_witnesses(peer, &self.graph, peers)
+        witnessed_addresses(peer, &self.graph, peers)
     }
 
     pub(crate) const fn set_mesh_large(&mut self, is_large: bool) {

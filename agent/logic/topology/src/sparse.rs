@@ -69,39 +69,84 @@ pub(crate) struct Sparse {
     me: PeerName,
     /// Whether this peer has [`Features::SPARSE`].
     is_enabled: bool,
-    /// Whether this peer has [`Features::KEEPS_LINKS`].
-    pub(crate) keeps_links: bool,
+    /// Whether the last [`Self::set_observed_features`] had [`Features::KEEPS_LINKS`].
+    keeps_links: bool,
     /// The number of peers with the feature that are reachable or still searched for.
     sparse_peers: usize,
     /// The number of addresses of the targets.
-    pub(crate) target_count: usize,
+    target_count: usize,
     sample: Sample,
-    /// The peers that VXLAN does not reach.
-    pub(crate) needed: BTreeSet<PeerName>,
+    unreached_by_vxlan: BTreeSet<PeerName>,
     /// The peers with traffic across NAT or TCP.
-    pub(crate) busy: BusyPeers,
-    /// Neighbours of the needed peers that cannot be dialled.
+    busy: BusyPeers,
+    /// Neighbours of the peers that neither VXLAN nor a dial reaches.
     relays: BTreeSet<PeerName>,
     /// This peer's neighbours in the circle of names.
     circle: Vec<PeerName>,
-    pub(crate) pace: DialPace,
+    pace: DialPace,
 }
 
 impl Sparse {
-    pub(crate) fn new(me: PeerName, features: Features, salt: u64, now: Instant) -> Self {
+    pub(crate) fn new(me: PeerName, configured: Features, salt: u64, now: Instant) -> Self {
         Self {
             me,
-            is_enabled: features.has(Features::SPARSE),
+            is_enabled: configured.has(Features::SPARSE),
             keeps_links: false,
             sparse_peers: 0,
             target_count: 0,
             sample: Sample::new(salt, now),
-            needed: BTreeSet::new(),
+            unreached_by_vxlan: BTreeSet::new(),
             busy: BusyPeers::default(),
             relays: BTreeSet::new(),
             circle: Vec::new(),
             pace: DialPace::new(now),
         }
+    }
+
+    /// Takes this peer's features after its links have shown whether it is behind NAT or a firewall.
+    pub(crate) const fn set_observed_features(&mut self, features: Features) {
+        self.keeps_links = features.has(Features::KEEPS_LINKS);
+    }
+
+    /// Returns the number of addresses of the targets at the last [`Self::update`].
+    pub(crate) const fn target_count(&self) -> usize {
+        self.target_count
+    }
+
+    pub(crate) const fn unreached_by_vxlan(&self) -> &BTreeSet<PeerName> {
+        &self.unreached_by_vxlan
+    }
+
+    /// Sets the peers that VXLAN does not reach. Returns those that were added or removed.
+    pub(crate) fn set_unreached_by_vxlan(&mut self, peers: BTreeSet<PeerName>) -> Vec<PeerName> {
+        let changed = self.unreached_by_vxlan.symmetric_difference(&peers).copied().collect();
+        self.unreached_by_vxlan = peers;
+        changed
+    }
+
+    pub(crate) const fn busy(&self) -> &BusyPeers {
+        &self.busy
+    }
+
+    /// Notes traffic with a peer across NAT or TCP. Returns true if the peer was not busy before.
+    pub(crate) fn on_traffic(&mut self, peer: PeerName, now: Instant) -> bool {
+        self.busy.insert(peer, now)
+    }
+
+    pub(crate) fn expire_traffic(&mut self, now: Instant) {
+        self.busy.expire(now);
+    }
+
+    pub(crate) fn on_dial(&mut self, priority: DialPriority, now: Instant) {
+        self.pace.on_dial(priority, now);
+    }
+
+    pub(crate) fn on_link(&mut self, now: Instant) {
+        self.pace.on_link(now);
+    }
+
+    pub(crate) fn on_peers_reached(&mut self, now: Instant) {
+        self.pace.on_peers_reached(now);
     }
 
     /// Counts the mesh, and chooses the sample and the relays. `failed` are the peers whose last attempt has
@@ -134,10 +179,10 @@ impl Sparse {
         self.choose_relays(view, failed);
     }
 
-    /// Chooses relays to the needed peers whose last attempt has `failed`.
+    /// Chooses relays to the peers that VXLAN does not reach, and whose last attempt has `failed`.
     fn choose_relays(&mut self, view: MeshView<'_>, failed: &BTreeSet<PeerName>) {
         let graph = view.snapshot.graph();
-        for &peer in self.needed.intersection(failed) {
+        for &peer in self.unreached_by_vxlan.intersection(failed) {
             if !graph.is_reachable(peer) || view.links.has(peer) {
                 continue;
             }
@@ -175,6 +220,7 @@ impl Sparse {
         }
         match priority {
             DialPriority::Search => wait,
+            // An `Unneeded` address is not dialled until it gets another priority.
             DialPriority::Required | DialPriority::Unneeded => wait + DIAL_DELAY,
             // The other peer may not want this link, so it may never dial.
             DialPriority::Optional | DialPriority::Spare => DIAL_DELAY,
@@ -203,7 +249,7 @@ impl Sparse {
 
     /// Returns whether the packets of pods need a link with a peer.
     pub(crate) fn is_in_demand(&self, peer: PeerName) -> bool {
-        self.needed.contains(&peer) || self.busy.contains(peer)
+        self.unreached_by_vxlan.contains(&peer) || self.busy.contains(peer)
     }
 
     /// Returns whether the link with a peer is neither needed nor in the circle.
@@ -235,6 +281,7 @@ impl Sparse {
         } else if peers.advertisement(peer).is_some_and(|known| self.is_spare(peer, known.features)) {
             DialPriority::Spare
         } else {
+            // Pods may need this link, but the mesh is connected without it. So the connection limit applies.
             DialPriority::Optional
         }
     }

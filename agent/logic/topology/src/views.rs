@@ -63,7 +63,7 @@ impl Topology {
     }
 
     /// Returns the number of peers with a link, including links that the other end has not accepted yet.
-    pub fn linked_peers(&self) -> usize {
+    pub fn linked_peer_count(&self) -> usize {
         self.links.count()
     }
 
@@ -99,7 +99,7 @@ impl Topology {
     /// Estimates how many peers a large mesh will have: one per address of a target. The allocator leaves
     /// addresses for those that have not joined. Returns 0 for a small mesh.
     pub const fn expected_peers(&self) -> usize {
-        if self.is_large() { self.connector.sparse.target_count } else { 0 }
+        if self.is_large() { self.connector.sparse.target_count() } else { 0 }
     }
 
     /// Returns whether the mesh is large, and the peer needs no link with this one while VXLAN works.
@@ -115,7 +115,7 @@ impl Topology {
 
     /// Returns the peers of the last [`Self::set_needed_links`].
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
-        &self.connector.sparse.needed
+        self.connector.sparse.unreached_by_vxlan()
     }
 
     /// Returns the neighbours, and the links in use with them.

@@ -173,7 +173,7 @@ impl Router {
     fn end_of_ipam_interval(&self) -> Option<Instant> {
         let last_round = self.ipam_gossip.last_round.as_ref()?;
 
-        let links = u32::try_from(self.topology.linked_peers()).unwrap_or(u32::MAX);
+        let links = u32::try_from(self.topology.linked_peer_count()).unwrap_or(u32::MAX);
         let owners = u32::try_from(self.published.owner_count()).unwrap_or(u32::MAX);
         let mut interval = MIN_INTERVAL + INTERVAL_PER_LINK * links + INTERVAL_PER_OWNER * owners;
         if last_round.had_only_donations && self.topology.is_large() {

@@ -55,7 +55,7 @@ impl Connector {
             // When it returns, it dials the hub. Without a hub, only dials from both ends open the two NATs.
             Destination::LostHiddenPeer if has_hub => Some(SHORT_REST),
             // While pods have traffic across any NAT, they may need this hub as a relay.
-            Destination::IdleHub if self.sparse.busy.is_empty() => Some(SHORT_REST),
+            Destination::IdleHub if self.sparse.busy().is_empty() => Some(SHORT_REST),
             Destination::IdlePeer => Some(LONG_REST),
             Destination::UnknownPrivate
             | Destination::Unknown

@@ -130,7 +130,7 @@ impl Connector {
                 DialDecision::Dial => {
                     let Candidate { priority, addr, .. } = candidate;
                     let Some(dial) = self.addresses.dial(addr, now) else { continue };
-                    self.sparse.pace.on_dial(priority, now);
+                    self.sparse.on_dial(priority, now);
                     budget.spend(now + period);
                     outputs.push(Output::Dial { dial, addr });
                 }

@@ -55,7 +55,7 @@ impl Connector {
         // A link is quiet if it crosses a NAT, a firewall or the internet.
         let depends_on_hubs = self.is_hidden && view.links.in_use().any(|link| link.is_quiet);
         // A long list of targets, such as all Nodes of Kubernetes, does not single out any of them as a hub.
-        let are_targets_hand_picked = !is_large_mesh(self.sparse.target_count);
+        let are_targets_hand_picked = !is_large_mesh(self.sparse.target_count());
         let has_refused = self.addresses.entry(addr).is_some_and(AddressEntry::is_peer_full);
         depends_on_hubs && are_targets_hand_picked && !has_refused
     }

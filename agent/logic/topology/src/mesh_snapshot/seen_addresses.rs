@@ -39,7 +39,7 @@ impl SeenAddresses {
     pub(super) fn refresh(&mut self, me: PeerName, graph: &Graph, peers: &Peers) -> Vec<PeerName> {
         let mut changed = Vec::new();
         for peer in std::mem::take(&mut self.outdated).into_iter().filter(|&peer| peer != me) {
-            let addresses = read_witnesses(peer, graph, peers);
+            let addresses = witnessed_addresses(peer, graph, peers);
             if self.get(peer).unwrap_or_default() == addresses.as_slice() {
                 continue;
             }
@@ -64,7 +64,7 @@ struct Sighting {
 
 /// Returns the addresses at which reachable neighbours of `peer` see it. Addresses that a neighbour has
 /// dialled come first, because they have worked at least once.
-pub(super) fn read_witnesses(peer: PeerName, graph: &Graph, peers: &Peers) -> Vec<SocketAddr> {
+pub(super) fn witnessed_addresses(peer: PeerName, graph: &Graph, peers: &Peers) -> Vec<SocketAddr> {
     let mut sightings = Vec::new();
     for witness in graph.neighbours(peer) {
         if sightings.len() == MAX_WITNESSES {

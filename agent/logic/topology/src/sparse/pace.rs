@@ -24,7 +24,7 @@ const GROWTH_DIVISOR: usize = 8;
 
 /// The pauses of a large mesh's dials.
 #[derive(Debug)]
-pub(crate) struct DialPace {
+pub(super) struct DialPace {
     /// The number of reachable peers when the last [`GROWTH_PAUSE`] began, or the lowest since.
     reached_at_pause: usize,
     growth_pause_end: Instant,
@@ -51,18 +51,18 @@ impl DialPace {
     }
 
     /// Pauses the searches, because there is a new link.
-    pub(crate) fn on_link(&mut self, now: Instant) {
+    pub(super) fn on_link(&mut self, now: Instant) {
         self.next_search = now + SEARCH_PAUSE;
     }
 
     /// Pauses the searches, because more peers are reachable than before.
-    pub(crate) fn on_peers_reached(&mut self, now: Instant) {
+    pub(super) fn on_peers_reached(&mut self, now: Instant) {
         let pause_end = (now + SEARCH_PAUSE).min(self.last_search + MAX_SEARCH_PAUSE);
         self.next_search = self.next_search.max(pause_end);
     }
 
     /// Delays the next search if this attempt is one.
-    pub(crate) fn on_dial(&mut self, priority: DialPriority, now: Instant) {
+    pub(super) fn on_dial(&mut self, priority: DialPriority, now: Instant) {
         if priority == DialPriority::Search {
             self.next_search = self.next_search.max(now + SEARCH_INTERVAL);
             self.last_search = now;

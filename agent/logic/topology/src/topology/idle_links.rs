@@ -54,8 +54,8 @@ impl Topology {
     /// Returns whether this peer and another each have a link with a hub. The other peer's targets are
     /// unknown here, so `own_hubs` stand in for them.
     fn both_have_hub(&self, peer: PeerName, own_hubs: &[PeerName]) -> bool {
-        let is_hub = |other| self.is_public(other) || own_hubs.contains(&other);
-        !own_hubs.is_empty() && self.snapshot.graph().neighbours(peer).any(is_hub)
+        let is_their_hub = |other| self.is_public(other) || own_hubs.contains(&other);
+        !own_hubs.is_empty() && self.snapshot.graph().neighbours(peer).any(is_their_hub)
     }
 
     /// Returns whether `peer` may depend on this one. A target in a cloud is behind NAT too, and does not

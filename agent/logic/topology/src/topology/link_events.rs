@@ -112,7 +112,8 @@ impl Topology {
             self.outputs.push_back(Output::Notify(Notice::LinkUp { peer, nickname, addr }));
         }
         self.on_links_changed(from);
-        self.examine_link(id, now);
+        self.start_port_test(id);
+        self.report_dual_address(id, now);
     }
 
     pub(super) fn refuse_link(&mut self, up: &LinkUp, refusal: Refusal, now: Instant) {
@@ -194,7 +195,8 @@ impl Topology {
             return;
         }
 
-        if self.links.to(link.peer()).is_none() {
+        // If all links with a peer end together, only the one in use counts as the loss.
+        if !link.is_duplicate() && self.links.to(link.peer()).is_none() {
             self.on_neighbour_lost(link, reason, now);
         }
         self.on_links_changed(link.peer());

@@ -64,7 +64,7 @@ impl Topology {
         let mut has_new = false;
         for &peer in peers {
             if self.obstacle(peer).is_some() {
-                has_new |= self.connector.sparse.busy.insert(peer, now);
+                has_new |= self.connector.sparse.on_traffic(peer, now);
             }
         }
         if has_new {

@@ -36,14 +36,18 @@ impl Topology {
     }
 
     /// Starts the port test of a new link, if it leaves the subnet and its peer has [`Features::QUIET`],
-    /// which agents of 0.2.0 lack. If the peer has links by IPv4 and IPv6 now, sends it both of its
-    /// addresses.
-    pub(super) fn examine_link(&mut self, id: LinkId, now: Instant) {
+    /// which agents of 0.2.0 lack.
+    pub(super) fn start_port_test(&mut self, id: LinkId) {
         let Some(link) = self.links.by_id(id) else { return };
-        let peer = link.peer();
         if link.leaves_subnet() && link.hello.features.has(Features::QUIET) {
             self.outputs.push_back(Output::Watch(id, Watch::TestPort));
         }
+    }
+
+    /// Sends the peer of a new link both of its addresses, if it has links by IPv4 and IPv6 now.
+    pub(super) fn report_dual_address(&mut self, id: LinkId, now: Instant) {
+        let Some(link) = self.links.by_id(id) else { return };
+        let peer = link.peer();
         if let Some(addresses) = self.links.dual_address(peer) {
             // The target sees both links too, and reports this peer's addresses in return.
             if self.connector.leads_to_target(link) {

@@ -484,6 +484,22 @@ fn flood_of_announcements_is_limited_per_neighbour_and_in_all() {
 }
 
 #[test]
+fn peer_with_a_duplicate_link_is_reported_down_once() {
+    let start = now();
+    let mut topology = Topology::new(config(), 1, start);
+    add_link(&mut topology, 2, start);
+    topology.handle_link_up(link_up(9, Direction::Inbound, 2, 3, 4), start);
+    topology.handle_message(LinkId(9), Message::Topology(Vec::new()), start).unwrap();
+    drain(&mut topology);
+
+    topology.remove_peer(name(2), "it was removed", start);
+    let outputs = drain(&mut topology);
+    let closed = outputs.iter().filter(|output| matches!(output, Output::Close { .. }));
+    let reported = outputs.iter().filter(|output| matches!(output, Output::Notify(Notice::LinkDown { .. })));
+    assert_eq!((closed.count(), reported.count()), (2, 1));
+}
+
+#[test]
 fn removed_peer_is_refused_and_forgotten() {
     let start = now();
     let mut topology = Topology::new(config(), 1, start);
