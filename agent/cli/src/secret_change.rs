@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use weave_manifests::mesh_secret::{self, KEY, NAME};
 use weave_peer::{Secrets, list_fingerprint};
+use zeroize::{Zeroize as _, Zeroizing};
 
 /// The annotation with the last [`Step`]. The plugin `deploy/kubectl-weave` writes it.
 const ANNOTATION: &str = "weave-net/secret-step";
@@ -108,10 +109,13 @@ impl SecretChange {
     /// `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After [`Step::OldRemoved`], there is only the first word.
     pub(crate) fn next_write(&self, last_step: Step) -> Result<String> {
         let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
-        let mut lines: Vec<_> = self.secrets.to_lines().split_inclusive('\n').map(str::to_owned).collect();
+        let present = self.secrets.to_lines();
+        let new_secret;
+        let mut lines: Vec<_> = present.split_inclusive('\n').collect();
         let next_step = match last_step {
             Step::NotStarted => {
-                lines.push(weave_peer::random_secret());
+                new_secret = weave_peer::random_secret();
+                lines.push(new_secret.as_str());
                 Step::NewAccepted
             }
             Step::NewAccepted => {
@@ -125,11 +129,13 @@ impl SecretChange {
             Step::OldRemoved => return Ok(version),
         };
 
-        let list = lines.concat();
+        let list = Zeroizing::new(lines.concat());
         let fingerprint = list_fingerprint(&Secrets::from_lines(&list, "the list with the new secret")?)?;
         // `ByteString` is serialised as a JSON string in Base64.
-        let base64 = serde_json::to_string(&ByteString(list.into_bytes()))?;
-        Ok(format!("{version} {} {}", next_step.annotation(fingerprint), base64.trim_matches('"')))
+        let mut bytes = ByteString(list.as_bytes().to_vec());
+        let base64 = serde_json::to_string(&bytes).map(Zeroizing::new);
+        bytes.0.zeroize();
+        Ok(format!("{version} {} {}", next_step.annotation(fingerprint), base64?.trim_matches('"')))
     }
 }
 

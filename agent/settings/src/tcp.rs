@@ -7,7 +7,7 @@ use weave_peer::{ProxyLogins, ProxySettings};
 use super::tunnels::Password;
 
 /// Links over TCP.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Networks without UDP")]
 pub struct TcpSettings {
     /// Dial peers with tcp:// through this HTTP proxy: USER:PASSWORD@HOST:PORT
@@ -32,6 +32,19 @@ pub struct TcpSettings {
     #[arg(skip)]
     logins: ProxyLogins,
 }
+
+/// Compares what the operator has configured.
+impl PartialEq for TcpSettings {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { https_proxy, no_proxy, lower_https_proxy, lower_no_proxy, logins: _ } = self;
+        *https_proxy == other.https_proxy
+            && *no_proxy == other.no_proxy
+            && *lower_https_proxy == other.lower_https_proxy
+            && *lower_no_proxy == other.lower_no_proxy
+    }
+}
+
+impl Eq for TcpSettings {}
 
 impl TcpSettings {
     /// Returns the proxy's settings, with an empty URL if there is no proxy. The variables in upper case take

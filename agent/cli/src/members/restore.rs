@@ -3,8 +3,8 @@
 //! A running agent gets the backup and restarts as that node. Otherwise the backup is staged in the data
 //! directory, where the agent's next start finds it.
 
+use std::error::Error;
 use std::fs::DirBuilder;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -100,6 +100,6 @@ fn wait_for_restart(agent: &AgentClient, peer: PeerName) -> CommandResult {
     }
 }
 
-fn cannot_restore(error: io::Error) -> CommandError {
+fn cannot_restore(error: impl Error) -> CommandError {
     CommandError::failed(format!("cannot restore the backup: {error}"))
 }

@@ -30,6 +30,7 @@ use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, Ipv6Prefix, Names};
 use weave_settings::{IpallocInit, Target};
 use weave_state_files::data_dir::DataFile;
+use zeroize::Zeroizing;
 
 use self::error::{JoinError, WaitReason};
 use self::ranges::RangeSteps;
@@ -229,7 +230,7 @@ impl Joiner<'_> {
         let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
         let found = found.ok_or(WaitReason::NoObject(mesh_secret::NAME))?;
         let text = match mesh_secret::read(&found).map_err(|error| WaitReason::Secret(error.into()))? {
-            Some(text) => text,
+            Some(text) => Zeroizing::new(text),
             None => {
                 let text = self.secret_for_empty_object(nodes, copy)?;
                 // If another agent is faster, this fails, and the next attempt reads what that agent wrote.
@@ -243,12 +244,16 @@ impl Joiner<'_> {
 
     /// Returns the secret with which to fill the Secret: this node's copy, or a new one if no other agent has
     /// a copy to offer.
-    fn secret_for_empty_object(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<String, JoinError> {
+    fn secret_for_empty_object(
+        &mut self,
+        nodes: &Nodes,
+        copy: &DataFile,
+    ) -> Result<Zeroizing<String>, JoinError> {
         let now = Instant::now();
         let empty_since = *self.secret_empty_since.get_or_insert(now);
         // A copy that cannot be read is of no more use than a missing one, and is replaced.
         match secret_copy::read(copy) {
-            Ok(text) => return Ok(text),
+            Ok(text) => return Ok(Zeroizing::new(text)),
             Err(error) => tracing::debug!(%error, "this node has no usable copy of the secret"),
         }
         match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {

@@ -66,7 +66,7 @@ pub enum ProxyUrlError {
 
 /// The values of `HTTPS_PROXY` and `NO_PROXY`. They are checked only when the agent needs the proxy, because
 /// a node may have them for other programs.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct ProxySettings {
     /// The proxy's URL. Empty if there is no proxy.
     pub url: String,
@@ -76,6 +76,16 @@ pub struct ProxySettings {
     /// Delays logins after a refused password. All users of the proxy in one agent must share it.
     pub logins: ProxyLogins,
 }
+
+/// Compares what the operator has configured.
+impl PartialEq for ProxySettings {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { url, exceptions, logins: _ } = self;
+        *url == other.url && *exceptions == other.exceptions
+    }
+}
+
+impl Eq for ProxySettings {}
 
 impl fmt::Debug for ProxySettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,7 +137,7 @@ fn is_exempt(target: &Target, exception: &str) -> bool {
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Debug, PartialEq, Eq))]
 struct Proxy {
     /// The host and the port.
     authority: String,

@@ -120,7 +120,7 @@ impl Secrets {
         let mut seen = BTreeSet::new();
         let mut has_marked_comment = false;
         for (number, line) in (1..).zip(text.lines()) {
-            // Unlike `text::trim`, this keeps a byte order mark, on which the derived key depends.
+            // Unlike `trim_blanks_and_marks`, this keeps a byte order mark, on which the derived key depends.
             let line = line.trim();
             if is_comment(line) {
                 has_marked_comment |= line.starts_with(BOM);
@@ -244,10 +244,10 @@ fn has_blanks_after_mark(secret: &str) -> bool {
 }
 
 /// Returns a new random secret in the format of the file.
-pub fn random_secret() -> String {
+pub fn random_secret() -> Zeroizing<String> {
     let bytes = Zeroizing::new(random_bytes::<RANDOM_SECRET_LEN>());
     let hex = Zeroizing::new(bytes_to_hex(&*bytes));
-    [hex.as_str(), "\n"].concat()
+    Zeroizing::new([hex.as_str(), "\n"].concat())
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ pub(super) const MAX_PEERS: usize = 2 * weave_proto::peer::MAX_PEERS;
 
 /// Whether news may leave the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum NewsPolicy {
     Send,
     HoldBack,
 }
@@ -109,13 +109,20 @@ struct VersionQueue {
 impl VersionQueue {
     /// Adds as many names as there is room for, so the set never exceeds [`MAX_PEERS`].
     fn push_request(&mut self, names: Vec<PeerName>) {
-        self.requested.extend(names.into_iter().take(MAX_PEERS - self.requested.len()));
+        for name in names {
+            if self.requested.len() < MAX_PEERS {
+                self.requested.insert(name);
+            }
+        }
     }
 
-    /// Adds as many stamps as there is room for, so the map never exceeds [`MAX_PEERS`].
+    /// Replaces the stamps of known peers, and adds those of others up to [`MAX_PEERS`].
     fn push_news(&mut self, stamps: Vec<VersionStamp>) {
-        let fitting = stamps.into_iter().take(MAX_PEERS - self.news.len());
-        self.news.extend(fitting.map(|stamp| (stamp.name, stamp)));
+        for stamp in stamps {
+            if self.news.len() < MAX_PEERS || self.news.contains_key(&stamp.name) {
+                self.news.insert(stamp.name, stamp);
+            }
+        }
     }
 
     fn pop_request(&mut self) -> Option<Vec<PeerName>> {
@@ -125,8 +132,8 @@ impl VersionQueue {
         Some(take(&mut self.requested).into_iter().collect())
     }
 
-    fn pop_news(&mut self, news: News) -> Option<Vec<VersionStamp>> {
-        if news == News::HoldBack || self.news.is_empty() {
+    fn pop_news(&mut self, policy: NewsPolicy) -> Option<Vec<VersionStamp>> {
+        if policy == NewsPolicy::HoldBack || self.news.is_empty() {
             return None;
         }
         Some(take(&mut self.news).into_values().collect())
@@ -156,11 +163,11 @@ impl<C> DirectoryQueue<C> {
         }
     }
 
-    fn pop(&mut self, news: News) -> Option<DirectoryMessage<C>> {
+    fn pop(&mut self, policy: NewsPolicy) -> Option<DirectoryMessage<C>> {
         let request = self.versions.pop_request().map(DirectoryMessage::Request);
         request
             .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
-            .or_else(|| self.versions.pop_news(news).map(DirectoryMessage::News))
+            .or_else(|| self.versions.pop_news(policy).map(DirectoryMessage::News))
             .or_else(|| self.summary.take().map(DirectoryMessage::Summary))
     }
 }
@@ -218,7 +225,7 @@ impl SendQueue {
 
     /// Removes and returns the next message, which may be news.
     pub fn pop(&mut self) -> Option<Message> {
-        self.pop_next(News::Send)
+        self.pop_next(NewsPolicy::Send)
     }
 
     pub(super) fn has_news(&self) -> bool {
@@ -230,7 +237,7 @@ impl SendQueue {
     }
 
     /// Removes and returns the most urgent message, skipping news that are held back.
-    pub(super) fn pop_next(&mut self, news: News) -> Option<Message> {
+    pub(super) fn pop_next(&mut self, policy: NewsPolicy) -> Option<Message> {
         let members = self.members.pop_front().map(Message::Members);
         members
             .or_else(|| self.terms.take().map(Message::Terms))
@@ -240,16 +247,16 @@ impl SendQueue {
             .or_else(|| self.directed.pop_front().map(Message::Directed))
             .or_else(|| self.routed.pop_front().map(Message::Routed))
             .or_else(|| self.ipam.take().map(Message::Ipam))
-            .or_else(|| self.pop_donations(news).map(Message::Donations))
+            .or_else(|| self.pop_donations(policy).map(Message::Donations))
             .or_else(|| self.announcements.pop_front().map(Message::PodAddresses))
             .or_else(|| self.pop_advertisements().map(Message::Topology))
             .or_else(|| self.versions.pop_request().map(Message::AdvertisementRequest))
-            .or_else(|| self.versions.pop_news(news).map(Message::News))
+            .or_else(|| self.versions.pop_news(policy).map(Message::News))
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
-            .or_else(|| self.settings.pop(news).map(Message::Settings))
-            .or_else(|| self.labels.pop(news).map(Message::Labels))
-            .or_else(|| self.directory.pop(news).map(Message::Directory))
+            .or_else(|| self.settings.pop(policy).map(Message::Settings))
+            .or_else(|| self.labels.pop(policy).map(Message::Labels))
+            .or_else(|| self.directory.pop(policy).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
     }
 
@@ -268,10 +275,10 @@ impl SendQueue {
         self.donations.extend(donations);
     }
 
-    fn pop_donations(&mut self, news: News) -> Option<Vec<Donation>> {
+    fn pop_donations(&mut self, policy: NewsPolicy) -> Option<Vec<Donation>> {
         // Donations must precede announcements of new pods. Without the donation, the receiver may think that
         // another peer owns the pod's address, and ignore the pod.
-        let is_due = news == News::Send || !self.announcements.is_empty();
+        let is_due = policy == NewsPolicy::Send || !self.announcements.is_empty();
         if !is_due || self.donations.is_empty() {
             return None;
         }

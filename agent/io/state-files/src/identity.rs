@@ -98,7 +98,7 @@ impl Identity {
         self.uid
     }
 
-    /// Returns the secret that the key pair is derived from. Only the store may have a copy.
+    /// Returns the secret that the key pair is derived from. It is the private key.
     pub const fn seed(&self) -> &[u8; 32] {
         &self.seed
     }

@@ -8,7 +8,7 @@
 //! the original runs.
 
 use std::collections::BTreeMap;
-use std::io::{self, Error};
+use std::io;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -24,7 +24,7 @@ use weave_state_files::identity::{Identity, IdentityError, Machine};
 use super::rows::{self, FIRST_START, IdentityRow, LISTS, SELF, StoredRows};
 use super::snapshot::Snapshot;
 use super::table::{Changes, Table};
-use super::{FILE_NAME, Store, StoreError, file};
+use super::{FILE_NAME, SecretString, Store, StoreError, file};
 
 /// The largest backup that is read. The state of the largest mesh takes a few MiB.
 pub const MAX_BACKUP_MIB: usize = 64;
@@ -34,13 +34,17 @@ const KEY_PREFIX: &str = "weave-admin-secret-";
 const TABLES: [Table; 6] =
     [Table::Meta, Table::Identity, Table::Ipam, Table::Targets, Table::Peers, Table::Members];
 
-/// Why a backup is refused. Callers get it inside an [`io::Error`], next to the errors of the file system.
+/// Why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
-enum BackupError {
+pub enum BackupError {
+    #[error(transparent)]
+    File(#[from] io::Error),
+    #[error(transparent)]
+    Store(#[from] StoreError),
     #[error("its first line is no admin key: use an unchanged file of `weave admin backup`")]
     NoKey,
     #[error("it is incomplete or damaged: use another copy")]
-    Damaged,
+    Damaged(InvalidState),
     #[error(
         "it has only the admin key, so it is cut off or from 0.3.0: name another backup or a copy of the lost \
          data directory, or run `weave admin take-over FILE` on a member"
@@ -57,15 +61,9 @@ enum BackupError {
     NodeInUse,
 }
 
-impl From<BackupError> for Error {
-    fn from(error: BackupError) -> Self {
-        Self::other(error)
-    }
-}
-
 /// Why a node's state is no backup of an admin key.
 #[derive(Debug, thiserror::Error)]
-enum InvalidState {
+pub enum InvalidState {
     #[error("the checksum is missing or wrong")]
     Checksum,
     /// Shows only the position, because serde's message could quote a secret.
@@ -81,7 +79,7 @@ enum InvalidState {
 
 /// What a store of the backup's node has in place of a part of the backup.
 #[derive(Debug, thiserror::Error)]
-enum Difference {
+pub enum Difference {
     #[error("another mesh secret than the backup")]
     Secret,
     #[error("an older member list than the backup, or another admin key")]
@@ -107,7 +105,8 @@ pub enum StateSource {
 
 /// Returns the first line of a backup, which is also the content of a key's file.
 pub fn key_to_text(key: &Identity) -> String {
-    format!("{KEY_PREFIX}{}\n", bytes_to_hex(key.seed()))
+    let digits = SecretString::from(bytes_to_hex(key.seed()));
+    [KEY_PREFIX, &digits, "\n"].concat()
 }
 
 /// Returns the admin key of a backup or of a key's file.
@@ -130,12 +129,13 @@ fn checksum(json: &str) -> String {
 #[derive(Default, Serialize, Deserialize)]
 pub struct NodeState {
     /// `None` if only an option of the node has the mesh secret.
-    pub secret: Option<String>,
+    pub secret: Option<SecretString>,
     /// The options on which all nodes must agree.
     pub mesh_options: Option<String>,
     /// The options for the ports that other nodes dial.
     pub port_options: Vec<String>,
-    tables: BTreeMap<String, BTreeMap<String, String>>,
+    /// The rows by table and key. One has the peer's private key.
+    tables: BTreeMap<String, BTreeMap<String, SecretString>>,
 }
 
 impl NodeState {
@@ -157,9 +157,14 @@ impl NodeState {
         let snapshot = Snapshot::read(path)?;
         let mut state = Self::default();
         for table in TABLES {
-            let rows = snapshot.rows().raw(table)?.into_iter();
-            let texts = rows.map(|(key, value)| (key, String::from_utf8_lossy(&value).into_owned()));
-            state.tables.insert(table.name().to_owned(), texts.collect());
+            let texts = state.tables.entry(table.name().to_owned()).or_default();
+            for (key, value) in snapshot.rows().raw(table)? {
+                let text = String::from_utf8(value).unwrap_or_else(|error| {
+                    tracing::warn!(table = table.name(), key, %error, "replacing invalid bytes of a row");
+                    String::from_utf8_lossy(error.as_bytes()).into_owned()
+                });
+                texts.insert(key, text.into());
+            }
         }
         Ok(state)
     }
@@ -175,7 +180,7 @@ impl NodeState {
         for table in TABLES {
             let Some(rows) = self.tables.get(table.name()) else { continue };
             for (key, value) in rows {
-                changes.insert((table, key.clone()), Some(value.clone().into_bytes()));
+                changes.insert((table, key.clone()), Some(value.as_bytes().to_vec()));
             }
         }
         changes
@@ -204,7 +209,7 @@ impl Backup {
 
     /// Reads a backup. If it has only the key, takes the state from `data_dir`, where an agent may be
     /// running.
-    pub fn read(text: &str, data_dir: &Path) -> io::Result<Self> {
+    pub fn read(text: &str, data_dir: &Path) -> Result<Self, BackupError> {
         let key = parse_key(text).ok_or(BackupError::NoKey)?;
         let Some((_, after_key)) = text::trim(text).split_once(char::is_whitespace) else {
             return Self::from_data_dir(&key, data_dir);
@@ -213,14 +218,14 @@ impl Backup {
             Ok(backup) => Ok(backup),
             Err(reason) => {
                 tracing::debug!(%reason, "refusing a backup");
-                Err(BackupError::Damaged.into())
+                Err(BackupError::Damaged(reason))
             }
         }
     }
 
     /// Takes the state from the first store in `data_dir` that trusts `key`. An agent archives the store of
     /// another machine, so the archives count, too.
-    fn from_data_dir(key: &Identity, data_dir: &Path) -> io::Result<Self> {
+    pub fn from_data_dir(key: &Identity, data_dir: &Path) -> Result<Self, BackupError> {
         let mut last_error = None;
         for path in file::files(data_dir)? {
             let state = match NodeState::from_store(&path) {
@@ -232,7 +237,7 @@ impl Backup {
             };
             match Self::new(key, state) {
                 Ok(mut backup) => {
-                    backup.state.secret = read_text(SECRET, data_dir)?;
+                    backup.state.secret = read_text(SECRET, data_dir)?.map(SecretString::from);
                     backup.state.mesh_options = read_text(MESH_OPTIONS, data_dir)?;
                     return Ok(backup);
                 }
@@ -242,8 +247,8 @@ impl Backup {
 
         // An unreadable store may be the right one, so its error says more.
         match last_error {
-            Some(unreadable) => Err(Error::other(unreadable)),
-            None => Err(BackupError::OnlyKey.into()),
+            Some(unreadable) => Err(unreadable.into()),
+            None => Err(BackupError::OnlyKey),
         }
     }
 
@@ -269,18 +274,18 @@ impl Backup {
 
     /// Returns which state a restore into `data_dir` would use. Fails if that is the present store, and it
     /// lacks a part of the backup.
-    pub fn check_present_store(&self, data_dir: &Path) -> io::Result<StateSource> {
+    pub fn check_present_store(&self, data_dir: &Path) -> Result<StateSource, BackupError> {
         let PresentStore::SamePeer(found) = self.present_store(data_dir) else {
             return Ok(StateSource::Backup);
         };
-        let present_secret = read_text(SECRET, data_dir)?;
+        let present_secret = read_text(SECRET, data_dir)?.map(SecretString::from);
         if let (Some(own), Some(present)) = (&self.state.secret, &present_secret)
             && own != present
         {
-            return Err(BackupError::Conflict(Difference::Secret).into());
+            return Err(BackupError::Conflict(Difference::Secret));
         }
         if !self.is_included_in(&found.members.lists) {
-            return Err(BackupError::Conflict(Difference::Members).into());
+            return Err(BackupError::Conflict(Difference::Members));
         }
         Ok(StateSource::PresentStore)
     }
@@ -296,13 +301,13 @@ impl Backup {
 
     /// Leaves the backup for the agent's next start. Fails if the directory belongs to another node that is
     /// in use.
-    pub fn stage(&self, data_dir: &Path) -> io::Result<()> {
+    pub fn stage(&self, data_dir: &Path) -> Result<(), BackupError> {
         if let PresentStore::OtherPeer(found) = self.present_store(data_dir)
             && has_peers_or_containers(&found)
         {
-            return Err(BackupError::NodeInUse.into());
+            return Err(BackupError::NodeInUse);
         }
-        RESTORE.at(data_dir).write(self.to_text()?)
+        Ok(RESTORE.at(data_dir).write(self.to_text()?)?)
     }
 
     /// Gives a data directory the state of the backup, and returns the open store. It can be repeated
@@ -310,7 +315,7 @@ impl Backup {
     ///
     /// A store of the same peer stays, even if it is older than the backup: [`Self::check_present_store`]
     /// detects that case. Any other store is archived.
-    pub fn install(&self, data_dir: &Path, machine: &Machine) -> io::Result<Store> {
+    pub fn install(&self, data_dir: &Path, machine: &Machine) -> Result<Store, BackupError> {
         let store = match self.present_store(data_dir) {
             PresentStore::SamePeer(_) => self.complete_present_state(data_dir)?,
             PresentStore::OtherPeer(_) | PresentStore::Missing => self.replace_present_state(data_dir)?,
@@ -319,14 +324,14 @@ impl Backup {
                 self.replace_present_state(data_dir)?
             }
         };
-        adopt(&store, machine).map_err(Error::other)?;
+        adopt(&store, machine)?;
         Ok(store)
     }
 
     /// Opens the store in `data_dir`, and adds the files of the backup that are missing there.
-    fn complete_present_state(&self, data_dir: &Path) -> io::Result<Store> {
+    fn complete_present_state(&self, data_dir: &Path) -> Result<Store, BackupError> {
         let open = || Store::open_or_create(data_dir, file::lock(data_dir)?);
-        let store = file::open_with_retry(data_dir, open).map_err(Error::other)?;
+        let store = file::open_with_retry(data_dir, open)?;
         for (kind, content) in self.state.files() {
             let file = kind.at(data_dir);
             if let Some(content) = content
@@ -339,8 +344,8 @@ impl Backup {
     }
 
     /// Replaces the store and the files in `data_dir` by those of the backup.
-    fn replace_present_state(&self, data_dir: &Path) -> io::Result<Store> {
-        let store = file::open_with_retry(data_dir, || replace_store(data_dir)).map_err(Error::other)?;
+    fn replace_present_state(&self, data_dir: &Path) -> Result<Store, BackupError> {
+        let store = file::open_with_retry(data_dir, || replace_store(data_dir))?;
         for (kind, content) in self.state.files() {
             let file = kind.at(data_dir);
             match content {
@@ -350,7 +355,7 @@ impl Backup {
         }
         // Write the rows last. Once the store has this peer's identity, a restore after a crash would keep
         // the old files.
-        store.apply(self.state.to_changes()).map_err(Error::other)?;
+        store.apply(self.state.to_changes())?;
         Ok(store)
     }
 }

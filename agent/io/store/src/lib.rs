@@ -46,6 +46,7 @@ mod file;
 mod members;
 mod migrations;
 mod rows;
+mod secret_string;
 mod snapshot;
 mod start;
 mod table;
@@ -60,6 +61,7 @@ pub use file::{Presence, files, is_in_use};
 pub use members::{SavedMembership, SavedRequest};
 pub use rows::Loaded;
 use rows::{RowReader, StoredRows};
+pub use secret_string::SecretString;
 use snapshot::Snapshot;
 use table::Changes;
 use weave_os::sync::lock;
@@ -204,15 +206,15 @@ impl Store {
     /// Changes that only describe other peers cause no error, because no answer depends on them.
     /// Returns [`StoreError::Gone`] if the file was deleted or replaced.
     pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
-        let mut changes = Changes::new();
         // Encode only the last state of the allocator: it replaces the earlier ones, and encoding is slow.
         let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
-        for (index, op) in ops.into_iter().enumerate() {
-            if !op.is_ipam_state() || Some(index) == last_state {
-                self.writer().add_changes(&mut changes, op)?;
-            }
-        }
-        self.apply(changes)
+        let needed = ops
+            .into_iter()
+            .enumerate()
+            .filter(|(index, op)| !op.is_ipam_state() || Some(*index) == last_state);
+        let mut writer = self.writer();
+        writer.queue_ops(needed.map(|(_, op)| op))?;
+        self.flush(&mut writer)
     }
 
     /// Like [`Self::commit`], but no later commit repeats `ops` after a failure.
@@ -232,6 +234,11 @@ impl Store {
     fn apply(&self, changes: Changes) -> Result<(), StoreError> {
         let mut writer = self.writer();
         writer.queue(changes);
+        self.flush(&mut writer)
+    }
+
+    /// Writes the queued changes, with the errors of [`Self::commit`].
+    fn flush(&self, writer: &mut Writer) -> Result<(), StoreError> {
         if !writer.has_unsaved() {
             return Ok(());
         }

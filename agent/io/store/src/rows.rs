@@ -16,7 +16,7 @@ use weave_topology::{SavedPeer, Target};
 
 use super::members::{SavedMembership, SavedRequest};
 use super::table::{self, Changes, Table};
-use super::{StoreError, migrations};
+use super::{SecretString, StoreError, migrations};
 
 // The keys of single rows. The parent module's header lists the tables.
 pub(super) const SELF: &str = "self";
@@ -96,14 +96,14 @@ impl StoredRows {
 #[derive(Serialize, Deserialize)]
 pub(super) struct IdentityRow {
     /// The private key in hexadecimal.
-    seed: String,
+    seed: SecretString,
     uid: u64,
     pub(super) machine: Machine,
 }
 
 impl IdentityRow {
     pub(super) fn new(identity: &Identity, machine: Machine) -> Self {
-        let seed = weave_proto::name::bytes_to_hex(identity.seed());
+        let seed = weave_proto::name::bytes_to_hex(identity.seed()).into();
         Self { seed, uid: identity.uid().0, machine }
     }
 

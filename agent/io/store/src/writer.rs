@@ -19,18 +19,26 @@ pub const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open file, and the changes that are not in it.
 pub(super) struct Writer {
-    /// `None` after a failed write. A copy in memory if the file could not be written at the start.
-    database: Option<Database>,
+    file: FileState,
     unsaved: Changes,
-    /// `None` if the last write has succeeded.
-    pub(super) failure: Option<WriteFailure>,
     /// Whether the mesh is locked, which decides the schema.
     is_locked: bool,
 }
 
+enum FileState {
+    Open(Database),
+    /// The file could not be written at the start. Reads use a copy in memory.
+    ReadOnly {
+        copy: Database,
+        failure: WriteFailure,
+    },
+    /// After a failed write, redb refuses all others until the file is opened again.
+    Closed(WriteFailure),
+}
+
 /// A failed write. Until the next attempt, each commit returns its error.
-pub(super) struct WriteFailure {
-    pub(super) time: Instant,
+struct WriteFailure {
+    time: Instant,
     error: Arc<WriteError>,
 }
 
@@ -52,18 +60,22 @@ impl WriteFailure {
 
 impl Writer {
     pub(super) const fn new(database: Database) -> Self {
-        Self { database: Some(database), unsaved: Changes::new(), failure: None, is_locked: false }
+        Self { file: FileState::Open(database), unsaved: Changes::new(), is_locked: false }
     }
 
     /// Returns a writer for a file that `error` keeps from being written. It reads from `copy` until the next
     /// attempt.
     pub(super) fn read_only(copy: Database, error: std::io::Error) -> Self {
-        Self { failure: Some(WriteFailure::new(WriteError::ReadOnly(error))), ..Self::new(copy) }
+        let failure = WriteFailure::new(WriteError::ReadOnly(error));
+        Self { file: FileState::ReadOnly { copy, failure }, unsaved: Changes::new(), is_locked: false }
     }
 
     /// Returns the database to read from. `None` after a failed write.
     pub(super) const fn database(&self) -> Option<&Database> {
-        self.database.as_ref()
+        match &self.file {
+            FileState::Open(database) | FileState::ReadOnly { copy: database, .. } => Some(database),
+            FileState::Closed(_) => None,
+        }
     }
 
     /// Sets whether the stored mesh is locked.
@@ -90,7 +102,8 @@ impl Writer {
     pub(super) fn write_or_discard(&mut self, ops: Vec<StoreOp>, path: &Path) -> Result<(), StoreError> {
         let was_locked = self.is_locked;
         let earlier = self.unsaved.clone();
-        let result = self.queue_and_write(ops, path);
+        self.queue_ops(ops)?;
+        let result = self.write(path).map_err(|reason| StoreError::commit(path, reason));
         if result.is_err() {
             self.unsaved = earlier;
             self.is_locked = was_locked;
@@ -98,77 +111,61 @@ impl Writer {
         result
     }
 
-    fn queue_and_write(&mut self, ops: Vec<StoreOp>, path: &Path) -> Result<(), StoreError> {
+    /// Queues the rows that `ops` change, and the schema that they need. After an error, nothing has changed.
+    pub(super) fn queue_ops(&mut self, ops: impl IntoIterator<Item = StoreOp>) -> Result<(), StoreError> {
         let mut changes = Changes::new();
+        let mut is_locked = self.is_locked;
         for op in ops {
-            self.add_changes(&mut changes, op)?;
+            if let StoreOp::Members(lists) = &op {
+                is_locked = members::is_locked(lists);
+                let schema = if is_locked { migrations::LOCKED_SCHEMA } else { migrations::UNLOCKED_SCHEMA };
+                changes.extend(migrations::schema_row(schema));
+            }
+            // The schema of a locked mesh allows checkpoints already.
+            if stores_checkpoint(&op) && !is_locked {
+                changes.extend(migrations::schema_row(migrations::UNLOCKED_SCHEMA));
+            }
+            rows::add_changes(&mut changes, op)?;
         }
+
+        self.is_locked = is_locked;
         self.queue(changes);
-        self.write(path).map_err(|reason| StoreError::commit(path, reason))
-    }
-
-    /// Adds the rows that `op` changes, and the schema that they need. If `op` locks or unlocks the mesh, the
-    /// writer remembers that for the schema of later changes.
-    pub(super) fn add_changes(&mut self, changes: &mut Changes, op: StoreOp) -> Result<(), StoreError> {
-        if let StoreOp::Members(lists) = &op {
-            self.is_locked = members::is_locked(lists);
-        }
-        if let Some(schema) = self.schema_after(&op) {
-            changes.extend(migrations::schema_row(schema));
-        }
-        rows::add_changes(changes, op)
-    }
-
-    /// Returns the schema that the store needs after a change. `None` if the present one is enough.
-    fn schema_after(&self, op: &StoreOp) -> Option<u32> {
-        if matches!(op, StoreOp::Members(_)) {
-            return Some(if self.is_locked {
-                migrations::LOCKED_SCHEMA
-            } else {
-                migrations::UNLOCKED_SCHEMA
-            });
-        }
-        // The schema of a locked mesh allows checkpoints already.
-        if stores_checkpoint(op) && !self.is_locked {
-            return Some(migrations::UNLOCKED_SCHEMA);
-        }
-        None
+        Ok(())
     }
 
     /// Writes all unsaved changes. Within [`RETRY_INTERVAL`] of a failure, only returns that error again.
     pub(super) fn write(&mut self, path: &Path) -> Result<(), Arc<WriteError>> {
-        if let Some(failure) = &self.failure {
-            if failure.time.elapsed() < RETRY_INTERVAL {
-                return Err(Arc::clone(&failure.error));
+        let written = match &self.file {
+            FileState::Open(database) => save(database, &mut self.unsaved),
+            FileState::ReadOnly { failure, .. } | FileState::Closed(failure) => {
+                if failure.time.elapsed() < RETRY_INTERVAL {
+                    return Err(Arc::clone(&failure.error));
+                }
+                self.reopen_and_save(path)
             }
-            // The database may be the copy in memory. The changes must go to the file.
-            self.database = None;
-        }
+        };
 
-        match self.try_write(path) {
-            Ok(()) => {
-                self.failure = None;
-                Ok(())
-            }
-            Err(error) => {
-                let failure = self.failure.insert(WriteFailure::new(error));
-                Err(Arc::clone(&failure.error))
-            }
-        }
+        let Err(error) = written else { return Ok(()) };
+        let failure = WriteFailure::new(error);
+        let error = Arc::clone(&failure.error);
+        self.file = FileState::Closed(failure);
+        Err(error)
     }
 
-    /// Opens the file if it is closed, and writes. After an error it stays closed.
-    fn try_write(&mut self, path: &Path) -> Result<(), WriteError> {
-        let database = match self.database.take() {
-            Some(database) => database,
-            None => file::builder().open(path)?,
-        };
-        rows::keep_previous_policies(&database, &mut self.unsaved)?;
-        table::write(&database, &self.unsaved)?;
-        self.unsaved.clear();
-        self.database = Some(database);
+    fn reopen_and_save(&mut self, path: &Path) -> Result<(), WriteError> {
+        let database = file::builder().open(path)?;
+        save(&database, &mut self.unsaved)?;
+        self.file = FileState::Open(database);
         Ok(())
     }
+}
+
+/// Writes `unsaved` in one transaction, and empties it if that succeeds.
+fn save(database: &Database, unsaved: &mut Changes) -> Result<(), WriteError> {
+    rows::keep_previous_policies(database, unsaved)?;
+    table::write(database, unsaved)?;
+    unsaved.clear();
+    Ok(())
 }
 
 /// Returns whether `op` stores a ring with a checkpoint, which the first schema does not have.

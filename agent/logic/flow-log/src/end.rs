@@ -41,6 +41,9 @@ pub enum End {
         address: Option<IpAddr>,
     },
     /// A host outside the mesh.
+    ///
+    /// Its names are one list. The released format of saved logs and of answers splits that into `domain` and
+    /// `other_domains`. [`End::outside`] and [`End::domains`] convert between the two forms.
     Outside {
         /// Its address.
         address: IpAddr,

@@ -34,7 +34,6 @@ use weave_proto::peer::UniverseId;
 use weave_settings::{IpallocInit, Settings, Target};
 use weave_state_files::data_dir::{DataFile, OUTSIDE, SECRET};
 use weave_store::{Loaded, Store, StoreOp};
-use zeroize::Zeroizing;
 
 pub(crate) use self::token::token_with_options;
 use self::token::{save_token, takes_secret, targets_with_token};
@@ -175,7 +174,7 @@ impl TrustPlan {
                 // A stored list of targets, even an empty one, tells the next start that the secret belongs
                 // to this store.
                 store.commit(vec![StoreOp::Targets(Vec::new())])?;
-                let secret = Zeroizing::new(weave_peer::random_secret());
+                let secret = weave_peer::random_secret();
                 secret_copy::write(&SECRET.at(&settings.paths.data_dir), &secret)?;
             }
             Action::UseConfigured | Action::ConnectToGiven | Action::Resume => {}

@@ -11,7 +11,7 @@ use weave_os::sync::lock;
 use weave_proto::peer::{Message, Refusal};
 use weave_topology::Watch;
 
-use crate::send_queue::{News, SendQueue};
+use crate::send_queue::{NewsPolicy, SendQueue};
 use crate::watchdog::Watchdog;
 
 /// Sets the pause between two messages with [news](crate::send_queue), the gossip that may be held back and
@@ -101,7 +101,7 @@ impl LinkHandle {
     pub(super) async fn next_message(&self, pause_end: &mut Instant) -> Message {
         loop {
             let now = Instant::now();
-            let news = if *pause_end <= now { News::Send } else { News::HoldBack };
+            let news = if *pause_end <= now { NewsPolicy::Send } else { NewsPolicy::HoldBack };
             let Popped { message, had_news, has_news } = self.pop(news);
             if had_news && !has_news {
                 *pause_end = now + self.news_pause();
@@ -116,7 +116,7 @@ impl LinkHandle {
         }
     }
 
-    fn pop(&self, news: News) -> Popped {
+    fn pop(&self, news: NewsPolicy) -> Popped {
         let mut queue = lock(&self.queue);
         let had_news = queue.has_news();
         let message = queue.pop_next(news);

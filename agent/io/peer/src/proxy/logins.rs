@@ -67,16 +67,6 @@ impl RefusedLogin {
     }
 }
 
-/// All values are equal, so that [`ProxySettings`](super::ProxySettings) can derive a comparison of what the
-/// operator has configured. The results of logins are state, and must not make two settings differ.
-impl PartialEq for ProxyLogins {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for ProxyLogins {}
-
 impl ProxyLogins {
     /// Runs a request that returns the proxy's status. Returns an error if the proxy refuses the password, or
     /// has recently.

@@ -8,14 +8,24 @@ use weave_proto::{Nickname, PeerUid};
 use super::*;
 
 #[test]
+fn full_queue_keeps_the_last_version_of_a_peer() {
+    let stamp =
+        |peer, version| VersionStamp { name: name(peer), uid: PeerUid(1), version: GossipVersion(version) };
+    let mut queue = VersionQueue::default();
+    queue.push_news((0..).take(MAX_PEERS + 1).map(|peer| stamp(peer, 1)).collect());
+    queue.push_news(vec![stamp(0, 2)]);
+    assert_eq!((queue.news.len(), &queue.news[&name(0)]), (MAX_PEERS, &stamp(0, 2)));
+}
+
+#[test]
 fn news_that_are_held_back_add_up_and_delay_no_request() {
     let version = |peer| VersionStamp { name: name(peer), uid: PeerUid(1), version: GossipVersion(1) };
     for news in [Message::News, |versions| Message::Directory(DirectoryMessage::News(versions))] {
         let mut queue = SendQueue::default();
         queue.push(news(vec![version(1)]));
         queue.push(Message::AdvertisementRequest(vec![name(3)]));
-        assert_eq!(queue.pop_next(News::HoldBack), Some(Message::AdvertisementRequest(vec![name(3)])));
-        assert_eq!((queue.pop_next(News::HoldBack), queue.has_news()), (None, true));
+        assert_eq!(queue.pop_next(NewsPolicy::HoldBack), Some(Message::AdvertisementRequest(vec![name(3)])));
+        assert_eq!((queue.pop_next(NewsPolicy::HoldBack), queue.has_news()), (None, true));
 
         queue.push(news(vec![version(2)]));
         assert_eq!((queue.pop(), queue.has_news()), (Some(news(vec![version(1), version(2)])), false));
@@ -116,11 +126,11 @@ fn announcement_does_not_overtake_a_held_donation() {
     let pods = announcement_to(Vec::new());
     let mut queue = SendQueue::default();
     queue.push(Message::Donations(vec![donation]));
-    assert_eq!(queue.pop_next(News::HoldBack), None);
+    assert_eq!(queue.pop_next(NewsPolicy::HoldBack), None);
 
     queue.push(Message::PodAddresses(pods.clone()));
-    assert_eq!(queue.pop_next(News::HoldBack), Some(Message::Donations(vec![donation])));
-    assert_eq!(queue.pop_next(News::HoldBack), Some(Message::PodAddresses(pods)));
+    assert_eq!(queue.pop_next(NewsPolicy::HoldBack), Some(Message::Donations(vec![donation])));
+    assert_eq!(queue.pop_next(NewsPolicy::HoldBack), Some(Message::PodAddresses(pods)));
 }
 
 #[test]

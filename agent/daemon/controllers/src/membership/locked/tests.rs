@@ -136,7 +136,7 @@ fn backup_survives_editors_but_is_refused_if_damaged() {
         weave_lab::releases::unpack(&archive, copy.path());
         let key = read_text(ADMIN_KEY, copy.path()).unwrap().unwrap();
         let mut backup = Backup::read(&key, copy.path()).unwrap();
-        backup.state.secret = Some("secret-one".to_owned());
+        backup.state.secret = Some("secret-one".to_owned().into());
         let text = backup.to_text().unwrap();
         for bytes in encodings(&format!("{text}\n \n")) {
             let read = Backup::read(&decode(bytes).unwrap(), copy.path()).unwrap();

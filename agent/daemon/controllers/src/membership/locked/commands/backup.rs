@@ -7,8 +7,7 @@ use weave_proto::local::control::Failure;
 use weave_proto::local::members::{MembersAnswer, SecretText};
 use weave_proto::peer::members::Change;
 use weave_settings::token_options;
-use weave_store::backup::{Backup, key_to_text, parse_key};
-use zeroize::Zeroizing;
+use weave_store::backup::{Backup, parse_key};
 
 use super::{MemberCommands, invalid, refused, unchanged};
 
@@ -21,12 +20,10 @@ impl MemberCommands {
             return Err(refused("this node does not have the admin key: `weave admin` names the admin node"));
         };
 
-        let key_text = Zeroizing::new(key_to_text(&key));
-        // Given only a key, `Backup::read` takes the state from the data directory.
-        let backup = block_in_place(|| Backup::read(&key_text, &self.settings.paths.data_dir));
+        let backup = block_in_place(|| Backup::from_data_dir(&key, &self.settings.paths.data_dir));
         let mut backup = backup.map_err(internal)?;
         let state = &mut backup.state;
-        state.secret = Some(self.inviter.present_secrets().map_err(internal)?.to_lines().to_string());
+        state.secret = Some(self.inviter.present_secrets().map_err(internal)?.to_lines().into());
         state.mesh_options = Some(token_options::line(&self.inviter.settings.borrow().token_values()));
         state.port_options = vec![format!("--port={}", self.inviter.port)];
         if let Some(port) = self.inviter.status.borrow().router.tcp_port {

@@ -86,7 +86,7 @@ fn restore_that_a_release_has_staged_is_finished() {
 
         assert_eq!(restored.identity.name(), backup.peer);
         assert_eq!(AdminKeyFile::at(dir.path()).read().unwrap().unwrap().key(), backup.key.key());
-        assert_eq!(read_text(SECRET, dir.path()).unwrap(), backup.state.secret);
+        assert_eq!(read_text(SECRET, dir.path()).unwrap().as_deref(), backup.state.secret.as_deref());
         assert_eq!(read_text(MESH_OPTIONS, dir.path()).unwrap(), backup.state.mesh_options);
     }
 }
