@@ -22,8 +22,8 @@ use weave_proto::{AddressRange, Cidr};
 use crate::api::{FreedAddress, StoreOp};
 use crate::ring::{after, before};
 
-/// How long a freed address is not used again. Longer than a TCP connection stays in TIME_WAIT (60 s on
-/// Linux), and than most neighbour and DNS entries.
+/// How long a freed address is not used again. As long as a TCP connection stays in TIME_WAIT (60 s on
+/// Linux), and longer than most neighbour and DNS entries.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The number of freed addresses that are listed at least. A few times the pods of a large node.

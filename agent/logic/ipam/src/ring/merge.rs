@@ -88,10 +88,20 @@ impl Ring {
         Merged { changed_here, peer_is_behind, refused }
     }
 
-    /// Returns the refusal of the first of the `merged` donations whose giver did not own its block.
-    fn refusal_of_non_owner(&self, merged: &[Donation], notary: &Notary) -> Option<Refused> {
-        let donation = merged.iter().find(|donation| self.is_from_non_owner(donation))?;
-        Some(Refused::not_owned(donation, notary))
+    /// As [`Self::merge`], for a ring that is not in force yet. Nobody is blamed for what such a ring refuses.
+    pub(crate) fn merge_valid(&mut self, donations: &[Donation], notary: &Notary) {
+        self.merge(donations, notary);
+    }
+
+    /// Returns the refusal of the first of the `new` donations whose giver did not own its block.
+    fn refusal_of_non_owner(&self, new: &[Donation], notary: &Notary) -> Option<Refused> {
+        let donation = new.iter().find(|donation| self.is_from_non_owner(donation))?;
+        // The giver is blamed only if it has signed the donation.
+        if !notary.verify_donation(donation) {
+            return Some(Refused::forged(donation));
+        }
+        let Donation { giver, block, taker, .. } = *donation;
+        Some(Refused::NotOwned { giver, block, taker })
     }
 
     /// Adds the result of another peer's [`Self::donations_since`], either completely or not at all.
@@ -194,16 +204,6 @@ impl Refused {
     const fn forged(donation: &Donation) -> Self {
         let Donation { giver, block, taker, .. } = *donation;
         Self::Forged { giver, block, taker }
-    }
-
-    /// Blames the giver only if it has signed the donation.
-    fn not_owned(donation: &Donation, notary: &Notary) -> Self {
-        let Donation { giver, block, taker, .. } = *donation;
-        if notary.verify_donation(donation) {
-            Self::NotOwned { giver, block, taker }
-        } else {
-            Self::forged(donation)
-        }
     }
 }
 

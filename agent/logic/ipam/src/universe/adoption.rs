@@ -17,6 +17,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::checkpoint::{Base, Checkpoint, MAX_SIGNATURES, SignedCheckpoint};
 use weave_proto::peer::ipam::{Donation, Signature};
 
+use super::consent::Judgement;
 use super::merge::TheirBase;
 use super::presence::{MIN_ABSENCE, RETURN_PERIOD};
 use super::vote::FORCED_SKIP;
@@ -52,7 +53,7 @@ pub(super) struct Offer {
 
 impl Universe {
     /// Merges another peer's checkpoint, which is not earlier than this one's. Returns how the two relate
-    /// afterwards.
+    /// afterwards. Fails, and changes nothing, if the checkpoint is forged or malformed.
     pub(super) fn merge_checkpoint(
         &mut self,
         mut theirs: SignedCheckpoint,
@@ -78,7 +79,12 @@ impl Universe {
             ours.signatures = theirs.signatures;
             return Ok(TheirBase::Same);
         }
-        self.adopt_or_keep(theirs, donations)
+
+        let mut offered_ring = self.ring.rebased(theirs.checkpoint.clone())?;
+        offered_ring.merge_valid(donations, &self.notary);
+        // The evidence may be older than this peer's base, so its refusal is no fault.
+        self.merge_donations(&theirs.evidence);
+        Ok(self.adopt_or_keep(theirs, offered_ring))
     }
 
     /// Verifies the signatures of a checkpoint, except the `known` ones.
@@ -105,31 +111,18 @@ impl Universe {
         }
     }
 
-    /// Adopts a later checkpoint, or keeps it as an offer. Fails if it is malformed, or if the offer has
-    /// become a [conflict](Self::conflict). Such an offer is still kept.
-    fn adopt_or_keep(
-        &mut self,
-        signed: SignedCheckpoint,
-        donations: &[Donation],
-    ) -> Result<TheirBase, Rejection> {
-        let now = self.presence.now;
-        let mut ring = self.ring.rebased(signed.checkpoint.clone())?;
-        // Refused donations have no effect. The caller merges `donations` again, and reports them if the
-        // checkpoint is adopted. The evidence may be older than this peer's base, so its refusal is no fault.
-        ring.merge(donations, &self.notary);
-        self.merge_donations(&signed.evidence);
-
-        let since = self.offer.as_ref().map_or(now, |offer| offer.since);
-        if !self.objectors(&signed, &ring).is_empty() {
-            self.offer = Some(Offer { signed, ring, since, received: now });
-            return match self.conflict() {
-                Some(rejection) => Err(rejection),
-                None => Ok(TheirBase::Offered),
-            };
+    /// Adopts a later checkpoint with its `ring`, or keeps it in place of the present offer.
+    fn adopt_or_keep(&mut self, signed: SignedCheckpoint, ring: Ring) -> TheirBase {
+        if self.judge(&signed, &ring).is_acceptable() {
+            self.adopt(signed, ring);
+            self.effects.learned = true;
+            return TheirBase::Same;
         }
-        self.adopt(signed, ring);
-        self.effects.learned = true;
-        Ok(TheirBase::Same)
+
+        let now = self.presence.now;
+        let since = self.offer.as_ref().map_or(now, |offer| offer.since);
+        self.offer = Some(Offer { signed, ring, since, received: now });
+        TheirBase::Offered
     }
 
     /// Returns why this peer refuses the checkpoint of others. For some seconds that is normal: it may not
@@ -139,10 +132,7 @@ impl Universe {
         if *received < *since + CONFLICT_DELAY {
             return None;
         }
-        let objectors = self.objectors(signed, ring);
-        if objectors.is_empty() {
-            return None;
-        }
+        let Judgement::Opposed(objectors) = self.judge(signed, ring) else { return None };
         Some(Rejection::Checkpoint { number: signed.checkpoint.number, objectors })
     }
 
@@ -154,10 +144,9 @@ impl Universe {
             return BaseChange::Kept;
         }
 
-        // A donation that the offered ring refuses has no effect on it, and has no sender to blame.
         let donations: Vec<Donation> = self.ring.donations().copied().collect();
-        offer.ring.merge(&donations, &self.notary);
-        if !self.objectors(&offer.signed, &offer.ring).is_empty() {
+        offer.ring.merge_valid(&donations, &self.notary);
+        if !self.judge(&offer.signed, &offer.ring).is_acceptable() {
             self.offer = Some(offer);
             return BaseChange::Kept;
         }

@@ -14,7 +14,33 @@ use super::{Universe, VOTERS};
 use crate::paxos::majority;
 use crate::ring::Ring;
 
-/// How a voter counts for a checkpoint or a removal.
+/// Whether this peer can accept a checkpoint or a removal.
+#[derive(Debug)]
+pub(super) enum Judgement {
+    /// It has all the consent that this peer can check.
+    Approved,
+    /// This peer knows too little to judge it, and loses nothing by it.
+    Trusted,
+    /// It lacks the consent of these peers.
+    Opposed(BTreeSet<PeerName>),
+}
+
+impl Judgement {
+    pub(super) const fn is_acceptable(&self) -> bool {
+        matches!(self, Self::Approved | Self::Trusted)
+    }
+}
+
+/// A checkpoint or a removal, as far as it matters for counting the votes.
+pub(super) struct Motion {
+    pub(super) signers: BTreeSet<PeerName>,
+    /// The owners that it does not keep.
+    pub(super) dropped: BTreeSet<PeerName>,
+    /// Those of the `dropped` that have become owners only after it, and so could not sign it.
+    pub(super) newcomers: BTreeSet<PeerName>,
+}
+
+/// How a voter counts for a [`Motion`].
 #[derive(Debug, Clone, Copy)]
 enum Consent {
     Given,
@@ -45,52 +71,57 @@ impl Tally {
         self.signers == 0 && self.missing.is_empty()
     }
 
-    /// Returns the voters whose consent is lacking, which are none if most have signed.
-    fn into_objectors(self) -> BTreeSet<PeerName> {
+    fn into_judgement(self) -> Judgement {
         let has_majority = self.signers >= majority(self.signers + self.missing.len());
-        if has_majority { BTreeSet::new() } else { self.missing }
+        if has_majority { Judgement::Approved } else { Judgement::Opposed(self.missing) }
     }
 }
 
 impl Universe {
-    /// Returns the peers whose consent the checkpoint lacks. If there are none, this peer can adopt it.
-    /// `next` is its ring.
-    pub(super) fn objectors(&self, signed: &SignedCheckpoint, next: &Ring) -> BTreeSet<PeerName> {
-        // A peer without addresses has nothing to lose, and may know too little of the ring to judge.
+    /// Decides whether this peer can adopt the checkpoint. `next` is its ring.
+    pub(super) fn judge(&self, signed: &SignedCheckpoint, next: &Ring) -> Judgement {
         if self.owns_nothing() {
-            return BTreeSet::new();
+            return Judgement::Trusted;
         }
         if self.outnumbers(next) {
-            return self.present_owners();
+            return Judgement::Opposed(self.present_owners());
         }
         if self.trusts_as_outside_machine(next) {
-            return BTreeSet::new();
+            return Judgement::Trusted;
         }
 
         let staying: BTreeSet<PeerName> = signed.checkpoint.owners.iter().map(|owner| owner.name).collect();
-        let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
-        // A peer that has become an owner after the checkpoint cannot sign it. It is treated like a removed
-        // owner that has signed, and so abstains.
-        let is_later = |peer: &PeerName| {
-            !staying.contains(peer) && self.ring.is_owner_only_since(*peer, signed.checkpoint.number)
-        };
-        let missing =
-            self.missing_voters(|peer| has_signed(peer) || is_later(peer), |peer| !staying.contains(peer));
-        if !missing.is_empty() {
-            return missing;
+        let dropped = self.ring.owners() - &staying;
+        let mut newcomers = dropped.clone();
+        newcomers.retain(|peer| self.ring.is_owner_only_since(*peer, signed.checkpoint.number));
+        let signers = signed.signatures.keys().copied().collect();
+        let votes = self.count_votes(&Motion { signers, dropped, newcomers });
+        if !votes.is_acceptable() {
+            return votes;
         }
+        self.judge_losses(signed, &staying, next)
+    }
+
+    /// Checks that each owner that loses addresses in `next` was away or consents.
+    fn judge_losses(
+        &self,
+        signed: &SignedCheckpoint,
+        staying: &BTreeSet<PeerName>,
+        next: &Ring,
+    ) -> Judgement {
+        let has_signed = |peer: &PeerName| signed.signatures.contains_key(peer);
         // A peer that has just returned cannot judge who was away. One that has signed has judged already.
         if !self.presence.is_steady() || has_signed(&self.notary.me) {
-            return BTreeSet::new();
+            return Judgement::Approved;
         }
 
         // Most voters have signed. But this peer was not away, so it knows who else was present and must
         // consent to its loss. Addresses from a revoked peer need no consent: it may have given them away
         // behind a partition, unknown to the voters.
-        let removed_revoked = self.presence.revoked() - &staying;
+        let removed_revoked = self.presence.revoked() - staying;
         let mut losers = self.ring.losers_except_through(&removed_revoked, next);
         losers.retain(|peer| !self.presence.was_away(*peer) && !has_signed(peer) && !self.has_yielded(*peer));
-        losers
+        if losers.is_empty() { Judgement::Approved } else { Judgement::Opposed(losers) }
     }
 
     /// Returns true if this peer is a machine outside the cluster that has just returned, and `next` leaves
@@ -115,48 +146,47 @@ impl Universe {
         self.ring.owners().iter().copied().filter(|owner| !self.presence.is_away(*owner)).collect()
     }
 
-    /// Returns the voters that have not signed. There are none if most have signed, or if all owners abstain.
-    /// `is_dropped` selects the owners that are to be removed.
+    /// Approves the motion if most voters have signed it, or if all owners abstain.
     ///
     /// A peer that was away cannot know who the voters are now. But the oldest owners that it knows are
     /// voters, unless they were removed.
-    pub(super) fn missing_voters(
-        &self,
-        has_signed: impl Fn(&PeerName) -> bool,
-        is_dropped: impl Fn(&PeerName) -> bool,
-    ) -> BTreeSet<PeerName> {
+    pub(super) fn count_votes(&self, motion: &Motion) -> Judgement {
         let mut owners = self.electors();
-        let is_gone = |peer: &PeerName| is_dropped(peer) && self.presence.is_away(*peer);
+        let is_gone = |peer: &PeerName| motion.dropped.contains(peer) && self.presence.is_away(*peer);
         // If one of the three oldest owners is gone, its place may have gone to an owner that this peer does
         // not know.
         let knows_voters = owners.iter().take(VOTERS).filter(|peer| !is_gone(peer)).count() == VOTERS;
         owners.retain(|peer| !is_gone(peer));
 
-        let consent_of = |voter: PeerName| {
-            if is_dropped(&voter) {
-                // A voter that consents to its own removal leaves the vote to the others.
-                let consents = has_signed(&voter) || self.has_yielded(voter);
-                return if consents { Consent::Abstained } else { Consent::Missing };
-            }
-            if has_signed(&voter) {
-                return Consent::Given;
-            }
-            let may_be_no_voter =
-                self.may_be_outside(voter) || (!knows_voters && self.is_returning_self(voter));
-            if may_be_no_voter { Consent::Abstained } else { Consent::Missing }
-        };
-
         // If all of the oldest owners abstain, the next oldest decide.
         for group in owners.chunks(VOTERS) {
             let mut tally = Tally::default();
             for &voter in group {
-                tally.add(voter, consent_of(voter));
+                let consent = if motion.dropped.contains(&voter) {
+                    self.consent_of_dropped(voter, motion)
+                } else if motion.signers.contains(&voter) {
+                    Consent::Given
+                } else if self.may_be_outside(voter) || (!knows_voters && self.is_returning_self(voter)) {
+                    Consent::Abstained
+                } else {
+                    Consent::Missing
+                };
+                tally.add(voter, consent);
             }
             if !tally.have_all_abstained() {
-                return tally.into_objectors();
+                return tally.into_judgement();
             }
         }
-        BTreeSet::new()
+        Judgement::Approved
+    }
+
+    /// A voter that consents to its own removal, or came too late to sign, leaves the vote to the others.
+    fn consent_of_dropped(&self, voter: PeerName, motion: &Motion) -> Consent {
+        if motion.signers.contains(&voter) || self.has_yielded(voter) || motion.newcomers.contains(&voter) {
+            Consent::Abstained
+        } else {
+            Consent::Missing
+        }
     }
 
     /// Returns true if this peer is outside the cluster, and `voter` is away. This peer cannot tell whether

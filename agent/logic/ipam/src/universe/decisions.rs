@@ -4,12 +4,13 @@
 //! and has the signatures of other owners. Agents make no new decisions. They pass on those that are in
 //! force, because the voters need the same ring to agree on that checkpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::PeerName;
 use weave_proto::peer::ipam::{Decision, Removal};
 
 use super::Universe;
+use super::consent::Motion;
 use crate::effects::Inheritance;
 use crate::rejection::{Rejection, Statement};
 use crate::ring::heirs_of;
@@ -132,7 +133,9 @@ impl Universe {
         if self.presence.is_steady() && !self.presence.was_away(peer) {
             return false;
         }
-        self.missing_voters(|by| decision.acknowledged.contains_key(by), |owner| *owner == peer).is_empty()
+        let signers = decision.acknowledged.keys().copied().collect();
+        let motion = Motion { signers, dropped: BTreeSet::from([peer]), newcomers: BTreeSet::new() };
+        self.count_votes(&motion).is_acceptable()
     }
 
     /// Gives the addresses of removed peers to their heirs.

@@ -37,6 +37,9 @@ impl Universe {
                 }
             }
             TheirBase::Offered => {
+                if let Some(conflict) = self.conflict() {
+                    return Err(conflict);
+                }
                 // The donations belong to the offered ring, so a refusal is no fault of the sender. Sending
                 // it this state again would change nothing.
                 self.merge_donations(&universe.donations);
@@ -52,7 +55,7 @@ impl Universe {
                 self.merge_checkpoint(signed, donations)
             }
             Base::Checkpoint(_) | Base::FirstSplit | Base::Imported(_) => {
-                Ok(self.merge_earlier_base(theirs)?)
+                Ok(self.merge_base_without_adoption(theirs)?)
             }
         }
     }
@@ -110,7 +113,7 @@ impl Universe {
     }
 
     /// Merges a base that is no later checkpoint.
-    fn merge_earlier_base(&mut self, theirs: Base) -> Result<TheirBase, MalformedRing> {
+    fn merge_base_without_adoption(&mut self, theirs: Base) -> Result<TheirBase, MalformedRing> {
         let merged = match (theirs, &self.base) {
             (Base::Imported(theirs), Base::Imported(ours)) => {
                 let merged = ring::merge_imported(ours, &theirs);
