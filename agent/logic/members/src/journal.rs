@@ -25,6 +25,9 @@ struct Edit {
 }
 
 /// A value that a merge or a new admin key has replaced.
+///
+/// The released format of the store fixes this shape: `key` is that of a setting, [`POLICIES`] or [`LOCKED`],
+/// and an empty value means that the key was not set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Loss {
     key: String,
@@ -48,16 +51,88 @@ impl Loss {
     }
 }
 
-/// What one node stores next to its lists.
+/// The settings that the operator has changed on this node, in a form that a merge can repeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Journal {
+struct EditLog {
     /// The stamp of the settings before the `edits`.
     base: Stamp,
     /// The stamp of the settings after the `edits`.
     last: Stamp,
-    /// All that has changed between `base` and `last`, by the key of the setting.
+    /// At least all that has changed between `base` and `last`, by the key of the setting.
     edits: BTreeMap<String, Edit>,
+}
+
+impl EditLog {
+    /// Notes that the operator has set the `named` values, which gave the settings `before` a new `stamp`.
+    fn record(&mut self, named: &Values, before: &Stamped<Values>, stamp: Stamp) {
+        // The settings have changed since the last edit on this node, so the edits no longer lead to them.
+        if before.stamp != self.last {
+            self.base = before.stamp;
+            self.edits.clear();
+        }
+
+        self.last = stamp;
+        for (key, new) in named {
+            let old = value_or_empty(&before.value, key).to_owned();
+            self.edits.insert(key.clone(), Edit { stamp, old, new: new.clone() });
+        }
+    }
+
+    /// Gives `draft` the settings of the other sides of a fork, with the edits repeated on them. Returns the
+    /// values that this drops.
+    fn rebase(&mut self, sides: &[&MemberList], draft: &mut Draft<'_>) -> Vec<Loss> {
+        // Without a side that has this node's last settings, the edits describe none of the sides.
+        if sides.iter().all(|side| side.settings.stamp != self.last) {
+            self.edits.clear();
+        }
+        let onto = self.without_repeatable_side(sides);
+        // An edit that all sides have seen is part of their settings, or was replaced knowingly.
+        self.edits.retain(|_, edit| onto.iter().any(|side| !side.seen.contains(edit.stamp)));
+
+        let merged = self.repeat_on(safest_settings(&onto));
+        let losses = onto.iter().flat_map(|side| self.losses_of(&side.settings.value, &merged)).collect();
+
+        self.last = draft.replace_settings(merged);
+        // With one other side, the new settings are that side's plus the edits. With more, they become the
+        // base themselves.
+        self.base = if let [other] = onto[..] { other.settings.stamp } else { self.last };
+        losses
+    }
+
+    /// Leaves out this node's side of a fork if the edits are all that it adds to the others.
+    fn without_repeatable_side<'a>(&self, sides: &[&'a MemberList]) -> Vec<&'a MemberList> {
+        let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
+        let is_repeatable = !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base));
+        if is_repeatable { others } else { sides.to_vec() }
+    }
+
+    fn repeat_on(&self, mut settings: Values) -> Values {
+        settings.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
+        settings.retain(|_, value| !value.is_empty());
+        settings
+    }
+
+    /// Returns a loss for each setting of one side that the merge changes, unless the operator has replaced
+    /// that very value.
+    fn losses_of(&self, side: &Values, merged: &Values) -> Vec<Loss> {
+        let mut losses = Vec::new();
+        for key in differing_keys(side, merged) {
+            let is_intended = self.edits.get(key).is_some_and(|edit| edit.old == value_or_empty(side, key));
+            if !is_intended {
+                losses.push(Loss::by_merge(key, side));
+            }
+        }
+        losses
+    }
+}
+
+/// What one node stores next to its lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Journal {
+    #[serde(flatten)]
+    edit_log: EditLog,
     losses: BTreeSet<Loss>,
     /// The revoked peers that a new admin key has made members again.
     returned: BTreeSet<PeerName>,
@@ -67,7 +142,7 @@ pub struct Journal {
 
 impl Journal {
     /// Decides the settings of a draft that merges these lists, and notes what the merge drops.
-    pub(crate) fn merge(&mut self, lists: &[&MemberList], draft: &mut Draft<'_>) {
+    pub(crate) fn resolve_fork(&mut self, lists: &[&MemberList], draft: &mut Draft<'_>) {
         let merged = values(draft.list());
         self.note_dropped_values(POLICIES, &heads(lists, |list| &list.policies), &merged);
         self.note_dropped_values(LOCKED, &heads(lists, |list| &list.locked), &merged);
@@ -75,7 +150,8 @@ impl Journal {
         let sides = heads(lists, |list| &list.settings);
         let is_forked = sides.windows(2).any(|pair| pair[0].settings != pair[1].settings);
         if is_forked {
-            self.merge_settings(sides, draft);
+            let losses = self.edit_log.rebase(&sides, draft);
+            self.losses.extend(losses);
         }
     }
 
@@ -89,52 +165,6 @@ impl Journal {
         }
     }
 
-    /// Takes the settings of the other sides of a fork, and repeats this node's edits on them.
-    fn merge_settings(&mut self, sides: Vec<&MemberList>, draft: &mut Draft<'_>) {
-        let has_own_side = sides.iter().any(|side| side.settings.stamp == self.last);
-        // Without a side that has this node's last settings, the edits describe none of the sides.
-        if !has_own_side {
-            self.edits.clear();
-        }
-        let sides = self.without_repeatable_side(sides);
-        // An edit that all sides have seen is part of their settings, or was replaced knowingly.
-        self.edits.retain(|_, edit| sides.iter().any(|side| !side.seen.contains(edit.stamp)));
-
-        let merged = self.repeat_edits(safest_settings(&sides));
-        for side in &sides {
-            self.note_dropped_settings(&side.settings.value, &merged);
-        }
-
-        self.last = draft.replace_settings(merged);
-        // With one other side, the new settings are that side's plus the edits. With more, they become the
-        // base themselves.
-        self.base = if let [other] = sides[..] { other.settings.stamp } else { self.last };
-    }
-
-    /// Leaves out this node's side of a fork if the edits are all that it adds to the others.
-    fn without_repeatable_side<'a>(&self, sides: Vec<&'a MemberList>) -> Vec<&'a MemberList> {
-        let others = Vec::from_iter(sides.iter().copied().filter(|side| side.settings.stamp != self.last));
-        let is_repeatable = !others.is_empty() && others.iter().all(|side| side.seen.contains(self.base));
-        if is_repeatable { others } else { sides }
-    }
-
-    fn repeat_edits(&self, mut settings: Values) -> Values {
-        settings.extend(self.edits.iter().map(|(key, edit)| (key.clone(), edit.new.clone())));
-        settings.retain(|_, value| !value.is_empty());
-        settings
-    }
-
-    /// Notes a loss for each setting of one side that the merge changes, unless the operator has replaced
-    /// that very value.
-    fn note_dropped_settings(&mut self, side: &Values, merged: &Values) {
-        for key in differing_keys(side, merged) {
-            let is_intended = self.edits.get(key).is_some_and(|edit| edit.old == value_or_empty(side, key));
-            if !is_intended {
-                self.losses.insert(Loss::by_merge(key, side));
-            }
-        }
-    }
-
     /// Notes a change that has turned the settings `before` into those of `list`. It ends the losses of the
     /// keys that it names.
     pub(crate) fn note_change(&mut self, change: &Change, before: &Stamped<Values>, list: &MemberList) {
@@ -143,18 +173,8 @@ impl Journal {
         }
 
         let Change::Set(named) = change else { return };
-        // The settings have changed since the last edit on this node, so the edits no longer lead to them.
-        if before.stamp != self.last {
-            self.base = before.stamp;
-            self.edits.clear();
-        }
-
-        self.last = list.settings.stamp;
+        self.edit_log.record(named, before, list.settings.stamp);
         self.losses.retain(|loss| !named.contains_key(&loss.key));
-        for (key, new) in named {
-            let old = value_or_empty(&before.value, key).to_owned();
-            self.edits.insert(key.clone(), Edit { stamp: self.last, old, new: new.clone() });
-        }
     }
 
     /// Notes what the list of a new admin key undoes. A value that the operator has set with the new key is

@@ -180,7 +180,7 @@ impl Lists {
     /// # Errors
     /// Returns an error if this node may not make the change, or the list does not allow it.
     pub fn change(&mut self, admin: &Admin, change: Change, now: u64) -> Result<ChangeOutcome, ChangeError> {
-        self.sign(admin, &change, now, UnchangedStamp::Keep)
+        self.apply_and_sign(admin, &change, now, UnchangedStamp::Keep)
     }
 
     /// Like [`Self::change`], but settings or policies that are set to their present value get a new stamp,
@@ -191,7 +191,7 @@ impl Lists {
         change: &Change,
         now: u64,
     ) -> Result<ChangeOutcome, ChangeError> {
-        self.sign(admin, change, now, UnchangedStamp::Renew)
+        self.apply_and_sign(admin, change, now, UnchangedStamp::Renew)
     }
 
     /// Returns the list to which a change is applied.
@@ -207,7 +207,7 @@ impl Lists {
     }
 
     /// Applies a change to the merged lists. If the result is new, signs it and replaces all lists with it.
-    fn sign(
+    fn apply_and_sign(
         &mut self,
         admin: &Admin,
         change: &Change,
@@ -217,7 +217,7 @@ impl Lists {
         let mut draft = Draft::new(self.base_for(change, admin)?, admin, now);
         let mut journal = self.stored.journal.clone();
         let lists: Vec<&MemberList> = self.signed().iter().map(|signed| &signed.list).collect();
-        journal.merge(&lists, &mut draft);
+        journal.resolve_fork(&lists, &mut draft);
 
         let before = draft.list().settings.clone();
         draft.apply(change.clone())?;
