@@ -52,6 +52,10 @@ impl Register {
 pub enum Expression {
     /// Loads a field, and masks it if the field has a mask.
     Load(Field, Register),
+    /// Matches packets of this version of IP.
+    IpVersion(IpFamily),
+    /// Matches frames with the EtherType of this version of IP.
+    EtherType(IpFamily),
     /// Matches if the registers equal these bytes. The kernel compares only as many bytes as are given.
     Equals(Vec<u8>),
     /// Matches if [`Self::Equals`] does not.
@@ -190,7 +194,7 @@ impl Rule {
 
     /// Matches packets of one version of IP.
     pub fn ip(self, family: IpFamily) -> Self {
-        self.equals(Field::FAMILY, [family.number()])
+        self.with(Expression::IpVersion(family))
     }
 
     pub fn ipv4(self) -> Self {
@@ -237,19 +241,9 @@ impl Rule {
     /// Returns the rule for the table family `bridge`. There, the EtherType of the frame shows the version of
     /// IP.
     pub fn for_frames(mut self) -> Self {
-        const ETHER_TYPE: Field = Field::payload(Layer::Link, 12, 2);
-        let mut expressions = self.0.iter_mut().peekable();
-        while let Some(expression) = expressions.next() {
-            if *expression != Expression::Load(Field::FAMILY, Register::FIRST) {
-                continue;
-            }
-            *expression = Expression::Load(ETHER_TYPE, Register::FIRST);
-
-            // The comparison that follows the load needs an EtherType, too. It comes from `Self::ip`, so
-            // its value is one of the two versions.
-            if let Some(Expression::Equals(value) | Expression::Differs(value)) = expressions.peek_mut() {
-                let ether_type = if *value == [NFPROTO_IPV4] { ETH_P_IP } else { ETH_P_IPV6 };
-                *value = ether_type.to_be_bytes().to_vec();
+        for expression in &mut self.0 {
+            if let Expression::IpVersion(family) = *expression {
+                *expression = Expression::EtherType(family);
             }
         }
         self

@@ -22,6 +22,9 @@ impl Expression {
     pub(crate) fn encode(&self, list: &mut Message) {
         match self {
             Self::Load(field, register) => load(list, field, *register),
+            Self::IpVersion(family) => match_field(list, &Field::FAMILY, &[family.number()]),
+            Self::EtherType(IpFamily::V4) => match_field(list, &Field::ETHER_TYPE, &ETH_P_IP.to_be_bytes()),
+            Self::EtherType(IpFamily::V6) => match_field(list, &Field::ETHER_TYPE, &ETH_P_IPV6.to_be_bytes()),
             Self::Equals(value) => compare(list, NFT_CMP_EQ, value),
             Self::Differs(value) => compare(list, NFT_CMP_NEQ, value),
             Self::AtLeast(value) => compare(list, NFT_CMP_GTE, value),
@@ -187,6 +190,11 @@ fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
         data.number(NFTA_PAYLOAD_LEN, MAC_LEN);
         data.number(NFTA_PAYLOAD_SREG, FIRST_REGISTER);
     });
+}
+
+fn match_field(list: &mut Message, field: &Field, value: &[u8]) {
+    load(list, field, Register::FIRST);
+    compare(list, NFT_CMP_EQ, value);
 }
 
 fn compare(list: &mut Message, operator: u32, value: &[u8]) {

@@ -66,7 +66,8 @@ impl Field {
     pub const DESTINATION_PORT: Self = Self::payload(Layer::Transport, 2, 2);
     pub(crate) const TCP_FLAGS: Self = Self::payload(Layer::Transport, 13, 1);
     /// The protocol family (IPv4 or IPv6).
-    pub const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
+    pub(super) const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
+    pub(super) const ETHER_TYPE: Self = Self::payload(Layer::Link, 12, 2);
     pub const PROTOCOL: Self = Self::meta(NFT_META_L4PROTO, 1);
     /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
     pub const PACKET_TYPE: Self = Self::meta(NFT_META_PKTTYPE, 1);
