@@ -75,6 +75,11 @@ impl LabelledContainer {
         }
     }
 
+    /// Returns whether the container belongs to no service of Compose and no group of Nomad.
+    pub fn is_own_workload(&self) -> bool {
+        matches!(Workload::from(&self.labels), Workload::Container)
+    }
+
     /// Returns the text that is shown where a pod has the kind of its workload, such as `Deployment`.
     pub fn workload_kind(&self) -> &'static str {
         match Workload::from(&self.labels) {

@@ -40,6 +40,20 @@ pub enum Runtime {
 }
 
 impl AttachedContainer {
+    /// Returns whether the agent has found the container only in the kernel, which has neither the path of
+    /// its network namespace nor the ID of its endpoint.
+    pub const fn is_recovered(&self) -> bool {
+        self.port.netns.is_empty()
+    }
+
+    /// Returns the ID of the container's endpoint. `None` if Docker has not attached it, or if the ID is lost.
+    pub fn docker_endpoint_id(&self) -> Option<&str> {
+        if self.runtime() != Runtime::Docker || self.is_recovered() {
+            return None;
+        }
+        Some(super::docker_names::endpoint_id(&self.port))
+    }
+
     /// Returns what has attached the container.
     pub fn runtime(&self) -> Runtime {
         if is_endpoint(&self.key) {

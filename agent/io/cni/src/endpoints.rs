@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weave_dns::HOST_NAME_SUFFIX;
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
 use weave_proto::local::cni::{
@@ -57,6 +58,30 @@ fn temporary_name(names: &Names, host_interface: &str) -> String {
 /// Returns an error for Docker, which shows only its text. So the code does not matter.
 fn failed(reason: impl std::fmt::Display) -> CniError {
     CniError::new(ErrorCode::Internal, reason.to_string())
+}
+
+/// The names that Docker reports for the container of an endpoint.
+#[derive(Debug)]
+pub struct ContainerNames {
+    /// The container's own name, which `weave ps` shows.
+    pub name: String,
+    /// The aliases that the user has chosen.
+    pub aliases: Vec<String>,
+    /// The host name, if the user has chosen it.
+    pub host_name: Option<String>,
+    /// The host name with its domain. DNS serves it only if it is in the agent's domain.
+    pub qualified_host_name: String,
+}
+
+impl ContainerNames {
+    /// Returns all names in the notation of the DNS registry.
+    fn for_registry(&self) -> Vec<String> {
+        let mut names = vec![self.name.clone()];
+        names.extend_from_slice(&self.aliases);
+        names.extend(self.host_name.as_ref().map(|name| format!("{name}{HOST_NAME_SUFFIX}")));
+        names.push(format!("{}.", self.qualified_host_name.trim_end_matches('.')));
+        names
+    }
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -330,14 +355,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.ports.update_containers().await.map_err(failed)
     }
 
-    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. `weave ps` shows the
-    /// first name. It replaces the first name of an earlier call. Does nothing if the endpoint is gone.
+    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. The container's own name
+    /// replaces that of an earlier call. Does nothing if the endpoint is gone.
     pub async fn name_endpoint(
         &self,
         id: &str,
         container: &str,
         addresses: &[IpAddr],
-        names: &[String],
+        names: &ContainerNames,
     ) -> Result<(), CniError> {
         let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
             return Ok(());
@@ -349,7 +374,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             if let Some(earlier) = container_name(port) {
                 registry.remove_container_name(key, earlier);
             }
-            registry.add_container(key, Some(container), addresses, names);
+            registry.add_container(key, Some(container), addresses, &names.for_registry());
             // Save the names now, because Docker is not asked for them again. `weave status` shows a failure
             // to save.
             if let Err(error) = registry.save().await {
@@ -357,8 +382,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
 
-        let name = names.first().map_or(id, String::as_str);
-        self.store_port_name(key, port, pod_name(name)).await
+        self.store_port_name(key, port, pod_name(&names.name)).await
     }
 
     async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {

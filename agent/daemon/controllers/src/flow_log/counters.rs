@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use weave_flow_log::{Baseline, Loss, Sighting, SightingKey, Verdict};
+use weave_flow_log::{Baseline, Departure, Loss, Sighting, SightingKey, Verdict};
 use weave_kernel::nftables::{for_each_element_list, list};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::{CROWDED_KEYS, CounterSet, FlowCounter, MAX_SHARES};
@@ -32,8 +32,8 @@ pub(super) type SharedCounters = Arc<Mutex<CounterReader>>;
 #[derive(Debug)]
 pub(super) struct CounterReader {
     /// The counters at the last reading. `None` until the saved log is loaded.
-    pub(super) baseline: Option<Baseline>,
-    pub(super) findings: Findings,
+    baseline: Option<Baseline>,
+    findings: Findings,
     policies: PolicyHandle,
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
     /// Stays open between successful readings. After a change of the rules, closing it would wait about 10 ms
@@ -103,9 +103,8 @@ pub(super) struct Findings {
     pub(super) losses: BTreeSet<Loss>,
     /// The pods with untracked packets, and the time of the last one.
     pub(super) untracked: BTreeMap<IpAddr, u64>,
-    /// The times of the readings that other nodes have requested, by the address and the departure of its
-    /// holder.
-    pub(super) handovers: BTreeMap<(IpAddr, u64), u64>,
+    /// The times of the readings that other nodes have requested, in milliseconds.
+    pub(super) handovers: BTreeMap<Departure, u64>,
 }
 
 impl Findings {
@@ -135,6 +134,29 @@ impl CounterReader {
         }
     }
 
+    pub(super) const fn baseline(&self) -> Option<&Baseline> {
+        self.baseline.as_ref()
+    }
+
+    /// Lets the following readings count the connections since `baseline`.
+    pub(super) fn start_from(&mut self, baseline: Baseline) {
+        self.baseline = Some(baseline);
+    }
+
+    pub(super) fn take_findings(&mut self) -> Findings {
+        std::mem::take(&mut self.findings)
+    }
+
+    pub(super) fn note_loss(&mut self, loss: Loss) {
+        self.findings.losses.insert(loss);
+    }
+
+    /// Catches up for a holder that has left another node. A repeated request keeps the time of the first.
+    pub(super) fn hand_over(&mut self, departure: Departure, requested: Instant) {
+        self.catch_up(requested);
+        self.findings.handovers.entry(departure).or_insert_with(now_ms);
+    }
+
     /// Adds sightings that are not from this run's counters.
     pub(super) fn extend(&mut self, sightings: Vec<Sighting>) {
         for sighting in sightings {
@@ -152,7 +174,7 @@ impl CounterReader {
         // The next round reports the cause if it lasts.
         if let Err(error) = self.read() {
             tracing::debug!(%error, "cannot read the flow counters between two rounds");
-            self.findings.losses.insert(Loss::Counters);
+            self.note_loss(Loss::Counters);
         }
     }
 
@@ -243,6 +265,7 @@ impl CountingTable {
         let instance = TableInstance::read(netfilter, self.name)?;
         self.handle_replacement(&instance, tally);
 
+        let mut has_counters = false;
         for set in CounterSet::OF_CONNECTIONS {
             for &family in families {
                 let mut counters = 0;
@@ -251,6 +274,7 @@ impl CountingTable {
                     tally.add(&counter, self.verdict, now_ms());
                 })?;
                 if counters > 0 {
+                    has_counters = true;
                     self.last_instance = Some(instance.clone());
                 }
 
@@ -263,13 +287,16 @@ impl CountingTable {
                 }
             }
         }
+        if !has_counters {
+            self.last_instance = None;
+        }
         Ok(())
     }
 
     /// Restarts the baseline if the `present` table has replaced an earlier one.
     fn handle_replacement(&mut self, present: &TableInstance, tally: &mut Tally<'_>) {
         let inherited = self.inherited.take();
-        let last_instance = self.last_instance.take();
+        let replaced = self.last_instance.take_if(|last| *last != *present);
 
         // A table that the agent has replaced at its start is gone, but its counters were read before.
         if let Some(inherited) = inherited
@@ -281,7 +308,7 @@ impl CountingTable {
             tally.baseline.forget_table(self.verdict);
         }
         // A table that was replaced since the last reading has lost what it counted meanwhile.
-        if last_instance.is_some_and(|last| last != *present) {
+        if replaced.is_some() {
             tally.baseline.forget_table(self.verdict);
             tally.findings.losses.insert(Loss::Counters);
         }

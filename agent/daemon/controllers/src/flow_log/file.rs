@@ -43,9 +43,17 @@ impl Content {
 
 /// The file of the flow log.
 #[derive(Debug)]
-pub(super) struct LogFile(pub(super) DataFile);
+pub(super) struct LogFile(DataFile);
 
 impl LogFile {
+    pub(super) const fn new(file: DataFile) -> Self {
+        Self(file)
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.0.exists()
+    }
+
     /// Returns the saved state, or `None` if there is no usable file. [`DataFile::load`] reports an
     /// unreadable one, and keeps it under another name.
     pub(super) fn load(&self, clocks: &Clocks) -> Option<State> {

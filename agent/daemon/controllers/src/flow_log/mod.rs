@@ -22,13 +22,12 @@ mod peers;
 mod task;
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use weave_event_loop::EventLoopHandle;
-use weave_flow_log::{HoldersAnswer, Loss, NodeFlows};
+use weave_flow_log::{Departure, HoldersAnswer, Loss, NodeFlows};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::Query;
@@ -69,9 +68,9 @@ impl FlowLogHandle {
             queries: logger.queries(),
             status: logger.status(),
             local,
-            counters: Arc::clone(&logger.counters),
-            event_loop: logger.namer.event_loop.clone(),
-            snapshots: logger.snapshots.clone(),
+            counters: logger.counters(),
+            event_loop: logger.event_loop(),
+            snapshots: logger.snapshots(),
         }))
     }
 
@@ -91,7 +90,7 @@ impl FlowLogHandle {
         let handover = Query::Handover { address, until_ms };
         if let Err(error) = peers::notify_all(event_loop, peers, &handover).await {
             tracing::debug!(%address, %error, "cannot hand over an address in the flow log");
-            counters.lock().await.findings.losses.insert(Loss::Counters);
+            counters.lock().await.note_loss(Loss::Counters);
         }
     }
 
@@ -109,8 +108,7 @@ impl FlowLogHandle {
     pub async fn hand_over(&self, address: IpAddr, until_ms: u64) -> Result<(), Failure> {
         let requested = Instant::now();
         let mut counters = self.running()?.counters.lock().await;
-        block_in_place(|| counters.catch_up(requested));
-        counters.findings.handovers.entry((address, until_ms)).or_insert_with(clock::now_ms);
+        block_in_place(|| counters.hand_over(Departure { address, until_ms }, requested));
         Ok(())
     }
 

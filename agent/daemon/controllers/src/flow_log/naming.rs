@@ -4,6 +4,7 @@
 //! *pending*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,7 +12,10 @@ use std::sync::Arc;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 use weave_event_loop::EventLoopHandle;
-use weave_flow_log::{End, FlowKey, Naming, Observation, RemoteHolders, Sighting, SightingKey, Workload};
+use weave_flow_log::{
+    Departure, End, FlowKey, Naming, Observation, RemoteHolders, Sighting, SightingKey, Workload,
+};
+use weave_node::net::own;
 use weave_node::policy::{PolicyHandle, denied_by};
 use weave_policy::{Compiler, Connection, DomainName, Endpoint, Pod};
 use weave_proto::PeerName;
@@ -49,14 +53,14 @@ const BATCH: usize = 256;
 /// Names sightings.
 #[derive(Debug)]
 pub struct Namer {
-    pub(super) local: LocalEnds,
-    pub(super) event_loop: EventLoopHandle,
-    pub(super) status: StatusReceiver,
-    pub(super) policies: PolicyHandle,
-    pub(super) remote: RemoteHolders,
+    local: LocalEnds,
+    event_loop: EventLoopHandle,
+    status: StatusReceiver,
+    policies: PolicyHandle,
+    remote: RemoteHolders,
     node_addresses: NodeAddresses,
     /// The node's addresses on all devices.
-    pub(super) own_addresses: Vec<IpAddr>,
+    own_addresses: Vec<IpAddr>,
     /// The oldest first.
     pending: Vec<Pending>,
 }
@@ -123,6 +127,38 @@ impl Namer {
             own_addresses: Vec::new(),
             pending: Vec::new(),
         }
+    }
+
+    pub(super) const fn local(&self) -> &LocalEnds {
+        &self.local
+    }
+
+    pub(super) const fn event_loop(&self) -> &EventLoopHandle {
+        &self.event_loop
+    }
+
+    pub(super) const fn status(&self) -> &StatusReceiver {
+        &self.status
+    }
+
+    pub(super) const fn policies(&self) -> &PolicyHandle {
+        &self.policies
+    }
+
+    /// Returns the node's addresses on all devices, as of the last [`Self::refresh_own_addresses`].
+    pub(super) fn own_addresses(&self) -> &[IpAddr] {
+        &self.own_addresses
+    }
+
+    /// Reads the node's addresses from the kernel. After an error, the former ones stay.
+    pub(super) fn refresh_own_addresses(&mut self, snapshot: &NodeSnapshot) -> io::Result<()> {
+        self.own_addresses = own::all_addresses(snapshot.ipv6.is_some()).map_err(io::Error::other)?;
+        Ok(())
+    }
+
+    /// Notes when the last connections of another node's pod were read.
+    pub(super) fn note_handover(&mut self, departure: Departure, read_ms: u64) {
+        self.remote.note_handover(departure, read_ms);
     }
 
     /// Adds a sighting to the pending ones. Multicast and broadcast are no connections.

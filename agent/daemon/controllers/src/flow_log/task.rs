@@ -9,11 +9,10 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
+use weave_event_loop::EventLoopHandle;
 use weave_flow_log::{
-    Baseline, Departure, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol,
-    Sighting,
+    Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol, Sighting,
 };
-use weave_node::net::own;
 use weave_os::time::unix_time;
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::status::FlowLogStatus;
@@ -87,14 +86,14 @@ impl OpenSchedule {
 #[derive(Debug)]
 pub struct FlowLogger {
     log: FlowLog,
-    pub(super) counters: SharedCounters,
+    counters: SharedCounters,
     open: OpenLister,
-    pub(super) namer: Namer,
+    namer: Namer,
     totals: NamespaceTotals,
     file: LogFile,
     /// Whether the kernel still had the table with the counters when the agent started.
     had_table: bool,
-    pub(super) snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    snapshots: watch::Receiver<Option<NodeSnapshot>>,
     notes: Notes,
     queries: mpsc::Receiver<Query>,
     query_sender: mpsc::Sender<Query>,
@@ -117,11 +116,11 @@ impl FlowLogger {
         let now = Instant::now();
         Self {
             log: FlowLog::new(clock::now()),
-            counters: Arc::new(Mutex::new(CounterReader::new(namer.policies.clone(), snapshots.clone()))),
+            counters: Arc::new(Mutex::new(CounterReader::new(namer.policies().clone(), snapshots.clone()))),
             open: OpenLister::default(),
             namer,
             totals: NamespaceTotals::default(),
-            file: LogFile(FLOW_LOG.at(data_dir).reporting_to(&notes)),
+            file: LogFile::new(FLOW_LOG.at(data_dir).reporting_to(&notes)),
             had_table: has_table(),
             snapshots,
             notes,
@@ -131,6 +130,18 @@ impl FlowLogger {
             open_schedule: OpenSchedule { due: now, last_success: None, last_error: None },
             save_due: now,
         }
+    }
+
+    pub(super) fn counters(&self) -> SharedCounters {
+        Arc::clone(&self.counters)
+    }
+
+    pub(super) fn event_loop(&self) -> EventLoopHandle {
+        self.namer.event_loop().clone()
+    }
+
+    pub(super) fn snapshots(&self) -> watch::Receiver<Option<NodeSnapshot>> {
+        self.snapshots.clone()
     }
 
     pub(super) fn queries(&self) -> mpsc::Sender<Query> {
@@ -145,7 +156,7 @@ impl FlowLogger {
     pub async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
         block_in_place(|| self.load());
 
-        let mut status = self.namer.status.clone();
+        let mut status = self.namer.status().clone();
         tokio::select! {
             // The status has an MTU once the node's network is set up.
             _ = status.wait_for(|status| status.node.mtu.is_some()) => {}
@@ -170,14 +181,14 @@ impl FlowLogger {
 
     /// Loads the saved log, and notes what was lost since it was saved.
     fn load(&mut self) {
-        let has_file = self.file.0.exists();
+        let has_file = self.file.exists();
         let mut counters = self.counters.blocking_lock();
-        counters.baseline = Some(Baseline::default());
+        counters.start_from(Baseline::default());
         if let Some(State { log, baseline, pending, has_rebooted }) = self.file.load(&clock::read_all()) {
             self.log = log;
             counters.extend(pending);
             if self.had_table {
-                counters.baseline = Some(baseline);
+                counters.start_from(baseline);
             } else if !has_rebooted {
                 self.log.note_loss(Loss::Counters, None, clock::now());
             }
@@ -214,7 +225,7 @@ impl FlowLogger {
 
     /// Passes the kernel's new and open connections to the namer.
     fn read_kernel(&mut self, snapshot: &NodeSnapshot) {
-        self.namer.local.update_with_external();
+        self.namer.local().update_with_external();
 
         // A connection that has just begun is both open and in a counter, and must count once. The log
         // ignores an open connection whose flow it has. So the open ones are listed before the counters are
@@ -224,7 +235,7 @@ impl FlowLogger {
         let mut counters = self.counters.blocking_lock();
         let counted = counters.read();
         counters.extend(open);
-        let findings = std::mem::take(&mut counters.findings);
+        let findings = counters.take_findings();
         drop(counters);
         self.handle_findings(findings);
         self.refresh_own_addresses(snapshot);
@@ -244,10 +255,9 @@ impl FlowLogger {
         if !self.namer.has_outside_address(snapshot) {
             return;
         }
-        match own::all_addresses(snapshot.ipv6.is_some()) {
-            Ok(addresses) => self.namer.own_addresses = addresses,
+        if let Err(error) = self.namer.refresh_own_addresses(snapshot) {
             // If the error lasts, the next listing of open connections shows it in the status.
-            Err(error) => tracing::debug!(%error, "cannot read the node's addresses for the flow log"),
+            tracing::debug!(%error, "cannot read the node's addresses for the flow log");
         }
     }
 
@@ -255,15 +265,15 @@ impl FlowLogger {
         for (sighting, domains) in sightings {
             self.namer.push(sighting, domains);
         }
-        for ((address, until_ms), read_ms) in handovers {
-            self.namer.remote.note_handover(Departure { address, until_ms }, read_ms);
+        for (departure, read_ms) in handovers {
+            self.namer.note_handover(departure, read_ms);
         }
         for loss in losses {
             self.log.note_loss(loss, None, clock::now());
         }
         let ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
         for (pod, time_ms) in untracked {
-            match self.namer.local.name(to_ipv4(ipv6, pod), time_ms) {
+            match self.namer.local().name(to_ipv4(ipv6, pod), time_ms) {
                 Naming::Known(end) => self.log.note_loss(Loss::Untracked, end.namespace(), clock::now()),
                 Naming::Pending => self.log.note_loss(Loss::Untracked, None, clock::now()),
                 // The test packets of the firewall come from an unused address.
@@ -299,10 +309,10 @@ impl FlowLogger {
 
     /// Reads the node's addresses, and lists the open connections that this node counts.
     fn list_open(&mut self, snapshot: &NodeSnapshot) -> io::Result<OpenConnections> {
-        self.namer.own_addresses = own::all_addresses(snapshot.ipv6.is_some()).map_err(io::Error::other)?;
+        self.namer.refresh_own_addresses(snapshot)?;
         let max_idle = self.open_schedule.max_idle();
-        let in_overlay = self.namer.local.addresses();
-        let of_devices = &self.namer.own_addresses;
+        let in_overlay = self.namer.local().addresses();
+        let of_devices = self.namer.own_addresses();
         self.open.list(&OwnAddresses { snapshot, in_overlay, of_devices }, max_idle)
     }
 
@@ -342,7 +352,7 @@ impl FlowLogger {
 
     /// Passes the owners of addresses to the log, which records a loss if one has left with its flows.
     fn note_nodes(&mut self) {
-        let status = self.namer.status.borrow().clone();
+        let status = self.namer.status().borrow().clone();
         let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
         let owners = shares.map(|share| (share.peer, share.nickname.as_ref().map(|name| name.as_str())));
         self.log.note_nodes(&owners.collect(), clock::now());
@@ -358,14 +368,14 @@ impl FlowLogger {
     /// stopped. After a failure, each round tries again.
     fn save(&mut self) {
         // Nothing was counted yet. With a file, the next run would take the missing table for a loss.
-        if !self.file.0.exists() && !has_table() {
+        if !self.file.exists() && !has_table() {
             return;
         }
 
         // The baseline includes the readings since the last round, so the file must have their sightings.
         let mut counters = self.counters.blocking_lock();
-        let baseline = counters.baseline.clone().unwrap_or_default();
-        let findings = std::mem::take(&mut counters.findings);
+        let baseline = counters.baseline().cloned().unwrap_or_default();
+        let findings = counters.take_findings();
         drop(counters);
         self.handle_findings(findings);
 

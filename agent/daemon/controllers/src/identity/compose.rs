@@ -43,17 +43,17 @@ pub(super) fn service(listed: &ListedContainer) -> Option<(&str, String)> {
 /// Returns a warning if two projects have the same service on one network of weave. Docker answers that name
 /// without asking the agent. `endpoint_ids` are weave's endpoints.
 pub(super) fn mixed_projects_warning(list: &[ListedContainer], endpoint_ids: &[String]) -> Option<String> {
-    let mut first_projects = BTreeMap::new();
+    let mut first_namespaces = BTreeMap::new();
     for listed in list {
-        let Some((service, project)) = service(listed) else { continue };
+        let Some((service, namespace)) = service(listed) else { continue };
         for (network, endpoint) in listed.network_settings.by_network() {
             if !endpoint.id.as_ref().is_some_and(|id| endpoint_ids.contains(id)) {
                 continue;
             }
-            let first = first_projects.entry((network, service)).or_insert_with(|| project.clone());
-            if *first != project {
+            let first = first_namespaces.entry((network, service)).or_insert_with(|| namespace.clone());
+            if *first != namespace {
                 return Some(format!(
-                    "Docker answers the name {service} with containers of both {first} and {project}, because these projects share \
+                    "Docker answers the name {service} with containers of both {first} and {namespace}, because these projects share \
                      the network {network}; give each its own: `networks: {{default: {{driver: weave, ipam: {{driver: weave}}}}}}`"
                 ));
             }

@@ -14,7 +14,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse};
 use super::registry::Identities;
-use super::rules::{LocalContainer, is_recovered};
+use super::rules::LocalContainer;
 
 /// The time between two checks. A container that starts or ends looks detached for a shorter time. So one
 /// check makes it a *suspect*, and only the next one causes the warning.
@@ -44,7 +44,7 @@ pub async fn watch(
             wait_for_docker_departure(&identities, attached).await?;
         }
 
-        // These need no first check, because the agent knows of their loss without asking Docker.
+        // A container needs no first check if the agent itself has seen the loss of its interface.
         for container in local.borrow().values() {
             if container.attached.has_lost_interface {
                 suspects.insert(container.name());
@@ -119,8 +119,9 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
             continue;
         }
         // A newer container may have got the same address. Only the ID of Docker's endpoint can show that.
-        let has_endpoint_id = holder.runtime() != Runtime::Podman && !is_recovered(holder);
-        if !has_endpoint_id || endpoint.id.as_deref() == Some(container.docker_endpoint_id()) {
+        let has_endpoint_id = holder.runtime() != Runtime::Podman && !holder.is_recovered();
+        let is_same_endpoint = endpoint.id.is_some() && endpoint.id.as_deref() == holder.docker_endpoint_id();
+        if !has_endpoint_id || is_same_endpoint {
             return false;
         }
     }

@@ -193,13 +193,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
 
         if events.is_none() {
-            match open_events(engine).await {
-                Ok(stream) => *events = Some(stream),
-                // New containers still get their names, because each `Join` causes an update.
-                Err(error) => {
-                    tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events");
-                }
-            }
+            *events = subscribe(engine).await;
         }
         let list = match list_containers(engine, RUNNING).await {
             Ok(list) => list,
@@ -224,16 +218,25 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             }
         }
 
-        let has_policies = self.policy_hash.borrow().is_some();
-        if has_policies {
-            self.read_dns_options(engine, list, &endpoint_ids).await?;
-            self.notes.set(
-                ProblemKind::DockerSharedNetwork,
-                list.iter().find_map(|listed| self.sharing_warning(listed, list)),
-            );
-        }
+        self.update_for_policies(engine, list, &endpoint_ids).await?;
         observed.update(engine, list, &self.identities, self.dns_services.is_some()).await;
         Ok(known.naming())
+    }
+
+    /// Refreshes the DNS options and the warning about shared networks, which matter only with policies.
+    async fn update_for_policies(
+        &self,
+        engine: &Path,
+        list: &[ListedContainer],
+        endpoint_ids: &[String],
+    ) -> Result<()> {
+        if self.policy_hash.borrow().is_none() {
+            return Ok(());
+        }
+        self.read_dns_options(engine, list, endpoint_ids).await?;
+        let warning = list.iter().find_map(|listed| self.sharing_warning(listed, list));
+        self.notes.set(ProblemKind::DockerSharedNetwork, warning);
+        Ok(())
     }
 
     /// Ends the warnings and the health reports that only containers in weave can cause.
@@ -253,7 +256,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         services.set_unhealthy(unhealthy.flat_map(|listed| listed.network_settings.weave_addresses()));
     }
 
-    /// Describes and names the endpoints of a listed container, and removes them from `known`.
+    /// Describes and names the endpoints of a listed container, and records their names in `known`.
     async fn name_container(
         &self,
         engine: &Path,
@@ -269,7 +272,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             if !known.contains(endpoint_id) {
                 continue;
             }
-            known.remove(endpoint_id);
+            known.set_name(endpoint_id, container.plain_name().unwrap_or_default().to_owned());
             let addresses = Vec::from_iter(endpoint.ipv4.into_iter().chain(endpoint.ipv6));
             let names = names(&container, endpoint);
             // The labels come first, because network policies isolate the container until then. The DNS names
@@ -348,10 +351,25 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             list.iter().find(|other| other.has_id(&sharer.owner) || other.is_named_only(&sharer.owner))?;
         let local = self.identities.local.borrow();
         let attached = local.values().find(|container| {
-            owner.network_settings.endpoint_ids().any(|id| id == container.docker_endpoint_id())
+            owner
+                .network_settings
+                .endpoint_ids()
+                .any(|id| Some(id) == container.attached.docker_endpoint_id())
         })?;
         let identity = attached.identity.as_ref().ok()?;
         sharer.warning(&identity.namespace, &identity.name)
+    }
+}
+
+/// Opens Docker's event stream. Without it, new containers still get their names, because each `Join` causes
+/// an update.
+async fn subscribe(engine: &Path) -> Option<Events> {
+    match open_events(engine).await {
+        Ok(events) => Some(events),
+        Err(error) => {
+            tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events");
+            None
+        }
     }
 }
 

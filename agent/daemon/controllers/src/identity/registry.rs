@@ -92,15 +92,16 @@ impl Identities {
     /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for
     /// servers of the host: recent versions for all of them, and older ones for those on the loopback device.
     pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
-        self.has_own_dns.borrow().get(container.docker_endpoint_id()) == Some(&false)
+        let Some(id) = container.attached.docker_endpoint_id() else { return false };
+        self.has_own_dns.borrow().get(id) == Some(&false)
     }
 
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
     pub(crate) fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
         let all = self.published_ports.borrow();
+        let of_endpoint = container.attached.docker_endpoint_id().and_then(|id| all.get(id));
         // After `weave attach`, a container has no endpoint of weave, and is found by its own ID.
-        let ports =
-            all.get(container.docker_endpoint_id()).or_else(|| all.get(&container.attached.key.container));
+        let ports = of_endpoint.or_else(|| all.get(&container.attached.key.container));
         ports.cloned().unwrap_or_default()
     }
 

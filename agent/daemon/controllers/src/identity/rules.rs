@@ -54,12 +54,6 @@ impl LocalContainer {
         name(&self.attached)
     }
 
-    /// Returns the ID of the container's endpoint, which the driver for Docker stores in the field `netns`.
-    /// For other containers, the result matches no ID.
-    pub(super) fn docker_endpoint_id(&self) -> &str {
-        &self.attached.port.netns
-    }
-
     /// Returns the namespace of the project that has built the image, if the container itself names no
     /// namespace.
     pub(crate) fn ignored_project(&self) -> Option<String> {
@@ -85,7 +79,7 @@ impl LocalContainer {
 fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
     let mut labels = match &container.description {
         Some(description) => description.labels.clone(),
-        None if container.runtime() == Runtime::Other && is_recovered(container) => {
+        None if container.runtime() == Runtime::Other && container.is_recovered() => {
             return Err(Unidentified::Lost);
         }
         // Only Docker and podman report labels later.
@@ -110,12 +104,6 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
         return Err(Unidentified::TooManyLabels);
     }
     Ok(LabelledContainer { address, namespace, name: name(container), labels })
-}
-
-/// Returns whether the agent has found a container only in the kernel, which does not have the path of its
-/// network namespace.
-pub(super) const fn is_recovered(container: &AttachedContainer) -> bool {
-    container.port.netns.is_empty()
 }
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.
@@ -206,7 +194,8 @@ pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
         .map(|(key, value)| (key.as_str(), value))
         .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
     // A container that belongs to no service is its own workload, and policies select it by its name.
-    let name_label = if kind == "Container" { Some((CONTAINER_NAME_LABEL, &container.name)) } else { None };
+    let name_label =
+        if container.is_own_workload() { Some((CONTAINER_NAME_LABEL, &container.name)) } else { None };
     Pod {
         namespace: container.namespace.as_str().into(),
         name: container.name.as_str().into(),

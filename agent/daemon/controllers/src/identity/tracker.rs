@@ -20,7 +20,7 @@ use weave_router::{NodeSnapshot, Router};
 
 use super::compose;
 use super::registry::{Identities, LocalContainers};
-use super::rules::{LocalContainer, Unidentified, is_recovered, merged_projects_warning};
+use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
 use super::updates::UpdateRequests;
 
 /// How long an identity is pending at most. The time includes the start of the container, which is slow on a
@@ -133,8 +133,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         {
             return known.attached.description.clone();
         }
-        let is_attached_by_hand =
-            container.runtime() == Runtime::Other && container.port.pod.is_none() && !is_recovered(container);
+        let is_attached_by_hand = container.runtime() == Runtime::Other
+            && container.port.pod.is_none()
+            && !container.is_recovered();
         if !is_attached_by_hand {
             return None;
         }

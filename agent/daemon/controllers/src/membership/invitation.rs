@@ -17,7 +17,7 @@ use weave_settings::token_options;
 use weave_status::{StatusReceiver, StatusSnapshot};
 use weave_topology::Target;
 
-/// Maximum number of addresses in a token. Some of the nodes may be down when it is used.
+/// Maximum number of addresses per transport in a token. Some of the nodes may be down when it is used.
 const MAX_ADDRESSES: usize = 4;
 
 /// Addresses for documentation (RFC 5737, RFC 3849), which take the default routes.

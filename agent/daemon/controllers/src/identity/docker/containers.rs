@@ -1,6 +1,7 @@
 //! Derives what DNS needs from Docker's descriptions of containers. It has no I/O.
 
-use weave_dns::{ClientNetworks, HOST_NAME_SUFFIX};
+use weave_cni_server::endpoints::ContainerNames;
+use weave_dns::ClientNetworks;
 
 use crate::identity::api::{ContainerConfig, ContainerDetails, Endpoint, ListedContainer};
 use crate::identity::differences::ContainerNetworks;
@@ -16,31 +17,17 @@ pub(super) fn client_networks(list: &[ListedContainer]) -> ClientNetworks {
     clients
 }
 
-/// Returns the candidates for an endpoint's DNS names, in this order:
-///
-/// 1. The container's name. It keeps the first place even if it is empty.
-/// 2. The aliases that the user has chosen.
-/// 3. The host name if the user has chosen it, marked with [`HOST_NAME_SUFFIX`].
-/// 4. The fully qualified host name, with a final dot. DNS serves it only if it is in the agent's domain.
-pub(super) fn names(container: &ContainerDetails, endpoint: &Endpoint) -> Vec<String> {
-    let id = &container.id;
-    let ContainerConfig { hostname: host_name, domainname: domain, .. } = &container.config;
-
-    let mut names = vec![container.plain_name().unwrap_or_default().to_owned()];
-    for alias in &endpoint.aliases {
-        if is_chosen_name(alias, id) {
-            names.push(alias.to_owned());
-        }
+/// Returns the candidates for an endpoint's DNS names.
+pub(super) fn names(container: &ContainerDetails, endpoint: &Endpoint) -> ContainerNames {
+    let ContainerConfig { hostname, domainname, .. } = &container.config;
+    let is_chosen = |name: &str| is_chosen_name(name, &container.id);
+    let host_name = hostname.trim_end_matches('.');
+    ContainerNames {
+        name: container.plain_name().unwrap_or_default().to_owned(),
+        aliases: endpoint.aliases.iter().filter(|alias| is_chosen(alias)).cloned().collect(),
+        host_name: is_chosen(host_name).then(|| host_name.to_owned()),
+        qualified_host_name: format!("{hostname}.{domainname}"),
     }
-
-    let plain_host_name = host_name.trim_end_matches('.');
-    if is_chosen_name(plain_host_name, id) {
-        names.push(format!("{plain_host_name}{HOST_NAME_SUFFIX}"));
-    }
-
-    let full_name = format!("{host_name}.{domain}");
-    names.push(format!("{}.", full_name.trim_end_matches('.')));
-    names
 }
 
 /// Returns whether the user has chosen a name. The short ID is the default host name, and in some versions an

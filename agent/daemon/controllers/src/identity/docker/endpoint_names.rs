@@ -9,8 +9,8 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 
 use crate::identity::api::ListedContainer;
 
-/// The work list of one update. It starts with all endpoints of weave, by ID. Each has the stored name of its
-/// container, or `None` if Docker has never reported that.
+/// All endpoints of weave, by ID. Each has the name of its container, or `None` if Docker has never reported
+/// that.
 pub(super) struct EndpointNames(BTreeMap<String, Option<String>>);
 
 impl EndpointNames {
@@ -45,9 +45,9 @@ impl EndpointNames {
         self.0.contains_key(endpoint_id)
     }
 
-    /// Removes an endpoint that this update names, so that [`Self::naming`] no longer waits for it.
-    pub(super) fn remove(&mut self, endpoint_id: &str) {
-        self.0.remove(endpoint_id);
+    /// Records the name that Docker has reported for an endpoint of weave.
+    pub(super) fn set_name(&mut self, endpoint_id: &str, name: String) {
+        self.0.insert(endpoint_id.to_owned(), Some(name));
     }
 }
 

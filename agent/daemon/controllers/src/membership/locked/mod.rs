@@ -78,8 +78,15 @@ pub struct MembershipPlan {
     pub origin: ListOrigin,
     /// Whether the node only starts in order to join. If it is refused, the agent ends.
     pub must_join: bool,
-    has_token: bool,
-    invitation: Option<InvitationKeys>,
+    token: TokenKind,
+}
+
+/// Which token the start has.
+enum TokenKind {
+    Missing,
+    /// A token of `weave token`, which names no admin key.
+    Plain,
+    Invitation(InvitationKeys),
 }
 
 /// Installs the backup that `weave admin restore` has left in the data directory, if there is one.
@@ -103,7 +110,6 @@ pub fn finish_restore(data_dir: &Path, machine: &Machine) -> Result<()> {
 /// Applies the table above. Changes nothing.
 pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
     let token = settings.identity.join.as_ref();
-    let invitation = token.and_then(|token| token.invitation.clone());
     let list = ListState::new(settings, loaded);
 
     let mark = LOCKED.at(&settings.paths.data_dir);
@@ -141,7 +147,11 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
         ListState::Absent => is_new && !founds,
     };
     let origin = if founds { ListOrigin::Founded } else { ListOrigin::Existing };
-    Ok(MembershipPlan { origin, must_join, has_token: token.is_some(), invitation })
+    let token = match token {
+        Some(token) => token.invitation.clone().map_or(TokenKind::Plain, TokenKind::Invitation),
+        None => TokenKind::Missing,
+    };
+    Ok(MembershipPlan { origin, must_join, token })
 }
 
 /// Returns the error for a node that was in a locked mesh, and has lost its member list.
@@ -170,7 +180,7 @@ impl MembershipPlan {
             return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
         }
 
-        if let Some(keys) = &self.invitation {
+        if let TokenKind::Invitation(keys) = &self.token {
             let signer = Identity::from_seed(keys.seed, UNUSED_UID)?;
             let invitation = Some(signer.key());
             // A node that has changed its identity has saved a request to succeed its former self. The
@@ -184,8 +194,13 @@ impl MembershipPlan {
             }
         }
 
-        let admin_key = self.invitation.as_ref().map(|keys| keys.admin_key);
-        if self.has_token && members.lists.lists.is_empty() && members.lists.admin_key != admin_key {
+        // Until the node has a list, the latest token decides which admin key it trusts, if any.
+        let admin_key = match &self.token {
+            TokenKind::Missing => return Ok(()),
+            TokenKind::Plain => None,
+            TokenKind::Invitation(keys) => Some(keys.admin_key),
+        };
+        if members.lists.lists.is_empty() && members.lists.admin_key != admin_key {
             members.lists.admin_key = admin_key;
             store.commit(vec![StoreOp::Members(members.lists.clone())])?;
         }
