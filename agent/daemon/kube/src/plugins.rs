@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_cni_server::conflist::{self, MissingPlugin, StandardPlugin};
-use weave_policy::v1::Pod;
+use weave_policy::v1::{Pod, PodStatus};
 use weave_proto::text::abridged;
 use weave_reporting::notes::ProblemKind;
 use weave_state_files::run_dir::POD_PLUGINS;
@@ -159,8 +159,7 @@ fn warning(
 /// Returns the plugins without which a setting of the pod has no effect.
 pub(super) fn needed_plugins(pod: &Pod) -> Vec<StandardPlugin> {
     let Some(spec) = &pod.spec else { return Vec::new() };
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    let is_finished = matches!(phase, Some("Succeeded" | "Failed"));
+    let is_finished = pod.status.as_ref().is_some_and(PodStatus::is_finished);
     // A pod in the host's network needs no plugin, although the API server gives each of its ports a
     // hostPort.
     if is_finished || spec.host_network == Some(true) {

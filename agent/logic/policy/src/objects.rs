@@ -40,7 +40,7 @@ impl From<&v1::Pod> for Pod {
         }
         if let Some(status) = &pod.status {
             converted.addresses = pod_addresses(status).into();
-            converted.finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+            converted.finished = status.is_finished();
         }
         converted
     }

@@ -129,6 +129,7 @@ impl Resolutions {
 
     /// Sets the pods of this node, each with its port at the bridge. Forgets the resolutions of all others.
     pub fn set_pods(&mut self, devices: &BTreeMap<Ipv4Addr, String>) {
+        self.has_outdated_openings |= self.pods.keys().any(|pod| !devices.contains_key(pod));
         self.pods.retain(|pod, _| devices.contains_key(pod));
         for (pod, device) in devices {
             self.register_pod(*pod, device.into());
@@ -204,22 +205,18 @@ impl Resolutions {
         let Some(known) = self.pods.get_mut(&pod) else { return Vec::new() };
         known.note_answer();
 
-        let origins = known.origins(&answer.name, now);
-        let mut names = vec![&answer.name];
-        names.extend(&origins);
         let aliases_expire = now + lifetime(answer.alias_ttl, min_ttl);
-        known.follow_aliases(&mut names, &answer.aliases, aliases_expire, |name| {
-            is_allowed(&self.sets, pod, name)
-        });
+        let allows = |name: &DomainName| is_allowed(&self.sets, pod, name);
+        let names = known.follow_aliases(answer, aliases_expire, allows, now);
 
         let mut learned = Vec::new();
         for &(address, ttl) in &answer.addresses {
-            for &name in &names {
+            for name in &names {
                 if let Some(network) = &self.network
                     && network.refuses_answer(answer, name, address, self.ipv6)
                 {
                     // Only for an allowed name does the operator expect an opening.
-                    if is_allowed(&self.sets, pod, name) {
+                    if allows(name) {
                         self.last_refused = Some(RefusedName { name: name.clone(), time: now });
                     }
                     continue;

@@ -92,6 +92,13 @@ pub struct PodStatus {
     pub container_statuses: Option<Vec<ContainerStatus>>,
 }
 
+impl PodStatus {
+    /// Returns whether all containers have ended, and none will restart.
+    pub fn is_finished(&self) -> bool {
+        matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ContainerStatus {
     name: Option<String>,

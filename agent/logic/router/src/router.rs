@@ -59,8 +59,8 @@ use self::mesh_size::MeshSize;
 pub use self::outside::{Roster, RosterStep};
 use self::own_addresses::OwnAddresses;
 use self::publish::Published;
-use self::queries::Queries;
 pub use self::queries::Question;
+use self::queries::{Queries, QueryOutput};
 use self::reachable::ReachablePeers;
 use self::rejections::RejectionCounters;
 use self::removals::Removals;
@@ -88,25 +88,38 @@ pub struct Router {
     queries: Queries,
     own_addresses: OwnAddresses,
     ipv6: ipv6::Ipv6State,
+    /// The machines that belong to the mesh, but not to its Kubernetes cluster.
     outside: outside::OutsidePeers,
     roster_checks: roster_checks::RosterChecks,
+    /// The peers whose cluster secret may no longer be accepted.
     lockout: lockout::Lockout,
+    /// The names, labels and settings of all peers.
     directories: Directories,
     /// The unanswered requests that give addresses away.
     address_requests: BTreeSet<RequestId>,
+    /// The results of the last publication, with which the next one is compared.
     published: Published,
     /// The peers without a link, as the data plane knows them.
     unlinked: BTreeMap<PeerName, UnlinkedPeer>,
+    /// The changes for the next publication.
     unpublished: Unpublished,
     outputs: VecDeque<Output>,
+    /// The changes of the store that wait until an output depends on them.
     unstored: Unstored,
     ipam_gossip: IpamGossip,
     reachable: ReachablePeers,
     removals: Removals,
     ring_rivals: keys::RingRivals,
-    refused: RejectionCounters,
+    rejections: RejectionCounters,
     /// Number of established links that have ended.
     terminations: u64,
+}
+
+/// An output of a module, which the router passes to another module or to its own queue.
+enum ModuleOutput {
+    Topology(weave_topology::Output),
+    Ipam(weave_ipam::Output),
+    Query(QueryOutput),
 }
 
 impl Router {
@@ -157,7 +170,7 @@ impl Router {
             reachable: ReachablePeers::new(known),
             removals: Removals::default(),
             ring_rivals: keys::RingRivals::default(),
-            refused: RejectionCounters::default(),
+            rejections: RejectionCounters::default(),
             terminations: 0,
         };
 
@@ -285,17 +298,16 @@ impl Router {
             if let Some(output) = self.unstored.next_output(&mut self.outputs, self.me) {
                 return Some(output);
             }
-            // The queue is empty. If an event has happened, the next steps turn its changes into further
-            // outputs.
-            let Some(now) = self.unpublished.last_event() else {
-                // Each event is followed by a publication, so that has the latest time that the router knows.
-                let now = self.unpublished.last_publication();
+
+            let now = self.unpublished.latest_time();
+            if !self.unpublished.has_event() {
                 return self.unstored.take_due(MeshSize::of(&self.topology), now);
-            };
+            }
+            // Both steps may queue outputs. Publishing comes last, and clears the event.
             if self.reachable.is_up_to_date() {
                 self.publish(now);
             } else {
-                self.update_ipam_peers(now);
+                self.update_changed_peers(now);
             }
         }
     }
@@ -328,39 +340,52 @@ impl Router {
     fn note_rejected(&mut self, from: PeerName, error: &dyn Display) {
         let reason = error.to_string();
         tracing::debug!(peer = %from, reason, "message rejected");
-        self.refused.count(from, reason);
+        self.rejections.count(from, reason);
     }
 
     /// Handles the outputs of all modules, which may be events for other modules, until there are none.
     fn run_until_idle(&mut self, now: Instant) {
         loop {
-            // The topology first. It may contain a message that the allocator has just sent, which must come
-            // after the `Persist` it depends on and before the allocator's next output.
-            if let Some(output) = self.topology.poll_output() {
-                self.on_topology(output, now);
-            } else if let Some(output) = self.ipam.poll_output() {
-                self.on_ipam(output, now);
-            } else if let Some(output) = self.queries.poll_output() {
-                self.on_query(output, now);
-            } else {
-                // The gate's outputs are handled before the modules learn of each other's changes.
-                let had_gate_outputs = self.update_gate(now);
-                if had_gate_outputs {
-                    continue;
-                }
-                let has_changed = self.sync_modules(now);
-                if !has_changed {
-                    break;
-                }
+            while let Some(output) = self.poll_modules() {
+                self.on_module_output(output, now);
+            }
+            // The gate's outputs are handled before the modules learn of each other's changes.
+            let had_gate_outputs = self.update_gate(now);
+            if had_gate_outputs {
+                continue;
+            }
+            let has_changed = self.sync_modules(now);
+            if !has_changed {
+                break;
             }
         }
         self.finish_event(now);
     }
 
+    fn poll_modules(&mut self) -> Option<ModuleOutput> {
+        // The topology first. It may contain a message that the allocator has just sent, which must come
+        // after the `Persist` it depends on and before the allocator's next output.
+        if let Some(output) = self.topology.poll_output() {
+            return Some(ModuleOutput::Topology(output));
+        }
+        if let Some(output) = self.ipam.poll_output() {
+            return Some(ModuleOutput::Ipam(output));
+        }
+        self.queries.poll_output().map(ModuleOutput::Query)
+    }
+
+    fn on_module_output(&mut self, output: ModuleOutput, now: Instant) {
+        match output {
+            ModuleOutput::Topology(output) => self.on_topology(output, now),
+            ModuleOutput::Ipam(output) => self.on_ipam(output, now),
+            ModuleOutput::Query(output) => self.on_query(output, now),
+        }
+    }
+
     /// Queues what is sent once per event, after all outputs of the modules.
     fn finish_event(&mut self, now: Instant) {
         self.send_ipam_changes(now);
-        self.list_ipv6_range();
+        self.update_listed_ipv6_range();
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
         self.directories.sync(mesh, now);
         self.unpublished.note_event(now);
@@ -392,7 +417,7 @@ impl Router {
     }
 
     /// Passes the changed peers to the allocator and the directory, and notes them for the next publication.
-    fn update_ipam_peers(&mut self, now: Instant) {
+    fn update_changed_peers(&mut self, now: Instant) {
         let mut has_changed = false;
         for name in self.reachable.take_outdated() {
             let reachable = self.reachable_peer(name);

@@ -34,12 +34,12 @@ impl RemoteAddress {
         if ip.is_unspecified() { None } else { Some(ip) }
     }
 
-    /// Returns where to send records by UDP. `None` if the peer receives none.
+    /// Returns where to send records by UDP. `None` if the peer receives none, or only relays reach it.
     pub const fn udp(self) -> Option<SocketAddr> {
-        if self.0.port() == NO_PORT { None } else { Some(self.0) }
+        if self.ip().is_none() || self.0.port() == NO_PORT { None } else { Some(self.0) }
     }
 
-    /// Returns the address for a system call. The kernel refuses to send to it if [`Self::udp`] is `None`.
+    /// Returns the address for a system call. The kernel refuses to send to it if it has no port.
     pub const fn to_socket_addr(self) -> SocketAddr {
         self.0
     }

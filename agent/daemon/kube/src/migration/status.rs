@@ -92,7 +92,7 @@ async fn count_pods(
 fn node_and_address(pod: v1::Pod) -> Option<(String, IpAddr)> {
     let spec = pod.spec?;
     let status = pod.status?;
-    if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+    if spec.host_network == Some(true) || status.is_finished() {
         return None;
     }
     // IPv4 addresses sort before IPv6 addresses.

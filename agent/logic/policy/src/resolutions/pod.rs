@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use arcstr::ArcStr;
 
+use super::DnsAnswer;
 use super::aliases::Aliases;
 use crate::domain::{DomainName, DomainPattern};
 
@@ -98,28 +99,28 @@ impl PodResolutions {
         self.has_answer
     }
 
-    /// Returns the allowed names whose CNAME records have led to this name.
-    pub(super) fn origins(&self, name: &DomainName, now: u64) -> Vec<DomainName> {
-        self.aliases.origins(name, now)
-    }
-
-    /// Adds the allowed `aliases` of an answer to the `names` for which it counts. Remembers until `expires`
-    /// that each allowed name leads to the aliases after it.
-    pub(super) fn follow_aliases<'a>(
+    /// Returns the names for which an answer counts: that of its question, the allowed names whose CNAME
+    /// records have led there, and its allowed aliases.
+    ///
+    /// Remembers until `expires` that each allowed name leads to the aliases after it.
+    pub(super) fn follow_aliases(
         &mut self,
-        names: &mut Vec<&'a DomainName>,
-        aliases: &'a [DomainName],
+        answer: &DnsAnswer,
         expires: u64,
         is_allowed: impl Fn(&DomainName) -> bool,
-    ) {
-        for alias in aliases {
+        now: u64,
+    ) -> Vec<DomainName> {
+        let mut names = vec![answer.name.clone()];
+        names.extend(self.aliases.origins(&answer.name, now));
+        for alias in &answer.aliases {
             for origin in names.iter().filter(|name| is_allowed(name)) {
                 self.aliases.insert(alias, origin, expires);
             }
             if is_allowed(alias) {
-                names.push(alias);
+                names.push(alias.clone());
             }
         }
+        names
     }
 
     /// Returns whether a resolution is valid at only one of two times. If the clock was set back, it can also

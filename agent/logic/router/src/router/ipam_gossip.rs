@@ -21,8 +21,8 @@ use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::{IpamState, Message};
 use weave_topology::LinkId;
 
-use super::Router;
 use super::keys::givers;
+use super::{ModuleOutput, Router};
 use crate::Output;
 
 /// Interval between two messages of a peer without neighbours.
@@ -74,20 +74,10 @@ struct Backlog {
     received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
 }
 
-/// A neighbour's state, while the allocator's outputs about it are handled.
-#[derive(Debug)]
-struct ReceivedState {
-    sender: PeerName,
-    state: IpamState,
-}
-
 /// The changes to send, and the states that were sent.
 #[derive(Debug, Default)]
 pub(crate) struct IpamGossip {
     backlog: Backlog,
-    /// If the allocator finds the sender behind, `mark_behind` takes this state, so that the answer has only
-    /// what it lacks.
-    being_merged: Option<ReceivedState>,
     last_round: Option<Round>,
     /// The digest of the last state that was sent on each link.
     digest_sent_on: BTreeMap<LinkId, u64>,
@@ -108,13 +98,9 @@ impl IpamGossip {
     }
 
     /// Notes that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a
-    /// comparison.
-    pub(crate) fn mark_behind(&mut self, peer: PeerName) {
-        let state = match self.being_merged.take() {
-            Some(ReceivedState { sender, state }) if sender == peer => Some(state),
-            Some(_) | None => None,
-        };
-        self.backlog.behind.insert(peer, state);
+    /// comparison. If `their_state` is known, the neighbour may get only that part.
+    pub(crate) fn mark_behind(&mut self, peer: PeerName, their_state: Option<IpamState>) {
+        self.backlog.behind.insert(peer, their_state);
     }
 
     /// Forgets what was sent on a closed link, because it may not have arrived.
@@ -137,10 +123,16 @@ impl Router {
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.note_if_rejected(from, result);
 
-        // The allocator reports by an output that the sender is behind, and that output lacks its state.
-        self.ipam_gossip.being_merged = Some(ReceivedState { sender: from, state });
+        // If the allocator finds the sender behind, keep its state, so that it gets only what it lacks.
+        while let Some(output) = self.poll_modules() {
+            if matches!(output, ModuleOutput::Ipam(weave_ipam::Output::GossipTo { peer, .. }) if peer == from)
+            {
+                self.ipam_gossip.mark_behind(from, Some(state));
+                break;
+            }
+            self.on_module_output(output, now);
+        }
         self.run_until_idle(now);
-        self.ipam_gossip.being_merged = None;
     }
 
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
@@ -159,7 +151,7 @@ impl Router {
                 let room = MAX_DONATIONS.saturating_sub(received.len());
                 received.extend(donations.iter().take(room));
             }
-            Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
+            Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from, None),
             Err(error) => self.note_rejected(from, &error),
         }
     }

@@ -37,16 +37,18 @@ impl Router {
     }
 
     pub(super) fn on_ipv6_range(&mut self, from: PeerName, range: Ipv6Range) {
-        self.ipv6.last_received.insert(from, range);
-        // Only a different range concerns the kernel: see `other_ipv6_ranges`.
-        if Some(range) != self.ipv6_range() {
+        let previous = self.ipv6.last_received.insert(from, range);
+        // Only a range that differs from this peer's concerns the kernel: see `other_ipv6_ranges`.
+        let own = self.ipv6_range();
+        let differs = |range| Some(range) != own;
+        if differs(range) || previous.is_some_and(differs) {
             self.unpublished.note_other();
         }
     }
 
     /// Writes the range to the directory of settings if it has changed. With [`Ipv6Prefix::Auto`], it is
     /// known only after the mesh's initial allocation.
-    pub(super) fn list_ipv6_range(&mut self) {
+    pub(super) fn update_listed_ipv6_range(&mut self) {
         let ipv6_range = self.ipv6_range();
         let dns_domain = match self.directories.settings.own() {
             Some(listed) if listed.ipv6_range == ipv6_range => return,

@@ -43,40 +43,47 @@ impl Router {
     /// Publishes the changes that are due. A large mesh may delay changes of other peers, but never those of
     /// paths or of this peer's addresses.
     pub(super) fn publish(&mut self, now: Instant) {
-        let changes = self.unpublished.take_due(MeshSize::of(&self.topology), now);
-        self.publish_changes(changes, now);
+        let mut changes = self.unpublished.take_due(MeshSize::of(&self.topology), now);
+        if changes.ranges {
+            changes.peers.append(&mut self.update_ranges());
+        }
+
+        // The overlay comes first, because all later steps read its results.
+        if changes.affect_mesh() {
+            self.update_overlay(&changes.peers, now);
+            self.update_neighbours();
+        }
+        self.publish_sessions(&changes.peers);
+        self.forward_overlay_outputs();
+        self.publish_snapshot(&changes, now);
         self.pass_needed_links(now);
     }
 
-    /// Passes the changes to the overlay, and outputs what follows for the data plane and the kernel.
-    fn publish_changes(&mut self, changes: Changes, now: Instant) {
-        let mut peers = changes.peers;
-        if changes.ranges {
-            peers.append(&mut self.update_ranges());
-        }
-        let have_peers_changed = !peers.is_empty();
+    /// Sends the settings that neighbours lack, and forgets those of former neighbours.
+    fn update_neighbours(&mut self) {
+        self.send_terms();
+        self.forget_unlinked_ipv6_ranges();
+        self.send_ipv6_range();
+    }
 
-        let concerns_overlay = have_peers_changed || changes.ranges || changes.other;
-        if concerns_overlay {
-            self.update_overlay(&peers, now);
-            self.send_terms();
-            self.forget_unlinked_ipv6_ranges();
-            self.send_ipv6_range();
-        }
+    /// Informs the data plane of changes among the peers that need a session without a link.
+    fn publish_sessions(&mut self, changed_peers: &BTreeSet<PeerName>) {
+        let mut affected = changed_peers.clone();
+        affected.extend(self.overlay.take_changed_sessions());
+        self.publish_unlinked_peers(&affected);
+    }
 
-        peers.extend(self.overlay.take_changed_sessions());
-        self.publish_unlinked_peers(&peers);
-        self.forward_overlay_outputs();
-
+    /// Outputs a snapshot if it differs from the last one.
+    fn publish_snapshot(&mut self, changes: &Changes, now: Instant) {
         let has_table_changed = self.overlay.take_changed();
         if has_table_changed {
             self.publish_table();
-        } else if concerns_overlay || changes.listings {
+        } else if changes.affect_mesh() || changes.listings {
             self.publish_addresses();
         }
 
         // Only the snapshots that other peers cause count against the limit of a large mesh.
-        let is_caused_by_peers = (has_table_changed && have_peers_changed) || changes.listings;
+        let is_caused_by_peers = (has_table_changed && !changes.peers.is_empty()) || changes.listings;
         if is_caused_by_peers {
             self.unpublished.count_snapshot(now);
         }

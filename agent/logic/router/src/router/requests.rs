@@ -19,6 +19,8 @@ impl Router {
     ///
     /// `id` must not be 0, which the router uses for a request of its own.
     pub fn handle_request(&mut self, id: RequestId, request: Request, now: Instant) {
+        debug_assert_ne!(id, EXPOSE_REQUEST, "this id is reserved for the router");
+
         // `Leave` gives this peer's ranges to another peer.
         let gives_addresses =
             matches!(request, Request::Allocate { .. } | Request::Claim { .. } | Request::Leave);

@@ -158,7 +158,7 @@ impl Router {
 
     /// Returns the number of rejected messages by reason.
     pub fn refused(&self) -> BTreeMap<String, u64> {
-        self.refused.by_reason()
+        self.rejections.by_reason()
     }
 
     /// Returns a peer's nickname, from the first source that has one: its advertisement, the saved peers, the

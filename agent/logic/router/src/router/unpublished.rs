@@ -29,13 +29,20 @@ pub(super) struct Changes {
     pub(super) other: bool,
 }
 
+impl Changes {
+    /// Returns whether the overlay and the neighbours may need an update. Listings concern only the kernel.
+    pub(super) fn affect_mesh(&self) -> bool {
+        !self.peers.is_empty() || self.ranges || self.other
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Unpublished {
     changes: Changes,
     /// Whether the next publication ignores the limit on snapshots.
     is_urgent: bool,
-    last_event: Option<Instant>,
-    last_publication: Instant,
+    has_event: bool,
+    latest_time: Instant,
     /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by
     /// [`SNAPSHOT_INTERVAL`]. The next snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals
     /// ahead.
@@ -46,7 +53,7 @@ impl Unpublished {
     /// Begins with a publication of the restored state.
     pub(super) fn new(now: Instant) -> Self {
         let changes = Changes { ranges: true, other: true, ..Changes::default() };
-        Self { changes, is_urgent: false, last_event: None, last_publication: now, burst_until: None }
+        Self { changes, is_urgent: false, has_event: false, latest_time: now, burst_until: None }
     }
 
     pub(super) fn note_peer(&mut self, peer: PeerName) {
@@ -72,20 +79,22 @@ impl Unpublished {
     }
 
     pub(super) const fn note_event(&mut self, now: Instant) {
-        self.last_event = Some(now);
+        self.has_event = true;
+        self.latest_time = now;
     }
 
     pub(super) fn has_peer(&self, peer: PeerName) -> bool {
         self.changes.peers.contains(&peer)
     }
 
-    /// Returns the time of the last event. `None` if there was none since the last publication.
-    pub(super) const fn last_event(&self) -> Option<Instant> {
-        self.last_event
+    /// Returns whether an event has happened since the last publication.
+    pub(super) const fn has_event(&self) -> bool {
+        self.has_event
     }
 
-    pub(super) const fn last_publication(&self) -> Instant {
-        self.last_publication
+    /// Returns the time of the last event or publication.
+    pub(super) const fn latest_time(&self) -> Instant {
+        self.latest_time
     }
 
     /// Returns when changes of other peers may be published. `None` if there are none, or they need not wait.
@@ -100,8 +109,8 @@ impl Unpublished {
 
     /// Begins a publication. Returns the changes that need not wait.
     pub(super) fn take_due(&mut self, size: MeshSize, now: Instant) -> Changes {
-        self.last_event = None;
-        self.last_publication = now;
+        self.has_event = false;
+        self.latest_time = now;
         let is_urgent = take(&mut self.is_urgent);
         if is_urgent || self.due(size).is_none_or(|at| at <= now) {
             take(&mut self.changes)
