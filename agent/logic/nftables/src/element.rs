@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::expression::Verdict;
-use crate::message::{Message, attribute, attributes_of_type, be_u64, each_attribute};
+use crate::message::{Message, attribute, attributes, attributes_of_type, be_u64};
 use crate::uapi::*;
 
 /// An element as the kernel stores it. A key with several fields is their concatenation, each padded to four
@@ -64,8 +64,8 @@ impl Element {
         let mut verdict = None;
         let mut count = None;
         let mut mapped = None;
-        for (field, data) in each_attribute(element) {
-            for (kind, value) in each_attribute(data) {
+        for (field, data) in attributes(element) {
+            for (kind, value) in attributes(data) {
                 match (field, kind) {
                     (NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE) => key = Some(value.to_vec()),
                     (NFTA_SET_ELEM_KEY_END, NFTA_DATA_VALUE) => end = Some(value.to_vec()),
@@ -85,7 +85,7 @@ impl Element {
 /// Returns the attributes of each element in a reply to a request for a set's elements.
 pub(crate) fn listed_elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     let lists = attributes_of_type(reply, NFTA_SET_ELEM_LIST_ELEMENTS);
-    lists.flat_map(each_attribute).map(|(_, element)| element)
+    lists.flat_map(attributes).map(|(_, element)| element)
 }
 
 impl Count {

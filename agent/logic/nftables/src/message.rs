@@ -138,14 +138,6 @@ pub(crate) fn add_flags(message: &mut [u8], flags: u16) {
     }
 }
 
-/// Calls `attribute` with the type (without flags) and the value of each attribute of a list. Ignores the
-/// rest after a malformed attribute.
-pub fn attributes<'a>(list: &'a [u8], mut attribute: impl FnMut(u16, &'a [u8])) {
-    for (kind, value) in each_attribute(list) {
-        attribute(kind, value);
-    }
-}
-
 /// Returns the value of the last attribute with this type.
 pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes_of_type(list, wanted).last()
@@ -153,15 +145,15 @@ pub fn attribute(list: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// Returns the values of all attributes with this type.
 pub fn attributes_of_type(list: &[u8], wanted: u16) -> impl Iterator<Item = &[u8]> {
-    each_attribute(list).filter(move |(kind, _)| *kind == wanted).map(|(_, value)| value)
+    attributes(list).filter(move |(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
 /// Returns the type (without flags) and the value of each attribute, up to the first malformed one.
-pub(crate) fn each_attribute(list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub fn attributes(list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     flagged_attributes(list).map(|(kind, value)| (kind & NLA_TYPE_MASK, value))
 }
 
-/// Like [`each_attribute`], but the type includes the flags.
+/// Like [`attributes`], but the type includes the flags.
 pub(crate) fn flagged_attributes(mut list: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let &[l0, l1, k0, k1] = list.first_chunk()?;

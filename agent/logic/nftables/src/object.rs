@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::message::{attribute, each_attribute, flagged_attributes};
+use crate::message::{attribute, attributes, flagged_attributes};
 use crate::uapi::{
     NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV, NFTA_CHAIN_NAME, NFTA_OBJ_NAME,
     NFTA_RULE_CHAIN, NFTA_SET_ELEM_LIST_SET, NFTA_SET_NAME, NFTA_TABLE_NAME, NLA_F_NESTED,
@@ -146,7 +146,7 @@ fn grouped(objects: &[Object]) -> BTreeMap<GroupKey<'_>, Vec<&Object>> {
 /// equals zero, because the kernel omits some that are zero, such as the flags of a set.
 fn is_covered(desired: &[u8], found: &[u8]) -> bool {
     let mut found_values = BTreeMap::<u16, Vec<&[u8]>>::new();
-    for (kind, value) in each_attribute(found) {
+    for (kind, value) in attributes(found) {
         found_values.entry(kind).or_default().push(value);
     }
 

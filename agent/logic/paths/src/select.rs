@@ -272,7 +272,7 @@ impl Overlay {
         let Some(state) = self.peers.get_mut(&peer) else { return };
         let has_begun = state.traffic.on_own(sign, now);
         // A peer without a session gets no probes, so no timer would notice that its packets still wait.
-        let awaits_session = state.is_on_demand && !state.paths.contains_key(&PathId::SLEEVE);
+        let awaits_session = state.queues_without_session && !state.paths.contains_key(&PathId::SLEEVE);
         if has_begun || awaits_session {
             self.update_peer(peer, now);
             // A relay is probed more often while it carries traffic.

@@ -53,6 +53,8 @@ impl PeerInfo {
 }
 
 /// The last path to a peer. The agent stores it, and uses it after a restart until probes show otherwise.
+///
+/// The serialised names of the fields are those of the stored format, which must stay readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedPath {
     /// The peer.

@@ -25,7 +25,7 @@ mod trial;
 
 pub use cluster::{Cluster, ProbePorts};
 pub use host_network::host_network_notes;
-pub use openings::openings;
+pub use openings::{Opening, openings};
 pub use replay::{Denial, FlowName, Replay, replay};
 pub use suggest::{Doubt, Mark, Suggestion, suggest};
 pub use trial::{Outcome, Trial};

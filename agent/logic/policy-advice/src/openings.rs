@@ -4,6 +4,7 @@
 //! of each range of ports is evaluated before and after the change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_policy::{
@@ -19,10 +20,42 @@ const LOWEST_PORT: u16 = 1;
 /// Stands for any host on the internet. No private or reserved range has it.
 const OUTSIDE_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 17, 255, 254));
 
-/// Returns one sentence for each opening, and one for each changed policy that cannot be checked for lack of
-/// a pod. Both states must have the same pods and nodes.
-pub fn openings(before: &ClusterState, after: &ClusterState) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+/// What a change of policies opens, or may open. It is displayed as an item in a list of what becomes open.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum Opening<'a> {
+    /// No policy applies to the pod in this direction any more.
+    LostIsolation { pod: &'a Pod, direction: Direction },
+    /// The pod gains connections on `ports`, such as `TCP 80`, with the other `ends`.
+    Ports { pod: &'a Pod, direction: Direction, ports: String, ends: Vec<String> },
+    /// This policy is changed or removed, but has no pod on which that can be tried.
+    Unchecked(&'a Policy),
+}
+
+impl fmt::Display for Opening<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LostIsolation { pod, direction } => write!(f, "{pod} loses its isolation for {direction}"),
+            Self::Ports { pod, direction, ports, ends } => {
+                let ends = abridged(ends, MAX_NAMED);
+                match direction {
+                    Direction::Ingress => write!(f, "{pod} accepts {ports} from {ends}"),
+                    Direction::Egress => write!(f, "{pod} may connect to {ports} of {ends}"),
+                }
+            }
+            Self::Unchecked(policy) => {
+                write!(f, "possibly the containers of {policy}: none runs, so its change is not checked")
+            }
+        }
+    }
+}
+
+/// Returns what a change of policies and namespaces opens.
+///
+/// Both states must have the same pods and nodes. The labels of nodes may differ as far as they follow from
+/// the namespaces: see [`ClusterState::label_nodes`].
+pub fn openings<'a>(before: &'a ClusterState, after: &'a ClusterState) -> Vec<Opening<'a>> {
+    let mut found = Vec::new();
     for pod in after.pods.values() {
         for direction in [Direction::Ingress, Direction::Egress] {
             found.extend(openings_of_pod(before, after, pod, direction));
@@ -32,12 +65,12 @@ pub fn openings(before: &ClusterState, after: &ClusterState) -> BTreeSet<String>
     found
 }
 
-fn openings_of_pod(
-    before: &ClusterState,
-    after: &ClusterState,
-    pod: &Pod,
+fn openings_of_pod<'a>(
+    before: &'a ClusterState,
+    after: &'a ClusterState,
+    pod: &'a Pod,
     direction: Direction,
-) -> Vec<String> {
+) -> Vec<Opening<'a>> {
     let old = before.policies_of(pod, direction);
     // Without a policy, everything is open already.
     if old.is_empty() {
@@ -45,9 +78,9 @@ fn openings_of_pod(
     }
     let new = after.policies_of(pod, direction);
     if new.is_empty() {
-        return vec![format!("{pod} loses its isolation for {direction}")];
+        return vec![Opening::LostIsolation { pod, direction }];
     }
-    // The same rules match other pods if the labels of namespaces change.
+    // The same rules match other pods and nodes if the labels of namespaces change.
     if old == new && before.namespaces == after.namespaces {
         return Vec::new();
     }
@@ -55,18 +88,16 @@ fn openings_of_pod(
     PodChange { before, after, pod, direction, policies }.openings()
 }
 
-/// Returns a sentence for each changed or removed policy that has no pod on which it can be tried.
-fn unchecked_changes(before: &ClusterState, after: &ClusterState) -> Vec<String> {
-    let mut sentences = Vec::new();
+/// Returns the changed or removed policies that have no pod on which they can be tried.
+fn unchecked_changes<'a>(before: &'a ClusterState, after: &ClusterState) -> Vec<Opening<'a>> {
+    let mut unchecked = Vec::new();
     for (name, policy) in &before.policies {
         let has_pods = before.pods.values().any(|pod| before.selects(&policy.subject, pod));
         if !has_pods && after.policies.get(name) != Some(policy) {
-            sentences.push(format!(
-                "possibly the containers of {policy}: none runs, so its change is not checked"
-            ));
+            unchecked.push(Opening::Unchecked(policy));
         }
     }
-    sentences
+    unchecked
 }
 
 /// An example of the other end of a pod's connections.
@@ -86,8 +117,8 @@ struct PodChange<'a> {
     policies: Vec<&'a Policy>,
 }
 
-impl PodChange<'_> {
-    fn openings(&self) -> Vec<String> {
+impl<'a> PodChange<'a> {
+    fn openings(&self) -> Vec<Opening<'a>> {
         let patterns = BTreeSet::from_iter(self.policies.iter().flat_map(|policy| policy.domains()));
         // One example name per pattern. An `Endpoint` borrows its names as a slice.
         let domains = Vec::from_iter(patterns.iter().map(|pattern| [pattern.representative()]));
@@ -100,7 +131,8 @@ impl PodChange<'_> {
         }
 
         let opened = self.opened_ports(ends);
-        opened.into_iter().map(|(ports, names)| self.sentence(&ports, names)).collect()
+        let Self { pod, direction, .. } = *self;
+        opened.into_iter().map(|(ports, ends)| Opening::Ports { pod, direction, ports, ends }).collect()
     }
 
     /// Returns each list of ports that the change opens, with the names of the ends for which it does.
@@ -119,14 +151,6 @@ impl PodChange<'_> {
             }
         }
         names_by_ports
-    }
-
-    fn sentence(&self, ports: &str, names: Vec<String>) -> String {
-        let names = abridged(names, MAX_NAMED);
-        match self.direction {
-            Direction::Ingress => format!("{} accepts {ports} from {names}", self.pod),
-            Direction::Egress => format!("{} may connect to {ports} of {names}", self.pod),
-        }
     }
 
     /// Returns an outside host, all pods, all nodes, and both ends of each range in the policies.

@@ -85,8 +85,13 @@ fn rule_with_a_named_port_is_an_opening() {
     let closed = "{metadata: {name: db, namespace: shop}, spec: {podSelector: {}}}";
     let open =
         "{metadata: {name: db, namespace: shop}, spec: {podSelector: {}, ingress: [{ports: [{port: sql}]}]}}";
-    let found = crate::openings(&state(&[&db], &[closed]), &state(&[&db], &[open]));
-    assert!(found.iter().any(|sentence| sentence.contains("TCP 5432 from any outside host")), "{found:?}");
+    let before = state(&[&db], &[closed]);
+    let after = state(&[&db], &[open]);
+    let found = crate::openings(&before, &after);
+    assert!(
+        found.iter().any(|opening| opening.to_string().contains("TCP 5432 from any outside host")),
+        "{found:?}"
+    );
 }
 
 #[test]

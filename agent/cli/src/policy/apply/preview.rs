@@ -43,7 +43,9 @@ pub(super) fn compare<'a>(
     after.label_nodes(NodeNaming::Bound);
     terminal.print_notes(crate::policy_references::notes_for_new_policies(&after));
 
-    let opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
+    let mut opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
+    opened.sort();
+    opened.dedup();
     for opening in &opened {
         terminal.print_interim(&format!("open   {opening}"));
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_GENERIC;
-use weave_kernel::{Netlink, attributes};
+use weave_kernel::{Netlink, attribute};
 use weave_nftables::Message;
 
 use super::execute;
@@ -39,12 +39,8 @@ fn open_vswitch_family(socket: &Netlink) -> io::Result<u16> {
     request.text(CTRL_ATTR_FAMILY_NAME, OVS_DATAPATH_FAMILY);
     let answer = socket.get(&request.finish())?;
 
-    let mut family = None;
-    attributes(answer.attributes(), |kind, value| {
-        if kind == CTRL_ATTR_FAMILY_ID {
-            family = value.try_into().ok().map(u16::from_ne_bytes);
-        }
-    });
+    let id = attribute(answer.attributes(), CTRL_ATTR_FAMILY_ID);
+    let family = id.and_then(|id| id.try_into().ok()).map(u16::from_ne_bytes);
     family.ok_or_else(|| io::Error::other("the kernel does not know the Open vSwitch family"))
 }
 

@@ -37,16 +37,16 @@ pub(crate) fn sets() -> io::Result<Vec<String>> {
 
     let mut names: Vec<String> = Vec::new();
     for answer in answers {
-        attributes(answer.attributes(), |kind, value| {
+        for (kind, value) in attributes(answer.attributes()) {
             if kind != IPSET_ATTR_SETNAME {
-                return;
+                continue;
             }
             let name = String::from_utf8_lossy(value).trim_end_matches('\0').to_owned();
             // A large set takes several messages, each with its name.
             if belongs_to_weave_net(&name) && !names.contains(&name) {
                 names.push(name);
             }
-        });
+        }
     }
     Ok(names)
 }

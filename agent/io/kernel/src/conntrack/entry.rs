@@ -125,11 +125,13 @@ pub(super) fn for_each_entry(
 pub(super) fn request_for(entry: &[u8], original: Tuple, kind: u16) -> Message {
     let family = IpFamily::of(original.source);
     let mut message = Message::new(SUBSYSTEM | kind, NLM_F_REQUEST | NLM_F_ACK, family.number());
-    attributes(entry, |field, value| match field {
-        CTA_TUPLE_ORIG => message.nest(field, |tuple| tuple.raw(value)),
-        CTA_ID | CTA_ZONE => message.bytes(field, value),
-        _ => {}
-    });
+    for (field, value) in attributes(entry) {
+        match field {
+            CTA_TUPLE_ORIG => message.nest(field, |tuple| tuple.raw(value)),
+            CTA_ID | CTA_ZONE => message.bytes(field, value),
+            _ => {}
+        }
+    }
     message
 }
 

@@ -49,9 +49,7 @@ fn an_error_has_the_kernels_text_and_number() {
 
 #[test]
 fn incomplete_attributes_are_ignored() {
-    let mut seen = Vec::new();
-    attributes(&[5, 0, 1, 0x80, 9, 0, 0, 0, 200, 0, 2, 0], |kind, value| seen.push((kind, value.to_vec())));
-    assert_eq!(seen, [(1, vec![9])]);
-    attributes(&[0, 0, 0, 0], |_, _| seen.clear());
-    assert_eq!(seen.len(), 1);
+    let seen: Vec<_> = attributes(&[5, 0, 1, 0x80, 9, 0, 0, 0, 200, 0, 2, 0]).collect();
+    assert_eq!(seen, [(1, &[9][..])]);
+    assert_eq!(attributes(&[0, 0, 0, 0]).next(), None);
 }

@@ -1,6 +1,6 @@
 //! Encodes and decodes the verdicts of rules and maps.
 
-use crate::message::{Message, be_u32, each_attribute};
+use crate::message::{Message, attributes, be_u32};
 use crate::uapi::*;
 
 /// The decision about a packet.
@@ -39,7 +39,7 @@ impl Verdict {
     pub(crate) fn decode(list: &[u8]) -> Option<Self> {
         let mut code = None;
         let mut chain = None;
-        for (kind, value) in each_attribute(list) {
+        for (kind, value) in attributes(list) {
             match kind {
                 NFTA_VERDICT_CODE => code = be_u32(value),
                 NFTA_VERDICT_CHAIN => {

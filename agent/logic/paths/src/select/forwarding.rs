@@ -31,7 +31,7 @@ impl From<&PeerState> for TableInputs {
         Self {
             path: state.selected.map(|selected| selected.path),
             mtu: state.selected.and_then(|selected| selected.mtu),
-            is_on_demand: state.is_on_demand,
+            is_on_demand: state.queues_without_session,
             awaits_path: state.awaits_path(),
             quic_need: state.quic_need,
             relay_path: relay_path(state),
@@ -125,7 +125,7 @@ impl Overlay {
             overlay,
             ranges: Arc::clone(&state.info.ranges),
             mtu: selected.mtu,
-            is_on_demand: state.is_on_demand,
+            is_on_demand: state.queues_without_session,
             awaits_path: state.awaits_path(),
         })
     }

@@ -19,24 +19,35 @@ impl PeerState {
             && self.is_permitted(PathId::SLEEVE, context)
     }
 
-    /// Updates whether the peer needs a session, and forgets the paths of an idle one. Selects `sleeve` for a
-    /// remote peer without a path that replies, so that its next packets wait for a session.
+    /// Updates until when the peer needs a session, and whether its packets wait for one.
     pub(super) fn update_session_need(&mut self, context: &SelectionContext<'_>, now: Instant) {
-        if !self.has_session_on_demand(context) {
+        if self.has_session_on_demand(context) {
+            self.session_until = self.active_until(now);
+            self.queues_without_session = true;
+        } else {
             self.session_until = None;
             // If the peer has just got a link, its packets wait for the session of that link.
-            self.is_on_demand = self.selected.is_some_and(SelectedPath::is_assumed_sleeve);
+            self.queues_without_session = self.selected.is_some_and(SelectedPath::is_assumed_sleeve);
+        }
+    }
+
+    /// Returns when the peer's session becomes idle. `None` if it is idle already.
+    fn active_until(&self, now: Instant) -> Option<Instant> {
+        let idle_at = self.traffic.last_own()? + SESSION_IDLE_TIMEOUT;
+        (now < idle_at).then_some(idle_at)
+    }
+
+    /// Prepares the paths of a peer with a session on demand for its next packets. An idle peer starts anew.
+    /// A remote one without a path that replies gets `sleeve`, so that the packets wait for a session.
+    pub(super) fn reset_on_demand_paths(&mut self, context: &SelectionContext<'_>, now: Instant) {
+        if !self.has_session_on_demand(context) {
             return;
         }
 
-        self.is_on_demand = true;
-        let idle_at = self.traffic.last_own().map(|last| last + SESSION_IDLE_TIMEOUT);
-        self.session_until = idle_at.filter(|&idle_at| now < idle_at);
-
-        // `needs_link` requests a link for a peer in the same network only while its path shows the failure.
-        let shows_failure = !self.is_remote() && self.is_failing(context.best_path(), now);
-        let is_idle = self.session_until.is_none();
-        if is_idle && !shows_failure {
+        // A peer in the same network needs a link because its path fails, so that path must stay known.
+        let needs_link_for_failure = !self.is_remote() && self.needs_link(context, now);
+        let is_idle = self.active_until(now).is_none();
+        if is_idle && !needs_link_for_failure {
             self.forget_paths();
         }
         if self.is_remote() && self.alive_paths().next().is_none() {

@@ -182,7 +182,7 @@ pub(crate) struct PeerState {
     pub(super) agent_proven_since: BTreeMap<PathId, Instant>,
     pub(super) survey: SurveyState,
     /// Whether packets wait for a session if there is none.
-    pub(super) is_on_demand: bool,
+    pub(super) queues_without_session: bool,
     /// Until when a distant peer needs a session because of its traffic.
     pub(super) session_until: Option<Instant>,
 }

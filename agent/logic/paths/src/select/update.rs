@@ -76,6 +76,7 @@ impl Overlay {
         state.refresh_paths(&context, now);
         state.select_path(&context, now);
         state.update_session_need(&context, now);
+        state.reset_on_demand_paths(&context, now);
         state.quic_need = state.current_quic_need(name, &context, now);
 
         // A path that only stands in until the first reply carries no packets, so its changes are not logged.

@@ -25,11 +25,11 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
         _ => &[1, 2, 3],
     };
     let mut described = Vec::new();
-    attributes(&object.attributes, |kind, value| {
+    for (kind, value) in attributes(&object.attributes) {
         if describing.contains(&kind) {
             described.push((kind, value.to_vec()));
         }
-    });
+    }
     (object.to_string(), described)
 }
 
