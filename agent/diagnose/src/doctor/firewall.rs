@@ -150,7 +150,7 @@ fn remedy(node: &Node, uplink: Option<&str>, chains: &[&ForeignChain]) -> String
     let mut commands = Vec::new();
     for (protocol, ports) in needed {
         for chain in chains {
-            commands.push(format!("`{}`", advice::open_ports(chain, uplink, protocol, &ports)));
+            commands.push(format!("`{}`", advice::open_ports_command(chain, uplink, protocol, &ports)));
         }
     }
 

@@ -169,7 +169,7 @@ fn port_range(ports: &RangeInclusive<u16>, separator: char) -> String {
 
 /// Returns the command that makes a chain accept packets to these ports. Other nodes are behind the device
 /// `uplink`.
-pub fn open_ports(
+pub fn open_ports_command(
     chain: &ForeignChain,
     uplink: Option<&str>,
     protocol: PortProtocol,

@@ -21,7 +21,7 @@ use crate::spec::{NodeSpec, PeerSpec};
 
 /// Most elements of the set `blocks`: twice the number of blocks of the mesh's range, and half of the set's
 /// size.
-const MAX_BLOCKS: usize = 512;
+const MAX_DESIRED_BLOCKS: usize = 512;
 const BROADCAST: Mac = Mac([0xff; 6]);
 
 pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
@@ -39,7 +39,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
         let blocks = sets.entry(set).or_default();
         // There can be more blocks while peers announce the same ranges. The surplus is safe to omit:
         // `sources` covers it.
-        while blocks.len() > MAX_BLOCKS {
+        while blocks.len() > MAX_DESIRED_BLOCKS {
             blocks.pop_last();
         }
     }

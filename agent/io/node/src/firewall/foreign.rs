@@ -253,11 +253,11 @@ fn chain_of_hook(
     wanted: FilterHook,
     family: IpFamily,
     table_family: TableFamily,
-    list: &[u8],
+    attributes: &[u8],
     all_chains: &[Object],
 ) -> Option<ForeignChain> {
-    let table = read_text(list, NFTA_CHAIN_TABLE)?;
-    let hook = read_number(attribute(list, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
+    let table = read_text(attributes, NFTA_CHAIN_TABLE)?;
+    let hook = read_number(attribute(attributes, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
     if hook != wanted.number() || is_own_table(&table) {
         return None;
     }
@@ -268,9 +268,9 @@ fn chain_of_hook(
         hook: wanted,
         manager: manager_of(&table, family, all_chains),
         table,
-        chain: read_text(list, NFTA_CHAIN_NAME)?,
-        drops_by_policy: read_number(list, NFTA_CHAIN_POLICY) == Some(NF_DROP),
-        size: read_number(list, NFTA_CHAIN_USE),
+        chain: read_text(attributes, NFTA_CHAIN_NAME)?,
+        drops_by_policy: read_number(attributes, NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        size: read_number(attributes, NFTA_CHAIN_USE),
     })
 }
 
@@ -289,10 +289,10 @@ fn manager_of(table: &str, family: IpFamily, all_chains: &[Object]) -> Option<Ma
     if has_ufw { Some(Manager::Ufw) } else { None }
 }
 
-fn read_number(list: &[u8], kind: u16) -> Option<u32> {
-    attribute(list, kind)?.try_into().ok().map(u32::from_be_bytes)
+fn read_number(attributes: &[u8], kind: u16) -> Option<u32> {
+    attribute(attributes, kind)?.try_into().ok().map(u32::from_be_bytes)
 }
 
-fn read_text(list: &[u8], kind: u16) -> Option<String> {
-    Some(String::from_utf8_lossy(attribute(list, kind)?).trim_end_matches('\0').to_owned())
+fn read_text(attributes: &[u8], kind: u16) -> Option<String> {
+    Some(String::from_utf8_lossy(attribute(attributes, kind)?).trim_end_matches('\0').to_owned())
 }

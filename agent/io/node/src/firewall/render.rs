@@ -63,6 +63,11 @@ impl SkeletonInputs {
         if let Some(old) = self.old_network {
             old_network::extend(&mut routed, self.names, old, self.mesh_range);
         }
+
+        // In a bridge table, all rules must read the version of IP from the frame's EtherType.
+        for rule in guard.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+            *rule = std::mem::take(rule).for_frames();
+        }
         [routed, guard]
     }
 

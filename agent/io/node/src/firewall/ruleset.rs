@@ -52,7 +52,7 @@ pub(crate) fn element_additions(desired: &Ruleset, observed: &ObservedRuleset) -
 
     // The kernel refuses a second value for the key of a map.
     let mut remove = BTreeSet::new();
-    for (set, new) in add.iter().filter(|(_, new)| new.value.is_some()) {
+    for (set, new) in add.iter().filter(|(_, new)| is_map_entry(new)) {
         let Some(found) = observed.sets.get(set) else { continue };
         if let Some(old) = found.iter().find(|old| old.key == new.key) {
             remove.insert((*set, old.clone()));
@@ -103,13 +103,17 @@ fn obsolete_elements(desired: &Ruleset, observed: &ObservedRuleset) -> BTreeSet<
         for old in found.difference(&wanted) {
             // `element_additions` replaces such an element. The kernel removes by key, so a later removal
             // would hit the new one.
-            let has_new_value = old.value.is_some() && wanted.iter().any(|new| new.key == old.key);
+            let has_new_value = is_map_entry(old) && wanted.iter().any(|new| new.key == old.key);
             if !has_new_value {
                 obsolete.insert((set, old.clone()));
             }
         }
     }
     obsolete
+}
+
+const fn is_map_entry(element: &RawElement) -> bool {
+    element.value.is_some() || element.verdict.is_some()
 }
 
 impl Ruleset {

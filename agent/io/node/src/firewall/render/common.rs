@@ -35,21 +35,60 @@ pub(super) const EMBEDDED_SOURCE: Field = Field::payload(Layer::Network, 20, 4);
 pub(super) const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 /// The source port of UDP and TCP.
 pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
-pub(super) const PORT: Field = Field::DESTINATION_PORT;
+pub(super) const DESTINATION_PORT: Field = Field::DESTINATION_PORT;
 
 /// The priority of the agent's nat chain before routing. It sees the original destination.
 pub(super) const BEFORE_DNAT_PRIORITY: i32 = DSTNAT - 10;
-/// The agent's only nat chain before routing. Each further one would slow down all new connections.
-pub(super) const BEFORE_DNAT: &str = "before_dnat";
 /// The chain that gives packets the node's address when they enter the overlay.
 pub(super) const INTO_OVERLAY: &str = "into_overlay";
 
-/// An address of this host (RTN_LOCAL).
-pub(super) const LOCAL: u32 = 2;
+/// An address of this host.
+pub(super) const RTN_LOCAL: u32 = 2;
 /// "Use another router" (RFC 792).
-pub(super) const REDIRECT: u8 = 5;
-/// The type of unicast packets that are addressed to this host (PACKET_HOST).
-pub(super) const TO_HOST: [u8; 1] = [0];
+pub(super) const ICMP_REDIRECT: u8 = 5;
+/// The type of unicast packets that are addressed to this host.
+pub(super) const PACKET_HOST: [u8; 1] = [0];
+
+/// A chain that exists with all settings, and to which optional features add rules. It is in `inet weave`,
+/// unless noted otherwise.
+#[derive(Clone, Copy)]
+pub(super) enum FixedChain {
+    /// Both tables have a chain of this name.
+    Prerouting,
+    /// The agent's only nat chain before routing. Each further one would slow down all new connections.
+    BeforeDnat,
+    FromBridge,
+    FromTunnel,
+    Output,
+    Postrouting,
+    ToOtherAgents,
+    /// In `bridge weave`.
+    GuardPod,
+    /// In `bridge weave`.
+    GuardForward,
+}
+
+impl FixedChain {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Prerouting => "prerouting",
+            Self::BeforeDnat => "before_dnat",
+            Self::FromBridge => "from_bridge",
+            Self::FromTunnel => "from_tunnel",
+            Self::Output => "output",
+            Self::Postrouting => "postrouting",
+            Self::ToOtherAgents => "to_other_agents",
+            Self::GuardPod => "pod",
+            Self::GuardForward => "forward",
+        }
+    }
+
+    /// Returns the chain's rules. Panics if the chain belongs to the other table.
+    #[expect(clippy::expect_used, reason = "no setting or input removes a fixed chain")]
+    fn rules_mut(self, table: &mut Table) -> &mut Vec<Rule> {
+        &mut find_chain(table, self.name()).expect("a table is created with its fixed chains").rules
+    }
+}
 
 pub(super) const fn rule() -> Rule {
     Rule::new()
@@ -60,29 +99,25 @@ pub(super) const fn chain(name: &'static str, rules: Vec<Rule>) -> Chain {
     Chain { name: Cow::Borrowed(name), hook: None, rules }
 }
 
-pub(super) fn has_chain(table: &Table, name: &str) -> bool {
-    table.chains.iter().any(|chain| chain.name == name)
+/// Inserts rules at the start of a chain.
+pub(super) fn prepend(table: &mut Table, chain: FixedChain, rules: impl IntoIterator<Item = Rule>) {
+    chain.rules_mut(table).splice(..0, rules);
 }
 
-/// Inserts rules at the start of a chain, which must exist.
-pub(super) fn prepend(table: &mut Table, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-    if let Some(chain) = existing_chain(table, chain) {
+/// Adds a rule at the end of a chain.
+pub(super) fn append(table: &mut Table, chain: FixedChain, rule: Rule) {
+    chain.rules_mut(table).push(rule);
+}
+
+/// Like [`prepend`], for a chain that exists only with some settings, and rules that matter only then.
+pub(super) fn prepend_if_present(table: &mut Table, name: &str, rules: impl IntoIterator<Item = Rule>) {
+    if let Some(chain) = find_chain(table, name) {
         chain.rules.splice(..0, rules);
     }
 }
 
-/// Adds a rule at the end of a chain, which must exist.
-pub(super) fn append(table: &mut Table, chain: &str, rule: Rule) {
-    if let Some(chain) = existing_chain(table, chain) {
-        chain.rules.push(rule);
-    }
-}
-
-/// Finds a chain. All names are constants, so a missing one is a bug that fails the tests of the rules.
-fn existing_chain<'a>(table: &'a mut Table, name: &str) -> Option<&'a mut Chain> {
-    let found = table.chains.iter_mut().find(|chain| chain.name == name);
-    debug_assert!(found.is_some(), "the table has no chain {name}");
-    found
+fn find_chain<'a>(table: &'a mut Table, name: &str) -> Option<&'a mut Chain> {
+    table.chains.iter_mut().find(|chain| chain.name == name)
 }
 
 /// Returns a chain at a hook of the kernel.
@@ -125,11 +160,11 @@ pub(super) fn not_marked_for_masquerade(rule: Rule) -> Rule {
 
 /// Matches UDP packets to an agent's port.
 pub(super) fn to_agent_port(rule: Rule) -> Rule {
-    rule.udp().within([PORT], Set::AgentPorts.name())
+    rule.udp().within([DESTINATION_PORT], Set::AgentPorts.name())
 }
 
 pub(super) fn to_vxlan(names: &Names, rule: Rule) -> Rule {
-    rule.udp().equals(PORT, names.vxlan_port.to_be_bytes())
+    rule.udp().equals(DESTINATION_PORT, names.vxlan_port.to_be_bytes())
 }
 
 /// Matches packets whose device, the input or output name in `field`, is none of `names`.

@@ -9,7 +9,7 @@ use weave_nftables::{BaseHook, Field, Hook, Rule, Table};
 use weave_proto::Names;
 use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
 
-use super::common::{BEFORE_DNAT, DESTINATION, DSTNAT, PORT, base_chain, prepend, rule};
+use super::common::{DESTINATION, DESTINATION_PORT, DSTNAT, FixedChain, base_chain, prepend, rule};
 use crate::firewall::elements::device;
 
 /// Before the rules of other programs, such as those for a container that publishes port 53.
@@ -19,7 +19,7 @@ const PRIORITY: i32 = DSTNAT - 5;
 pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {
     let to_address = rule().ipv4().equals(DESTINATION, DNS_ADDRESS.octets());
     let from_pods = to_address.clone().equals(Field::INPUT_NAME, device(names.bridge));
-    prepend(table, BEFORE_DNAT, translate(from_pods, server));
+    prepend(table, FixedChain::BeforeDnat, translate(from_pods, server));
     table.chains.push(base_chain(
         "dns_of_node",
         BaseHook::nat(Hook::Output, PRIORITY),
@@ -31,7 +31,7 @@ pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {
 fn translate(queries: Rule, server: IpAddr) -> Vec<Rule> {
     let port = DNS_PORT.to_be_bytes();
     vec![
-        queries.clone().udp().equals(PORT, port).destination_nat(server),
-        queries.tcp().equals(PORT, port).destination_nat(server),
+        queries.clone().udp().equals(DESTINATION_PORT, port).destination_nat(server),
+        queries.tcp().equals(DESTINATION_PORT, port).destination_nat(server),
     ]
 }

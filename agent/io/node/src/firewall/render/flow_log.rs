@@ -25,8 +25,8 @@ use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table
 use weave_proto::Names;
 
 use super::common::{
-    PORT, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, append, base_chain, chain, not_marked_for_masquerade, rule,
-    without_dnat,
+    DESTINATION_PORT, FixedChain, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, append, base_chain, chain,
+    not_marked_for_masquerade, rule, without_dnat,
 };
 use crate::firewall::elements::device;
 
@@ -113,11 +113,12 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
         let name = set_name(FLOW_REQUESTS, family);
         let address = KeyField::address(family);
         let from_overlay = rule().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX);
-        let request = with_server_port(with_client_port(from_overlay, SOURCE_PORT), PORT).ip(family);
-        rules.push(request.add_to_set([family.source(), family.destination(), PORT], &name));
+        let request =
+            with_server_port(with_client_port(from_overlay, SOURCE_PORT), DESTINATION_PORT).ip(family);
+        rules.push(request.add_to_set([family.source(), family.destination(), DESTINATION_PORT], &name));
 
         let key_of_request = [family.destination(), family.source(), SOURCE_PORT];
-        let reply = with_client_port(rule(), PORT).ip(family).within(key_of_request, &name);
+        let reply = with_client_port(rule(), DESTINATION_PORT).ip(family).within(key_of_request, &name);
         rules.push(reply.clone().add_to_set(flow_of_reply(family), &CounterSet::LateReplies.name(family)));
         // If the set is full, the kernel skips the rest of that rule. So the verdict needs a separate rule.
         rules.push(reply.accept());
@@ -130,7 +131,7 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
 
 /// Adds the chains that count each untracked answer of the node as a connection of the pod that gets it.
 fn count_untracked_answers(table: &mut Table, names: &Names, families: &[IpFamily]) {
-    append(table, "output", flow_counters::untracked().goto(UNTRACKED_OUTPUT));
+    append(table, FixedChain::Output, flow_counters::untracked().goto(UNTRACKED_OUTPUT));
 
     let answers = vec![
         rule()

@@ -37,8 +37,8 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION6, FRAME_FROM, FRAME_TYPE, SOURCE, SOURCE6, base_chain, chain, count_and_drop, differs_prefix,
-    equals_prefix, rule,
+    DESTINATION6, FRAME_FROM, FRAME_TYPE, FixedChain, SOURCE, SOURCE6, base_chain, chain, count_and_drop,
+    differs_prefix, equals_prefix, rule,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
@@ -48,7 +48,7 @@ use crate::firewall::elements::{IPV4, IPV6, Set};
 pub(super) const PRIORITY: i32 = -250;
 
 /// The port by which a frame arrives.
-const PORT: Field = Field::INPUT_NAME;
+const INPUT_PORT: Field = Field::INPUT_NAME;
 /// The destination of a frame, and the whole header as one value.
 pub(super) const FRAME_TO: Field = Field::payload(Layer::Link, 0, 6);
 const FRAME_HEADER: Field = Field::payload(Layer::Link, 0, 14);
@@ -80,29 +80,29 @@ const LINK_LOCAL4_BITS: u8 = 16;
 
 /// Returns the guard's chains. `gateway` is the bridge's MAC address.
 pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> {
-    let is_fragment = rule().differs(FRAGMENT.masked(FRAGMENT_BITS), [0, 0]).equals(FRAME_TYPE, IPV4);
-    let is_fragment6 = rule().equals(NEXT_HEADER, FRAGMENT_HEADER).equals(FRAME_TYPE, IPV6);
+    let fragments = rule().differs(FRAGMENT.masked(FRAGMENT_BITS), [0, 0]).equals(FRAME_TYPE, IPV4);
+    let fragments6 = rule().equals(NEXT_HEADER, FRAGMENT_HEADER).equals(FRAME_TYPE, IPV6);
     let mut prerouting = vec![
-        note_fragment(names, is_fragment),
+        note_fragment(names, fragments),
         // The whole Ethernet header is one value. This costs half as much as separate comparisons.
-        rule().within([PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
+        rule().within([INPUT_PORT, FRAME_HEADER, SOURCE], Set::Frames.name()).accept(),
     ];
     if has_ipv6 {
-        prerouting.push(note_fragment(names, is_fragment6));
+        prerouting.push(note_fragment(names, fragments6));
     }
     prerouting.extend([
-        rule().has_prefix(PORT, names.port_prefix).goto("pod"),
+        rule().has_prefix(INPUT_PORT, names.port_prefix).goto(FixedChain::GuardPod.name()),
         count_and_drop(rule().equals(FRAME_TO, gateway.0), DropReason::UnknownPort),
     ]);
 
     let from_elsewhere =
-        rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).lacks_prefix(PORT, names.port_prefix);
+        rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).lacks_prefix(INPUT_PORT, names.port_prefix);
     let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
 
     vec![
-        base_chain("prerouting", BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
-        chain("pod", pod_rules(gateway, has_ipv6)),
-        base_chain("forward", BaseHook::filter(Hook::Forward, PRIORITY), forward),
+        base_chain(FixedChain::Prerouting.name(), BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
+        chain(FixedChain::GuardPod.name(), pod_rules(gateway, has_ipv6)),
+        base_chain(FixedChain::GuardForward.name(), BaseHook::filter(Hook::Forward, PRIORITY), forward),
     ]
 }
 
@@ -112,8 +112,8 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
     let mut rules = vec![
         of_type(ARP)
             .within([FRAME_TO], receivers)
-            .within([PORT, FRAME_FROM, ARP_ADDRESS], Set::Pods.name())
-            .within([PORT, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
+            .within([INPUT_PORT, FRAME_FROM, ARP_ADDRESS], Set::Pods.name())
+            .within([INPUT_PORT, ARP_MAC, ARP_ADDRESS], Set::Pods.name())
             .accept(),
     ];
     if has_ipv6 {
@@ -122,14 +122,14 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
         rules.push(count_and_drop(of_type(IPV6), DropReason::PodIpv6));
     }
     rules.extend([
-        count_and_drop(rule().outside([PORT], Set::Ports.name()), DropReason::UnknownPort),
+        count_and_drop(rule().outside([INPUT_PORT], Set::Ports.name()), DropReason::UnknownPort),
         // One announcement per pod is normal. So it counts as `ForgedArp`, before the rule below can count it
         // as `ForgedMac`, which the status reports as a problem.
         count_and_drop(note_announcement(), DropReason::ForgedArp),
         note_claim(arp_claim(), ARP_ADDRESS, DynamicSet::Claims),
         // If the set is full, adding fails and the rest of the rule is skipped. So the drop needs a rule of
         // its own.
-        from_other_mac(rule()).add_to_set([PORT], DynamicSet::ForgedMacPorts.name()),
+        from_other_mac(rule()).add_to_set([INPUT_PORT], DynamicSet::ForgedMacPorts.name()),
         count_and_drop(from_other_mac(rule()), DropReason::ForgedMac),
         count_and_drop(of_type(ARP).within([FRAME_TO], receivers), DropReason::ForgedArp),
         count_and_drop(rule().equals(FRAME_TO.masked(GROUP_BIT), GROUP_BIT), DropReason::Multicast),
@@ -138,7 +138,7 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
 
     let ip_types: &[[u8; 2]] = if has_ipv6 { &[IPV4, IPV6] } else { &[IPV4] };
     for &kind in ip_types {
-        rules.push(of_type(kind).add_to_set([PORT], DynamicSet::ForgedAddressPorts.name()));
+        rules.push(of_type(kind).add_to_set([INPUT_PORT], DynamicSet::ForgedAddressPorts.name()));
         rules.push(count_and_drop(of_type(kind), DropReason::ForgedAddress));
     }
     rules.push(count_and_drop(rule(), DropReason::OtherProtocol));
@@ -149,16 +149,16 @@ fn pod_rules(gateway: Mac, has_ipv6: bool) -> Vec<Rule> {
 /// for a port, the rule matches no further ones.
 fn note_announcement() -> Rule {
     let ports = DynamicSet::NewMacPorts.name();
-    let own_address = of_type(ARP).within([PORT, ARP_ADDRESS], Set::PortAddresses.name());
+    let own_address = of_type(ARP).within([INPUT_PORT, ARP_ADDRESS], Set::PortAddresses.name());
     from_other_mac(own_address)
-        .outside([PORT], ports)
-        .add_to_set([PORT], ports)
-        .add_to_set([PORT, FRAME_FROM], DynamicSet::NewMacs.name())
+        .outside([INPUT_PORT], ports)
+        .add_to_set([INPUT_PORT], ports)
+        .add_to_set([INPUT_PORT, FRAME_FROM], DynamicSet::NewMacs.name())
 }
 
 /// Matches a *claim*: ARP from an IP address that is not the pod's.
 fn arp_claim() -> Rule {
-    let other_address = of_type(ARP).outside([PORT, ARP_ADDRESS], Set::PortAddresses.name());
+    let other_address = of_type(ARP).outside([INPUT_PORT, ARP_ADDRESS], Set::PortAddresses.name());
     // Probes for a duplicate address have no sender.
     let with_sender = other_address.differs(ARP_ADDRESS, Ipv4Addr::UNSPECIFIED.octets());
     // Link-local addresses are not meant for other pods.
@@ -174,8 +174,8 @@ fn ipv6_rules(gateway: Mac) -> Vec<Rule> {
 
     let claim =
         differs_prefix(of_type(IPV6).icmpv6(NeighbourAdvertisement), SOURCE6, LINK_LOCAL6, LINK_LOCAL6_BITS)
-            .within([PORT, FRAME_FROM], Set::PortMacs.name())
-            .outside([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
+            .within([INPUT_PORT, FRAME_FROM], Set::PortMacs.name())
+            .outside([INPUT_PORT, FRAME_FROM, SOURCE6], Set::Pods6.name());
     vec![
         note_claim(claim, SOURCE6, DynamicSet::Claims6),
         drop_ipv6(of_type(IPV6).icmpv6(RouterSolicitation)),
@@ -201,7 +201,7 @@ fn ipv6_to_mac(start: &[u8]) -> Rule {
 
 /// Accepts a matching frame if its MAC and IPv6 source addresses belong to its port.
 fn accept_ipv6_from_pod(rule: Rule) -> Rule {
-    rule.within([PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept()
+    rule.within([INPUT_PORT, FRAME_FROM, SOURCE6], Set::Pods6.name()).accept()
 }
 
 fn drop_ipv6(rule: Rule) -> Rule {
@@ -210,19 +210,23 @@ fn drop_ipv6(rule: Rule) -> Rule {
 
 /// Matches frames whose source MAC address does not belong to their port.
 fn from_other_mac(rule: Rule) -> Rule {
-    rule.outside([PORT, FRAME_FROM], Set::PortMacs.name())
+    rule.outside([INPUT_PORT, FRAME_FROM], Set::PortMacs.name())
 }
 
 /// Notes the port of a fragment. If fragments fill the node's memory for them, the status names their
 /// senders. Later hooks see only whole packets.
-fn note_fragment(names: &Names, is_fragment: Rule) -> Rule {
-    is_fragment.has_prefix(PORT, names.port_prefix).add_to_set([PORT], DynamicSet::FragmentingPorts.name())
+fn note_fragment(names: &Names, fragments: Rule) -> Rule {
+    fragments
+        .has_prefix(INPUT_PORT, names.port_prefix)
+        .add_to_set([INPUT_PORT], DynamicSet::FragmentingPorts.name())
 }
 
 /// Notes the address that a matching frame announces, unless one is noted for the port already.
 fn note_claim(rule: Rule, address: Field, set: DynamicSet) -> Rule {
     let ports = DynamicSet::ClaimingPorts.name();
-    rule.outside([PORT], ports).add_to_set([PORT], ports).add_to_set([PORT, address], set.name())
+    rule.outside([INPUT_PORT], ports)
+        .add_to_set([INPUT_PORT], ports)
+        .add_to_set([INPUT_PORT, address], set.name())
 }
 
 fn of_type(kind: [u8; 2]) -> Rule {

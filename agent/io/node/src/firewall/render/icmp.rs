@@ -19,8 +19,8 @@ use weave_nftables::{Chain, Field, IpFamily, Layer, Rule, Table, Verdict};
 use weave_proto::Ipv6Range;
 
 use super::common::{
-    DESTINATION6, EMBEDDED_SOURCE, ICMP_TYPE, REDIRECT, SOURCE, chain, count_and_drop, differs_network,
-    equals_network, prepend, rule,
+    DESTINATION6, EMBEDDED_SOURCE, FixedChain, ICMP_REDIRECT, ICMP_TYPE, SOURCE, chain, count_and_drop,
+    differs_network, equals_network, prepend, rule,
 };
 use super::inputs::PodFamily;
 use crate::firewall::drop_reason::DropReason;
@@ -67,8 +67,8 @@ pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
     for kind in [UNREACHABLE, TIME_EXCEEDED, PARAMETER_PROBLEM] {
         rules.push(icmp.clone().equals(ICMP_TYPE, [kind]).goto("icmp_error"));
     }
-    for kind in [SOURCE_QUENCH, REDIRECT] {
-        rules.push(refuse(icmp.clone().equals(ICMP_TYPE, [kind])));
+    for kind in [SOURCE_QUENCH, ICMP_REDIRECT] {
+        rules.push(drop_as_forged(icmp.clone().equals(ICMP_TYPE, [kind])));
     }
     let mut chains = vec![quote_check("icmp_error", [SOURCE, QUOTED_DESTINATION])];
 
@@ -79,7 +79,7 @@ pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
             icmpv6.clone().equals(ICMP_TYPE.masked(INFORMATIONAL), INFORMATIONAL).accept(),
             equals_network(icmpv6, QUOTED_DESTINATION6, range.cidr()).goto("icmpv6_error"),
             // This includes fragments inside of fragments, which can hide the protocol or the type.
-            refuse(rule().ipv6()),
+            drop_as_forged(rule().ipv6()),
         ]);
         chains.push(quote_check("icmpv6_error", [EMBEDDED_SOURCE, EMBEDDED_QUOTED_DESTINATION]));
     }
@@ -89,10 +89,10 @@ pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
 /// Returns a chain that accepts an error whose source and quoted destination, the `fields`, are the same
 /// address of a pod.
 fn quote_check(name: &'static str, fields: [Field; 2]) -> Chain {
-    chain(name, vec![rule().within(fields, Set::OwnQuotes.name()).accept(), refuse(rule())])
+    chain(name, vec![rule().within(fields, Set::OwnQuotes.name()).accept(), drop_as_forged(rule())])
 }
 
-fn refuse(rule: Rule) -> Rule {
+fn drop_as_forged(rule: Rule) -> Rule {
     count_and_drop(rule, DropReason::ForgedIcmp)
 }
 
@@ -107,7 +107,7 @@ pub(super) fn too_big_to_peers(family: &PodFamily) -> Rule {
 pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
     let to_pod = equals_network(too_big(IpFamily::V6), DESTINATION6, range.cidr())
         .differs(Field::CONNECTION_STATE.masked(RELATED), [0; 4]);
-    prepend(table, "postrouting", [to_pod.verdict(Verdict::Jump("narrow_path".to_owned()))]);
+    prepend(table, FixedChain::Postrouting, [to_pod.verdict(Verdict::Jump("narrow_path".to_owned()))]);
 
     let from_outside =
         differs_network(rule(), QUOTED_DESTINATION6, range.cidr()).differs(QUOTED_NEXT_HEADER, TCP);

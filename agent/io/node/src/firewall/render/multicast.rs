@@ -21,14 +21,26 @@ use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, FRAME_FROM, FRAME_TYPE, ICMP_TYPE, LOCAL, TO_HOST, TUNNEL_PREFIX, base_chain, chain,
-    count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
+    DESTINATION, FRAME_FROM, FRAME_TYPE, FixedChain, ICMP_TYPE, PACKET_HOST, RTN_LOCAL, TUNNEL_PREFIX,
+    base_chain, chain, count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
 };
 use super::guard::{ARP, FRAME_TO, GROUP_BIT, PRIORITY};
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
 use crate::firewall::elements::{Set, device};
+
+// The chains that this module adds to `bridge weave`.
+const POD_GROUP: &str = "pod_group";
+const POD_RATE: &str = "pod_rate";
+const TOO_FAST: &str = "too_fast";
+const FROM_PEERS: &str = "from_nodes";
+const COPIES: &str = "copies";
+const LINK_ONLY: &str = "link_only";
+const TO_THIS_NODE: &str = "to_node";
+const FROM_THIS_NODE: &str = "from_node";
+const BRIDGE_INPUT: &str = "input";
+const BRIDGE_OUTPUT: &str = "output";
 
 const IGMP: [u8; 1] = [libc::IPPROTO_IGMP as u8];
 const UDP: [u8; 1] = [IPPROTO_UDP];
@@ -53,22 +65,22 @@ const VXLAN_ID: Field = Field::payload(Layer::Transport, 12, 3);
 /// forwarded on the way, which lowers the TTL.
 pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
     let arriving = vxlan(inputs.names, rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX))
-        .equals(Field::DESTINATION_TYPE, LOCAL.to_ne_bytes());
-    prepend(table, "prerouting", [arriving.untrack().accept()]);
+        .equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes());
+    prepend(table, FixedChain::Prerouting, [arriving.untrack().accept()]);
 
     // An old forwarding entry must not send unencrypted packets to a peer that encrypts now.
     let in_overlay =
         equals_network(vxlan(inputs.names, rule()), DESTINATION, inputs.mesh_range).untrack().accept();
     let to_others = vxlan(inputs.names, rule()).outside([DESTINATION], Set::Peers4.name()).drop();
-    prepend(table, "output", [in_overlay, to_others]);
+    prepend(table, FixedChain::Output, [in_overlay, to_others]);
 
     let mut from_bridge = Vec::new();
     for family in inputs.families() {
-        for to_group in to_groups(rule().differs(Field::PACKET_TYPE, TO_HOST), &family) {
+        for to_group in to_groups(rule().differs(Field::PACKET_TYPE, PACKET_HOST), &family) {
             from_bridge.push(to_group.untrack().accept());
         }
     }
-    prepend(table, "from_bridge", from_bridge);
+    prepend(table, FixedChain::FromBridge, from_bridge);
 }
 
 /// Matches VXLAN packets with multicast that no host has forwarded.
@@ -80,36 +92,36 @@ fn vxlan(names: &Names, rule: Rule) -> Rule {
 /// Lets multicast pass the table `bridge weave`.
 pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: NonZeroU32) {
     let from_pods = rule().has_prefix(Field::INPUT_NAME, inputs.names.port_prefix);
-    let from_nodes = rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN));
-    let to_nodes = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
+    let from_peers = rule().equals(Field::INPUT_NAME, device(MULTICAST_VXLAN));
+    let to_peers = rule().equals(Field::OUTPUT_NAME, device(MULTICAST_VXLAN));
 
-    prepend(table, "prerouting", [from_nodes.clone().goto("from_nodes")]);
-    prepend(table, "pod", pod_rules(inputs));
+    prepend(table, FixedChain::Prerouting, [from_peers.clone().goto(FROM_PEERS)]);
+    prepend(table, FixedChain::GuardPod, pod_rules(inputs));
     let forward = [
-        with_group_bit(from_pods.clone()).goto("copies"),
-        with_group_bit(from_nodes.clone()).goto("copies"),
-        to_nodes.clone().drop(),
+        with_group_bit(from_pods.clone()).goto(COPIES),
+        with_group_bit(from_peers.clone()).goto(COPIES),
+        to_peers.clone().drop(),
     ];
-    prepend(table, "forward", forward);
+    prepend(table, FixedChain::GuardForward, forward);
 
-    let input = vec![from_pods.goto("to_node"), from_nodes.drop()];
+    let input = vec![from_pods.goto(TO_THIS_NODE), from_peers.drop()];
     table.chains.extend([
-        chain("pod_group", pod_group_rules()),
-        chain("pod_rate", rate_rules(rate)),
-        chain("too_fast", too_fast_rules()),
-        chain("from_nodes", other_nodes_rules(inputs)),
-        chain("copies", copy_rules(inputs.names, &to_nodes)),
-        chain("link_only", control_messages().into_iter().map(Rule::drop).collect()),
-        chain("to_node", to_node_rules()),
-        chain("from_node", own_node_rules(inputs)),
-        base_chain("input", BaseHook::filter(Hook::Input, PRIORITY), input),
-        base_chain("output", BaseHook::filter(Hook::Output, PRIORITY), vec![to_nodes.goto("from_node")]),
+        chain(POD_GROUP, pod_group_rules()),
+        chain(POD_RATE, rate_rules(rate)),
+        chain(TOO_FAST, too_fast_rules()),
+        chain(FROM_PEERS, from_peers_rules(inputs)),
+        chain(COPIES, copy_rules(inputs.names, &to_peers)),
+        chain(LINK_ONLY, control_messages().into_iter().map(Rule::drop).collect()),
+        chain(TO_THIS_NODE, to_this_node_rules()),
+        chain(FROM_THIS_NODE, from_this_node_rules(inputs)),
+        base_chain(BRIDGE_INPUT, BaseHook::filter(Hook::Input, PRIORITY), input),
+        base_chain(
+            BRIDGE_OUTPUT,
+            BaseHook::filter(Hook::Output, PRIORITY),
+            vec![to_peers.goto(FROM_THIS_NODE)],
+        ),
     ]);
 
-    // In a bridge table, the rules above must read the version of IP from the frame's EtherType.
-    for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
-        *rule = std::mem::take(rule).for_frames();
-    }
     table.sets.extend(DynamicSet::OF_MULTICAST.map(DynamicSet::description));
     table.counters.push(DropReason::MulticastRate.name());
 }
@@ -123,21 +135,21 @@ fn pod_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
             with_group_bit(rule()).ipv6().within([Field::INPUT_NAME, FRAME_FROM], Set::PortMacs.name());
         let icmpv6 = from_port.equals(Field::PROTOCOL, ICMPV6);
         for kind in MLD_REPORTS {
-            rules.push(icmpv6.clone().equals(ICMP_TYPE, [kind]).goto("pod_rate"));
+            rules.push(icmpv6.clone().equals(ICMP_TYPE, [kind]).goto(POD_RATE));
         }
     }
     for family in inputs.families() {
         let pods = if family.ip == IpFamily::V4 { Set::Pods } else { Set::Pods6 };
         for to_group in to_groups(with_group_bit(rule()), &family) {
             let sender = [Field::INPUT_NAME, FRAME_FROM, family.ip.source()];
-            rules.push(to_group.within(sender, pods.name()).goto("pod_group"));
+            rules.push(to_group.within(sender, pods.name()).goto(POD_GROUP));
         }
     }
     rules
 }
 
 /// Returns the rules for frames that arrive from other nodes.
-fn other_nodes_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+fn from_peers_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
     let mut rules = vec![check_link_only()];
     rules.extend(accept_from_range(inputs));
     rules.push(count_and_drop(rule(), DropReason::Multicast));
@@ -145,7 +157,7 @@ fn other_nodes_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
 }
 
 /// Returns the rules for the frames that this node itself sends to other nodes.
-fn own_node_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+fn from_this_node_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
     let mut rules = vec![check_link_only()];
     rules.extend(link_local_rules());
     rules.extend(accept_from_range(inputs));
@@ -167,15 +179,15 @@ fn accept_from_range(inputs: &SkeletonInputs) -> Vec<Rule> {
 /// Returns the rules that refuse a pod's queries, and send its reports and data to the rate limit.
 fn pod_group_rules() -> Vec<Rule> {
     // Nearly all packets are UDP.
-    let mut rules = vec![rule().udp().goto("pod_rate")];
+    let mut rules = vec![rule().udp().goto(POD_RATE)];
     for kind in IGMP_REPORTS {
-        rules.push(igmp().equals(IGMP_TYPE, [kind]).goto("pod_rate"));
+        rules.push(igmp().equals(IGMP_TYPE, [kind]).goto(POD_RATE));
     }
     rules.push(rule().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
     for message in control_messages() {
         rules.push(count_and_drop(message, DropReason::Multicast));
     }
-    rules.push(rule().goto("pod_rate"));
+    rules.push(rule().goto(POD_RATE));
     rules
 }
 
@@ -185,7 +197,7 @@ fn rate_rules(rate: NonZeroU32) -> Vec<Rule> {
     vec![
         rule()
             .rate_above(Field::INPUT_NAME, DynamicSet::MulticastRates.name(), rate.get(), burst)
-            .goto("too_fast"),
+            .goto(TOO_FAST),
         rule().accept(),
     ]
 }
@@ -198,7 +210,7 @@ fn too_fast_rules() -> Vec<Rule> {
 }
 
 /// Returns the rules for each copy to a pod or to the other nodes.
-fn copy_rules(names: &Names, to_nodes: &Rule) -> Vec<Rule> {
+fn copy_rules(names: &Names, to_peers: &Rule) -> Vec<Rule> {
     // In hairpin mode, the bridge also makes a copy for the sender.
     let to_sender = rule().within([Field::OUTPUT_NAME, FRAME_FROM], Set::PortMacs.name());
     let mut rules = vec![
@@ -208,7 +220,7 @@ fn copy_rules(names: &Names, to_nodes: &Rule) -> Vec<Rule> {
         rule().within([Field::OUTPUT_NAME], Set::Ports.name()).accept(),
     ];
     rules.extend(link_local_rules());
-    rules.extend([to_nodes.clone().has_prefix(Field::INPUT_NAME, names.port_prefix).accept(), rule().drop()]);
+    rules.extend([to_peers.clone().has_prefix(Field::INPUT_NAME, names.port_prefix).accept(), rule().drop()]);
     rules
 }
 
@@ -225,7 +237,7 @@ fn link_local_rules() -> Vec<Rule> {
 }
 
 /// Returns the rules for frames from pods to the node. Of multicast, it needs only what finds the gateway.
-fn to_node_rules() -> Vec<Rule> {
+fn to_this_node_rules() -> Vec<Rule> {
     vec![
         rule().equals(FRAME_TO.masked(GROUP_BIT), [0; 6]).accept(),
         rule().equals(FRAME_TYPE, ARP).accept(),
@@ -235,7 +247,7 @@ fn to_node_rules() -> Vec<Rule> {
 }
 
 fn check_link_only() -> Rule {
-    rule().differs(Field::PROTOCOL, UDP).verdict(Verdict::Jump("link_only".to_owned()))
+    rule().differs(Field::PROTOCOL, UDP).verdict(Verdict::Jump(LINK_ONLY.to_owned()))
 }
 
 /// Matches IGMP, and all messages of ICMPv6 except echoes: errors, MLD, neighbour discovery, and those of

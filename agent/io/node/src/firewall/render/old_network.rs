@@ -15,8 +15,9 @@ use weave_proto::local::migration::OldNetwork;
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, INTO_OVERLAY, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network, equals_network,
-    has_chain, leaving_overlay, not_marked_for_masquerade, prepend, rule, to_agent_port,
+    DESTINATION, FixedChain, INTO_OVERLAY, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network,
+    equals_network, leaving_overlay, not_marked_for_masquerade, prepend, prepend_if_present, rule,
+    to_agent_port,
 };
 use super::flow_log::COUNT_LEAVING;
 use crate::firewall::drop_reason::DropReason;
@@ -26,31 +27,27 @@ use crate::firewall::elements::device;
 pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_range: Cidr) {
     // Crossing packets have a source that the usual checks would take for forged on these devices.
     let to_old_range = from_devices(old).map(|rule| between(rule, mesh_range, old.range).accept());
-    prepend(table, "prerouting", to_old_range);
-    prepend(table, "from_tunnel", [between(rule(), old.range, mesh_range).accept()]);
+    prepend(table, FixedChain::Prerouting, to_old_range);
+    prepend(table, FixedChain::FromTunnel, [between(rule(), old.range, mesh_range).accept()]);
 
     // A peer could announce an old address as its underlay address. Its inner packets must not pass as VXLAN
     // from a peer. This rule is prepended last, so it precedes the exceptions above.
     let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).ipv4();
     let to_other_network = differs_network(from_tunnel, DESTINATION, mesh_range);
-    prepend(table, "prerouting", [count_and_drop(to_other_network, DropReason::OutsideRange)]);
+    prepend(table, FixedChain::Prerouting, [count_and_drop(to_other_network, DropReason::OutsideRange)]);
 
     // The old network would give these packets the node's address, from which other nodes accept VXLAN.
     let from_old_pods = to_agent_port(equals_network(rule().ipv4(), SOURCE, old.range));
     let to_agents = leaving_overlay(names, differs_network(from_old_pods, DESTINATION, old.range));
-    prepend(table, "to_other_agents", [count_and_drop(to_agents, DropReason::PodToAgent)]);
+    prepend(table, FixedChain::ToOtherAgents, [count_and_drop(to_agents, DropReason::PodToAgent)]);
 
     // Old pods keep their address, so the node of the destination counts their connections.
     let to_other_node = between(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
     // The chain exists only while the flow log is on.
-    if has_chain(table, COUNT_LEAVING) {
-        prepend(table, COUNT_LEAVING, [to_other_node.accept()]);
-    }
+    prepend_if_present(table, COUNT_LEAVING, [to_other_node.accept()]);
 
     // A node without an address lacks this chain.
-    if has_chain(table, INTO_OVERLAY) {
-        prepend(table, INTO_OVERLAY, keep_sources(old, mesh_range));
-    }
+    prepend_if_present(table, INTO_OVERLAY, keep_sources(old, mesh_range));
 }
 
 /// Returns the rules that keep the source of connections between the two networks.

@@ -25,8 +25,8 @@ use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, DESTINATION6, ICMP_TYPE, REDIRECT, TUNNEL_PREFIX, base_chain, chain, equals_prefix, rule,
-    to_vxlan,
+    DESTINATION, DESTINATION6, FixedChain, ICMP_REDIRECT, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain,
+    equals_prefix, rule, to_vxlan,
 };
 use super::inputs::SkeletonInputs;
 use super::masquerade;
@@ -64,7 +64,7 @@ impl SkeletonInputs {
 /// multicast into tunnels.
 fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
     // Pods of one node must send to each other through the bridge's address; see the sysctl `send_redirects`.
-    let redirect = rule().ipv4().icmp().equals(ICMP_TYPE, [REDIRECT]);
+    let redirect = rule().ipv4().icmp().equals(ICMP_TYPE, [ICMP_REDIRECT]);
     let mut rules = vec![
         to_vxlan(names, rule()).ipv4().within([DESTINATION], Set::Peers4.name()).untrack().accept(),
         to_vxlan(names, rule()).ipv6().within([DESTINATION6], Set::Peers6.name()).untrack().accept(),
@@ -78,7 +78,7 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         rules.push(to_multicast.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
     // The flow log must see which packets other programs exempt from tracking, so this chain follows theirs.
-    base_chain("output", BaseHook::filter(Hook::Output, RAW + 1), rules)
+    base_chain(FixedChain::Output.name(), BaseHook::filter(Hook::Output, RAW + 1), rules)
 }
 
 fn redirects(names: &Names) -> Chain {

@@ -7,7 +7,7 @@
 
 use weave_nftables::{BaseHook, Hook, IpFamily, Table};
 
-use super::common::{BEFORE_DNAT, DSTNAT, INTO_OVERLAY, base_chain, has_chain, prepend, rule};
+use super::common::{DSTNAT, FixedChain, INTO_OVERLAY, base_chain, prepend, prepend_if_present, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
 
@@ -35,7 +35,7 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
         }
     }
 
-    prepend(table, BEFORE_DNAT, translations.clone());
+    prepend(table, FixedChain::BeforeDnat, translations.clone());
     table.chains.push(base_chain(
         "translate_for_node",
         BaseHook::nat(Hook::Output, OUTPUT_PRIORITY),
@@ -43,7 +43,5 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     ));
 
     // A node without an address lacks this chain.
-    if has_chain(table, INTO_OVERLAY) {
-        prepend(table, INTO_OVERLAY, hairpins);
-    }
+    prepend_if_present(table, INTO_OVERLAY, hairpins);
 }

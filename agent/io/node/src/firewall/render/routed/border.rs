@@ -10,8 +10,8 @@ use super::{GROUPS_MASK, RAW};
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 use crate::firewall::render::common::{
-    INTO_OVERLAY, SRCNAT, TUNNEL_PREFIX, base_chain, count_and_drop, differs_network, leaving_overlay,
-    marked_for_masquerade, not_marked_for_masquerade, rule,
+    FixedChain, INTO_OVERLAY, SRCNAT, TUNNEL_PREFIX, base_chain, count_and_drop, differs_network,
+    leaving_overlay, marked_for_masquerade, not_marked_for_masquerade, rule,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::render::{icmp, masquerade};
@@ -43,7 +43,7 @@ pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
         rules.push(icmp::too_big_to_peers(&family));
     }
     rules.push(masquerade::check_invalid());
-    base_chain("postrouting", BaseHook::filter(Hook::Postrouting, RAW), rules)
+    base_chain(FixedChain::Postrouting.name(), BaseHook::filter(Hook::Postrouting, RAW), rules)
 }
 
 /// Gives packets that enter the overlay the node's overlay address, to which all peers have a route. `None` until

@@ -15,7 +15,7 @@ use weave_proto::Names;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    BEFORE_DNAT, BEFORE_DNAT_PRIORITY, DESTINATION, PORT, SOURCE_PORT, SRCNAT, base_chain, chain,
+    BEFORE_DNAT_PRIORITY, DESTINATION, DESTINATION_PORT, FixedChain, SOURCE_PORT, SRCNAT, base_chain, chain,
     count_and_drop, equals_prefix, leaving_overlay, rule, to_agent_port,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
@@ -40,14 +40,14 @@ pub(super) fn incoming(names: &Names) -> Chain {
 pub(super) fn to_agent(inputs: &SkeletonInputs) -> Chain {
     let mut rules = vec![count_and_drop(to_agent_port(rule()), DropReason::PodToAgent)];
     if let Some(port) = inputs.tcp_port {
-        let to_tcp_port = rule().tcp().equals(PORT, port.to_be_bytes());
+        let to_tcp_port = rule().tcp().equals(DESTINATION_PORT, port.to_be_bytes());
         rules.push(count_and_drop(to_tcp_port, DropReason::PodToAgent));
     }
 
     for PodFamily { ip, loopback, hidden, nodes, .. } in inputs.families() {
         if !inputs.http_ports.is_empty() {
             let to_loopback = equals_prefix(rule().ip(ip), ip.destination(), loopback.first, loopback.bits);
-            let http = to_loopback.tcp().within([PORT], Set::HttpPorts.name());
+            let http = to_loopback.tcp().within([DESTINATION_PORT], Set::HttpPorts.name());
             rules.push(count_and_drop(http, DropReason::PodToAgent));
         }
         let to_hidden = rule().ip(ip).within([ip.destination()], hidden.name());
@@ -71,7 +71,8 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
     // TCP: only the addresses at which agents listen, because pods must reach other servers on the same port.
     for family in &families {
         for from_pod in [family.sent_from_range(rule()), from_bridge.clone().ip(family.ip)] {
-            let to_listener = from_pod.tcp().within([family.ip.destination(), PORT], family.listeners.name());
+            let to_listener =
+                from_pod.tcp().within([family.ip.destination(), DESTINATION_PORT], family.listeners.name());
             rules.push(count_and_drop(to_listener, DropReason::PodToAgent));
         }
     }
@@ -96,7 +97,7 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
         }
     }
 
-    base_chain("to_other_agents", BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
+    base_chain(FixedChain::ToOtherAgents.name(), BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
 }
 
 /// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their
@@ -107,5 +108,5 @@ pub(super) fn loopback() -> Chain {
     let from_outside =
         equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));
     let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
-    base_chain(BEFORE_DNAT, BaseHook::nat(Hook::Prerouting, BEFORE_DNAT_PRIORITY), rules)
+    base_chain(FixedChain::BeforeDnat.name(), BaseHook::nat(Hook::Prerouting, BEFORE_DNAT_PRIORITY), rules)
 }
