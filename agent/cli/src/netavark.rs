@@ -12,13 +12,13 @@ use clap::Args;
 use super::backend::ResetItem;
 
 /// The first of the directories in which podman looks for network drivers.
-const DRIVERS: &str = "/usr/local/libexec/netavark";
+const DRIVER_DIR: &str = "/usr/local/libexec/netavark";
 
 /// The driver's name. Networks are created with `podman network create --driver weave`.
-const DRIVER: &str = "weave";
+const DRIVER_NAME: &str = "weave";
 
 /// Where podman's packages install netavark.
-const NETAVARK: [&str; 4] = [
+const NETAVARK_PATHS: [&str; 4] = [
     "/usr/libexec/podman/netavark",
     "/usr/lib/podman/netavark",
     "/usr/local/libexec/podman/netavark",
@@ -37,7 +37,7 @@ pub(super) struct NetavarkArgs {
 impl NetavarkArgs {
     /// Returns whether netavark is installed, or the operator has named its directory.
     pub(super) fn needs_driver(&self) -> bool {
-        self.netavark_dir.is_some() || NETAVARK.iter().any(|path| Path::new(path).exists())
+        self.netavark_dir.is_some() || NETAVARK_PATHS.iter().any(|path| Path::new(path).exists())
     }
 
     /// Creates or replaces the driver, as a link to `plugin`.
@@ -63,7 +63,7 @@ impl NetavarkArgs {
     }
 
     pub(super) fn driver(&self) -> PathBuf {
-        self.netavark_dir.as_deref().unwrap_or_else(|| Path::new(DRIVERS)).join(DRIVER)
+        self.netavark_dir.as_deref().unwrap_or_else(|| Path::new(DRIVER_DIR)).join(DRIVER_NAME)
     }
 }
 

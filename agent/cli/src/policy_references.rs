@@ -103,8 +103,7 @@ pub(crate) fn check_older_agents(
 
 /// Names the policies that single out these nodes. If the agent does not send its policies, a note says so.
 pub(crate) fn notes_for_leaving_nodes(agent: &AgentClient, peers: &BTreeSet<PeerName>) -> Vec<String> {
-    // An empty list selects all namespaces.
-    let objects = match agent.enforced_policies(PodSelection::Workloads(Vec::new())) {
+    let objects = match agent.enforced_policies(PodSelection::ALL_WORKLOADS) {
         Ok(Some(objects)) => objects,
         Ok(None) => return Vec::new(),
         Err(error) => return vec![format!("cannot check whether policies name these nodes: {error}")],

@@ -90,6 +90,7 @@ pub(super) fn reset(
     if args.output.json {
         return report(args.output, terminal, |terminal| reset_node(agent, args, paths, backend, terminal));
     }
+    // As text, `report` would add "Nothing has changed." to what `print_items` has said already.
     reset_node(agent, args, paths, backend, terminal)?.error.map_or(Ok(()), Err)
 }
 

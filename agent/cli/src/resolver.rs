@@ -13,7 +13,7 @@
 mod errors;
 mod local;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::net::IpAddr;
 
 use weave_os::text::trim;
@@ -64,16 +64,19 @@ impl Candidate {
             .map(|identity| format!("{}/{}", identity.namespace, identity.workload))
     }
 
+    /// Returns whether the container is called `name`, and that is none of its DNS names.
     fn has_name_outside_dns(&self, name: &str) -> bool {
         containers::is_called(&self.allocation, name)
             && !self.allocation.names.contains(&name.to_ascii_lowercase())
     }
 
+    /// Returns whether a DNS lookup of the workload's name leads to this container.
     fn has_dns_name_of_workload(&self) -> bool {
         let AllocationStatus { identity, names, .. } = &self.allocation;
         identity.as_ref().is_some_and(|identity| names.contains(&identity.workload.to_ascii_lowercase()))
     }
 
+    /// Returns whether both are of one workload. If either workload is unknown, their names decide.
     fn is_replica_of(&self, other: &Self) -> bool {
         if let (Some(own), Some(others)) = (self.workload(), other.workload()) {
             return own == others;
@@ -87,13 +90,15 @@ impl Candidate {
 pub(super) struct Resolver<'a> {
     pub(super) agent: &'a AgentClient,
     pub(super) status: &'a Status,
+    /// The mesh's DNS domain, once the agent has answered. It holds `None` if DNS is off.
+    dns_domain: OnceCell<Option<String>>,
     /// The failed requests of all searches so far.
     failures: RefCell<Vec<FailedRequest>>,
 }
 
 impl<'a> Resolver<'a> {
     pub(super) const fn new(agent: &'a AgentClient, status: &'a Status) -> Self {
-        Self { agent, status, failures: RefCell::new(Vec::new()) }
+        Self { agent, status, dns_domain: OnceCell::new(), failures: RefCell::new(Vec::new()) }
     }
 
     fn record_failure(&self, failure: FailedRequest) {
@@ -101,7 +106,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
-    /// range's prefix length. For a name with a dot, this can ask the agent: see [`Self::dns_domain`].
+    /// range's prefix length. For a name with a dot, this can ask the agent: see [`Self::fetch_dns_domain`].
     pub(super) fn normalise(&self, text: &str) -> String {
         let text = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
         if let Some(address) = self.address_in(text) {
@@ -124,16 +129,19 @@ impl<'a> Resolver<'a> {
         if !name.contains('.') {
             return None;
         }
-        let domain = self.dns_domain()?;
-        Some(name.to_ascii_lowercase().strip_suffix(&domain)?.strip_suffix('.')?.to_owned())
+        let domain = self.fetch_dns_domain()?;
+        Some(name.to_ascii_lowercase().strip_suffix(domain)?.strip_suffix('.')?.to_owned())
     }
 
-    /// Asks the agent for the mesh's DNS domain, which the status lacks. `None` if DNS is off.
+    /// Asks the agent for the mesh's DNS domain, unless it has sent that already. `None` if DNS is off.
     ///
     /// A failed request is recorded, and also gives `None`: the name can still match as it is written.
-    fn dns_domain(&self) -> Option<String> {
+    fn fetch_dns_domain(&self) -> Option<&str> {
+        if let Some(domain) = self.dns_domain.get() {
+            return domain.as_deref();
+        }
         match self.agent.dns(DnsRequest::Settings) {
-            Ok(settings) => settings.domain,
+            Ok(settings) => self.dns_domain.get_or_init(|| settings.domain).as_deref(),
             Err(error) => {
                 self.record_failure(FailedRequest::Dns(error));
                 None
@@ -181,10 +189,10 @@ impl<'a> Resolver<'a> {
 
         // The sender's own service may be down, and that of another project must not pass for it.
         let found = self.replicas(text)?;
-        let mut identities = found.iter().filter_map(|candidate| candidate.allocation.identity.as_ref());
-        if let Some(other) = identities.find(|identity| {
-            identity.workload.eq_ignore_ascii_case(&name) && identity.workload != identity.name
-        }) {
+        let identities = found.iter().filter_map(|candidate| candidate.allocation.identity.as_ref());
+        // A container that is its own workload belongs to no service.
+        let mut of_services = identities.filter(|identity| identity.workload != identity.name);
+        if let Some(other) = of_services.find(|identity| identity.workload.eq_ignore_ascii_case(&name)) {
             return Err(CommandError::usage(format!(
                 "no reachable node runs {namespace}/{name}. For that of another namespace, write {}/{}",
                 other.namespace, other.workload
@@ -195,15 +203,16 @@ impl<'a> Resolver<'a> {
 
     /// Returns the namespace of the container with this address. `None` if it is unknown, or the default one.
     fn namespace_at(&self, address: IpAddr) -> CommandResult<Option<String>> {
-        let found = self.in_mesh(&address.to_string())?;
+        let found = self.search_mesh(&address.to_string())?;
         let identity = found.into_iter().find_map(|candidate| candidate.allocation.identity);
         Ok(identity.map(|identity| identity.namespace).filter(|namespace| namespace != "default"))
     }
 
-    /// Returns the named containers of all nodes, those of this node first. Several are an error unless they
-    /// are of one workload.
+    /// Returns the named containers of all nodes. Several are an error unless they are of one workload.
+    ///
+    /// Those that DNS lists for the workload come first. Within each group, this node's come first.
     pub(super) fn replicas(&self, text: &str) -> CommandResult<Vec<Candidate>> {
-        let mut found = self.in_mesh(text)?;
+        let mut found = self.search_mesh(text)?;
         if found.is_empty()
             && let Some(&id) = container::ids_on_node(self.status, text)?.first()
         {
@@ -230,7 +239,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns the best matches of all agents that answer.
-    fn in_mesh(&self, text: &str) -> CommandResult<Vec<Candidate>> {
+    fn search_mesh(&self, text: &str) -> CommandResult<Vec<Candidate>> {
         let status = self.status;
         let key = self.search_key(text);
         let mut found = self.local_candidates(render::allocations(status, std::slice::from_ref(&key)));

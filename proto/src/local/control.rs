@@ -136,6 +136,11 @@ pub enum PodSelection {
     Workloads(Vec<String>),
 }
 
+impl PodSelection {
+    /// The workloads of all namespaces, which the released format encodes as an empty list.
+    pub const ALL_WORKLOADS: Self = Self::Workloads(Vec::new());
+}
+
 /// A query to several peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerQuery {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_policy::v1::{IntOrString, Service, ServicePort};
-use weave_policy::{ClusterState, Connection, DomainName, Endpoint, Pod, Protocol};
+use weave_policy::{ClusterState, Connection, DomainName, Endpoint, Pod, Protocol, WorkloadRef};
 use weave_settings::values::{PortArg, did_you_mean};
 use weave_status::answers::policies::Resolved;
 use weave_status::containers::{Match, best_matches, match_pod, split_name, without_kind};
@@ -39,7 +39,7 @@ impl<'a> Objects<'a> {
     /// Returns the ends that the source of a question names. An error if there is none.
     pub(super) fn sources(&self, name: &str, port: PortArg) -> CommandResult<Vec<End<'a>>> {
         let found = ends(self.cluster, name, port)?;
-        if found.is_empty() { Err(self.no_source(name)) } else { Ok(found) }
+        if found.is_empty() { Err(self.no_workload(name)) } else { Ok(found) }
     }
 
     /// Returns the ends that the destination of a question names. Unlike the source, it may be a Service, or
@@ -67,7 +67,9 @@ impl<'a> Objects<'a> {
 
     fn service(&self, name: &str) -> Option<&'a Service> {
         let Origin::Manifests { services } = self.origin else { return None };
-        let (namespace, name) = split_name(name.trim_end_matches("[Service]"));
+        let (namespace, name) = split_name(name);
+        let reference = WorkloadRef::from(name);
+        let name = if reference.kind() == Some("Service") { reference.name() } else { name };
         services.iter().find(|Service { metadata, .. }| {
             metadata.name.as_deref() == Some(name)
                 && metadata.namespace.as_deref().unwrap_or("default") == namespace
@@ -83,8 +85,8 @@ impl<'a> Objects<'a> {
         }
     }
 
-    /// Returns the error for the source of a connection that does not exist.
-    fn no_source(&self, name: &str) -> CommandError {
+    /// Returns the error for a name that no pod or workload has.
+    fn no_workload(&self, name: &str) -> CommandError {
         let message = match self.origin {
             Origin::Manifests { .. } => format!("the manifests have no workload {name:?}"),
             Origin::Agent { .. } if !is_kubernetes(self.cluster) => format!(
@@ -116,7 +118,7 @@ impl<'a> Objects<'a> {
                 "the manifests have no workload {name:?}, and no Service of that name with port {number}/{protocol}"
             ),
             // Without Kubernetes, there are no Services.
-            Origin::Agent { .. } if !is_kubernetes(self.cluster) => return self.no_source(name),
+            Origin::Agent { .. } if !is_kubernetes(self.cluster) => return self.no_workload(name),
             Origin::Agent { .. } => {
                 let (namespace, short_name) = split_name(name);
                 format!(
@@ -200,6 +202,10 @@ fn pods_of_service<'a>(objects: &Objects<'a>, name: &str, port: PortArg) -> Vec<
     else {
         return Vec::new();
     };
+    // Kubernetes treats a Service's empty selector as a missing one.
+    if selector.is_empty() {
+        return Vec::new();
+    }
 
     let mut ends = Vec::new();
     for pod in objects.cluster.pods.values().map(Arc::as_ref) {

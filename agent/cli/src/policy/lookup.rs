@@ -3,6 +3,7 @@
 //! The policies know a container as `NAMESPACE/NAME`, and by its address. The operator can also write its ID or
 //! one of its DNS names. Only the [`Resolver`] finds these.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use weave_policy::{ClusterState, ObjectName, Pod};
@@ -25,68 +26,113 @@ pub(super) fn request_named(agent: &AgentClient, names: &[&str]) -> CommandResul
     Ok(agent.policies(PodSelection::Named(spellings.collect()))?)
 }
 
-/// Returns a text by which the policies know a container. They lack its ID and its DNS names, so these become
-/// its address.
-pub(super) fn name_in_policies(resolver: &Resolver<'_>, text: &str) -> CommandResult<String> {
-    let name = resolver.normalise(text);
-    if name.parse::<IpAddr>().is_ok() {
-        return Ok(name);
-    }
+/// How a question to the policies refers to one end of a connection.
+pub(super) enum EndRef {
+    Address(IpAddr),
+    /// The name of a pod, a workload or a domain, which need not exist.
+    Name(String),
+}
 
-    let cluster = request_named(resolver.agent, &[&name])?.cluster;
-    // In Kubernetes, the policies know all names with a dot or a namespace. They do not know the path of a
-    // network namespace, which also has slashes.
-    let is_path = name.starts_with('/');
-    let is_known_form = is_kubernetes(&cluster) && name.contains(['.', '/']) && !is_path;
-    if is_known_form || cluster.policies.is_empty() || !named_pods(&cluster, &name)?.is_empty() {
-        return Ok(name);
+impl EndRef {
+    /// Returns the pod with this address, or the first one that matches this name.
+    fn find_pod<'a>(&self, cluster: &'a ClusterState) -> CommandResult<Option<&'a Pod>> {
+        match self {
+            Self::Address(address) => Ok(cluster.endpoint(*address).pod),
+            Self::Name(name) => Ok(named_pods(cluster, name)?.first().copied()),
+        }
+    }
+}
+
+impl From<String> for EndRef {
+    fn from(text: String) -> Self {
+        text.parse().map_or(Self::Name(text), Self::Address)
+    }
+}
+
+impl fmt::Display for EndRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => write!(f, "{address}"),
+            Self::Name(name) => f.write_str(name),
+        }
+    }
+}
+
+/// Translates one end of a connection. The policies lack a container's ID and its DNS names, so these become
+/// its address. A name that matches nothing is kept.
+pub(super) fn resolve_end(resolver: &Resolver<'_>, text: &str) -> CommandResult<EndRef> {
+    let end = EndRef::from(resolver.normalise(text));
+    let EndRef::Name(name) = &end else { return Ok(end) };
+
+    let cluster = request_named(resolver.agent, &[name])?.cluster;
+    // In Kubernetes, the policies know all qualified names.
+    if cluster.policies.is_empty() || (is_kubernetes(&cluster) && is_qualified(name)) {
+        return Ok(end);
+    }
+    if end.find_pod(&cluster)?.is_some() {
+        return Ok(end);
     }
 
     let address = match resolver.replicas(text)?.first() {
         Some(container) => Some(container.allocation.address),
         None => node_address(resolver, text)?,
     };
-    Ok(address.map_or(name, |address| address.to_string()))
+    Ok(address.map_or(end, EndRef::Address))
 }
 
-/// As [`name_in_policies`], for a destination. Without Kubernetes, a short name means what it means to the
-/// sender.
-pub(super) fn destination_in_policies(
+/// As [`resolve_end`], but first tries what the name means to the sender `from`.
+pub(super) fn resolve_destination(
     resolver: &Resolver<'_>,
-    from: &str,
+    from: &EndRef,
     text: &str,
-) -> CommandResult<String> {
+) -> CommandResult<EndRef> {
+    match resolve_for_sender(resolver, from, text)? {
+        Some(end) => Ok(end),
+        None => resolve_end(resolver, text),
+    }
+}
+
+/// Looks a short name up as the container `from` would, beginning in its own namespace. This applies only
+/// without Kubernetes.
+fn resolve_for_sender(resolver: &Resolver<'_>, from: &EndRef, text: &str) -> CommandResult<Option<EndRef>> {
     let name = resolver.normalise(text);
-    let cluster = request_named(resolver.agent, &[from])?.cluster;
-    // A short name has no namespace and no domain, and is no address.
-    let is_short = !name.contains(['/', '.', ':']);
-    if !is_short || is_kubernetes(&cluster) || cluster.policies.is_empty() {
-        return name_in_policies(resolver, text);
+    let cluster = request_named(resolver.agent, &[&from.to_string()])?.cluster;
+    if !is_short(&name) || is_kubernetes(&cluster) || cluster.policies.is_empty() {
+        return Ok(None);
+    }
+    let Some(sender) = from.find_pod(&cluster)? else { return Ok(None) };
+
+    let qualified = format!("{}/{name}", sender.namespace);
+    let matching = request_named(resolver.agent, &[&qualified])?.cluster;
+    if !named_pods(&matching, &qualified)?.is_empty() {
+        return Ok(Some(EndRef::Name(qualified)));
     }
 
-    let Some(sender) = find_pod(&cluster, from)? else { return name_in_policies(resolver, text) };
-    let own = format!("{}/{name}", sender.namespace);
-    if !named_pods(&request_named(resolver.agent, &[&own])?.cluster, &own)?.is_empty() {
-        return Ok(own);
-    }
-
+    let Some(&address) = sender.addresses.first() else { return Ok(None) };
     // This returns an error if only another project of Compose has a service of that name.
-    if let Some(&address) = sender.addresses.first()
-        && let Some(found) = resolver.replicas_for(address, text)?.first()
-    {
-        return Ok(found.allocation.address.to_string());
-    }
-    name_in_policies(resolver, text)
+    let replicas = resolver.replicas_for(address, text)?;
+    Ok(replicas.first().map(|replica| EndRef::Address(replica.allocation.address)))
+}
+
+/// Returns whether a name has a namespace or a domain. The path of a network namespace has neither.
+fn is_qualified(name: &str) -> bool {
+    name.contains(['.', '/']) && !name.starts_with('/')
+}
+
+/// Returns whether a text is neither a qualified name, a path, nor an address.
+fn is_short(text: &str) -> bool {
+    !text.contains(['/', '.', ':'])
 }
 
 /// Returns the name of the pod that a text stands for. For a workload, that is one of its pods.
 pub(super) fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
     let name = resolver.normalise(text);
     let cluster = request_named(resolver.agent, &[&name])?.cluster;
-    if cluster.pods.contains_key(&object_name(&name)) {
-        return Ok(object_name(&name));
+    let exact = object_name(&name);
+    if cluster.pods.contains_key(&exact) {
+        return Ok(exact);
     }
-    if let Some(pod) = find_pod(&cluster, &name)? {
+    if let Some(pod) = EndRef::from(name).find_pod(&cluster)? {
         return Ok(pod.object_name());
     }
 
@@ -109,14 +155,6 @@ pub(super) fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<Obj
         (false, _) => format!("this node knows the labels of no container {text}"),
     };
     Err(resolver.unknown_name_error(message, text, []))
-}
-
-/// Returns the pod with this address, or the first one that matches this name.
-fn find_pod<'a>(cluster: &'a ClusterState, text: &str) -> CommandResult<Option<&'a Pod>> {
-    match text.parse() {
-        Ok(address) => Ok(cluster.endpoint(address).pod),
-        Err(_) => Ok(named_pods(cluster, text)?.first().copied()),
-    }
 }
 
 fn object_name(text: &str) -> ObjectName {

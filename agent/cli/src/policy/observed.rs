@@ -115,8 +115,7 @@ fn pods_of<'a>(flows: impl Iterator<Item = &'a Flow>, namespace: Option<&'a str>
     let ends = flows.flat_map(|flow| [&flow.key.source, &flow.key.destination]);
     let namespaces: BTreeSet<_> = ends.filter_map(|end| end.namespace()).chain(namespace).collect();
     if namespaces.len() > MAX_NAMED_NAMESPACES {
-        // An empty list selects all namespaces.
-        return PodSelection::Workloads(Vec::new());
+        return PodSelection::ALL_WORKLOADS;
     }
     PodSelection::Workloads(namespaces.into_iter().map(str::to_owned).collect())
 }

@@ -13,7 +13,7 @@ use super::ends::is_kubernetes;
 use crate::client::{AgentClient, ClientError};
 
 /// Time limit for the answer of the container's node, in seconds.
-const TIMEOUT: u32 = 2;
+const TIMEOUT_SECONDS: u32 = 2;
 
 /// A published port that leads around the ingress policies of a container.
 pub(crate) struct Bypass {
@@ -72,7 +72,7 @@ fn published_ports(
     address: IpAddr,
 ) -> Result<Vec<PublishedPort>, ClientError> {
     let query = Query::Find { container: address.to_string() };
-    let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };
+    let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT_SECONDS, parallel: 1 };
     let mut result = None;
     agent.ask(query, |answer| result = Some(answer.result))?;
 

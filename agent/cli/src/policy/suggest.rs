@@ -26,8 +26,7 @@ pub(crate) fn suggest(agent: &AgentClient, args: &SuggestArgs, terminal: &mut Te
     let suggestion = weave_policy_advice::suggest(namespace, &report.flows, &cluster);
     if suggestion.policies.is_empty() {
         terminal.print_notes(report.warnings());
-        // An empty list selects all namespaces.
-        let pods = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster.pods;
+        let pods = agent.policies(PodSelection::ALL_WORKLOADS)?.cluster.pods;
         let offer = did_you_mean(namespace, pods.values().map(|pod| pod.namespace.as_str()));
         return Err(CommandError::usage(format!(
             "the namespace {namespace} has no pods, and the flow log names none{offer}"

@@ -10,7 +10,7 @@ use weave_status::answers::policies::PolicyObjects;
 use super::args::WhyArgs;
 use super::ends::{Objects, Origin, is_kubernetes};
 use super::gateways::{self, Routing};
-use super::lookup::{NO_POLICIES, destination_in_policies, name_in_policies, request_named};
+use super::lookup::{NO_POLICIES, request_named, resolve_destination, resolve_end};
 use super::published::Bypass;
 use super::question::{AnswerDocument, Question, answer};
 use crate::client::AgentClient;
@@ -106,8 +106,9 @@ impl<'a> Inquiry<'a> {
         target: String,
         port: PortArg,
     ) -> CommandResult<Self> {
-        let from = name_in_policies(resolver, &args.from)?;
-        let to = destination_in_policies(resolver, &from, &target)?;
+        let source = resolve_end(resolver, &args.from)?;
+        let from = source.to_string();
+        let to = resolve_destination(resolver, &source, &target)?.to_string();
         let entry = match &args.via {
             Some(via) => {
                 let kind = if args.forwarded { EntryKind::Forwarded } else { EntryKind::Routed };

@@ -56,7 +56,7 @@ impl Resolver<'_> {
     /// Returns the error for a name that no container of this node has. It adds to `message` which node has
     /// the container, or else the nearest name and the failed requests.
     pub(crate) fn not_local_error(&self, message: String, text: &str) -> CommandError {
-        let found = match self.in_mesh(text) {
+        let found = match self.search_mesh(text) {
             Ok(found) => found,
             Err(error) => {
                 return CommandError::failed(format!(

@@ -31,8 +31,7 @@ pub(super) fn compare<'a>(
     manifests: &'a ClusterState,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Comparison<'a>> {
-    // An empty list selects all namespaces.
-    let before = agent.policies(PodSelection::Workloads(Vec::new()))?.cluster;
+    let before = agent.policies(PodSelection::ALL_WORKLOADS)?.cluster;
     print_changes(&before, manifests, terminal);
 
     let mut after = ClusterState {
