@@ -22,7 +22,7 @@ pub(crate) const fn is_lookup(flow: &Flow) -> bool {
 }
 
 /// Returns a pod that stands for the DNS server of most clusters.
-pub(crate) fn usual_dns_server() -> End {
+fn usual_dns_server() -> End {
     let (_, name) = USUAL_DNS_LABEL;
     End::Workload(Workload {
         namespace: DNS_NAMESPACE.to_owned(),
@@ -40,9 +40,31 @@ pub(crate) struct Lookups<'a> {
     default_servers: BTreeSet<(&'a str, &'a End)>,
 }
 
+/// A DNS server that a workload may ask.
+pub(crate) enum DnsServer {
+    /// The pods with [`USUAL_DNS_LABEL`] in [`DNS_NAMESPACE`].
+    Usual,
+    /// A server from the log or from the cluster's settings.
+    Known(Box<End>),
+}
+
+impl DnsServer {
+    fn at(address: IpAddr) -> Self {
+        Self::Known(Box::new(End::outside(address, [])))
+    }
+
+    /// Returns the server as the destination of a flow.
+    pub(crate) fn into_end(self) -> End {
+        match self {
+            Self::Usual => usual_dns_server(),
+            Self::Known(end) => *end,
+        }
+    }
+}
+
 /// The DNS servers for a workload that has asked none.
 pub(crate) struct PresumedServers {
-    pub(crate) servers: Vec<End>,
+    pub(crate) servers: Vec<DnsServer>,
     /// Whether these are only the servers of a typical Kubernetes cluster. This cluster may use others.
     pub(crate) is_guess: bool,
 }
@@ -71,30 +93,35 @@ impl<'a> Lookups<'a> {
     /// and its next pod asks again.
     pub(crate) fn presumed_servers(&self, namespace: &str) -> PresumedServers {
         let asked = self.default_servers.iter().filter(|(asking, _)| *asking == namespace);
-        let servers: Vec<End> = asked.map(|&(_, server)| server.clone()).collect();
+        let servers: Vec<_> = asked.map(|&(_, server)| DnsServer::Known(Box::new(server.clone()))).collect();
         if !servers.is_empty() {
             return PresumedServers { servers, is_guess: false };
         }
         if !self.cluster.is_kubernetes() {
             // Only the agent and the runtime know the names of containers, and the runtime needs no rule.
-            return PresumedServers { servers: vec![End::outside(DNS_ADDRESS.into(), [])], is_guess: false };
+            return PresumedServers { servers: vec![DnsServer::at(DNS_ADDRESS.into())], is_guess: false };
         }
 
-        let mut servers = vec![usual_dns_server()];
-        servers.extend(self.cluster.resolvers().iter().map(|&address| End::outside(address, [])));
+        let mut servers = vec![DnsServer::Usual];
+        servers.extend(self.cluster.resolvers().iter().copied().map(DnsServer::at));
         PresumedServers { servers, is_guess: true }
+    }
+
+    /// Returns whether a pod probably keeps asking the DNS server at this address, on whichever node it runs.
+    pub(crate) fn is_fixed_resolver(&self, address: IpAddr) -> bool {
+        // A resolver is configured by its address. But a pod that asks its node asks another after a move.
+        is_link_local(address) || !self.cluster.belongs_to_one_node(address)
     }
 
     /// Returns whether the source of a flow probably keeps using this destination address, on whichever node
     /// it runs.
     pub(crate) fn is_fixed_destination(&self, flow: &Flow, address: IpAddr) -> bool {
-        // A link-local service, such as node-local DNS, has the same address on every node.
+        if is_lookup(flow) {
+            return self.is_fixed_resolver(address);
+        }
+        // A link-local service has the same address on every node.
         if is_link_local(address) {
             return true;
-        }
-        // A resolver is configured by its address. But a pod that asks its node asks another after a move.
-        if is_lookup(flow) {
-            return !self.cluster.belongs_to_one_node(address);
         }
 
         let may_be_resolved = flow.key.source.workload().is_some_and(|source| self.has_client(source));

@@ -181,7 +181,8 @@ fn first_lookups(flow: &Flow, lookups: &Lookups<'_>) -> Vec<Variation> {
 
     let mut variations = Vec::new();
     for server in lookups.presumed_servers(&client.namespace).servers {
-        let key = FlowKey { protocol: Protocol::Udp, port: DNS_PORT, ..with_destination(flow, server) };
+        let key =
+            FlowKey { protocol: Protocol::Udp, port: DNS_PORT, ..with_destination(flow, server.into_end()) };
         variations.push(Variation { change: Change::FirstLookup, key });
     }
     variations

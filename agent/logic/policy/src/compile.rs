@@ -254,7 +254,7 @@ impl Compiler {
 
     fn set_pods(&mut self, pods: Pods) -> bool {
         let old = std::mem::replace(&mut self.cluster.pods, pods);
-        self.addresses.keep_unreported(&old, &self.cluster.pods);
+        self.addresses.reconcile_announcements(&old, &self.cluster.pods);
         if old == self.cluster.pods {
             return false;
         }

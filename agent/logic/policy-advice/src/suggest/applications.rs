@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use weave_flow_log::{End, Flow, Protocol, Workload};
-use weave_policy::Direction;
+use weave_policy::{Direction, WorkloadRef};
 
 use crate::cluster::{Cluster, Variants, WorkloadName, group_variants, is_subject_to_policies};
 use crate::lookups::is_lookup;
@@ -195,6 +195,6 @@ impl Application<'_> {
 
 impl fmt::Display for Application<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}[{}]", self.namespace, self.name(), self.kind())
+        write!(f, "{}/{}", self.namespace, WorkloadRef::new(self.name(), self.kind()))
     }
 }

@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 
-use weave_flow_log::{End, Flow, FlowKey};
+use weave_flow_log::{End, Flow};
 use weave_policy::{DomainName, Protocol};
 use weave_proto::Cidr;
 use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
@@ -16,7 +15,7 @@ use super::Mark;
 use super::applications::{ApplicationId, Applications};
 use crate::addresses::{bare_address, private_network};
 use crate::cluster::{Cluster, domains_of, is_behind_gateway, is_subject_to_policies};
-use crate::lookups::{Lookups, is_lookup, usual_dns_server};
+use crate::lookups::{DnsServer, Lookups, is_lookup};
 use crate::replay::FlowName;
 use crate::risks::FIRST_EPHEMERAL_PORT;
 use crate::roles::{NodeRole, node_role};
@@ -140,16 +139,13 @@ pub(super) fn collect(
     let traffic = subjects.map(|(id, _)| (id, Traffic::default())).collect();
     let mut collector = Collector { applications, cluster, lookups: Lookups::new(flows, cluster), traffic };
 
-    // One flow of each subject that opens connections.
-    let mut clients = BTreeMap::new();
+    let mut clients = BTreeSet::new();
     for &flow in flows.iter().filter(|flow| !is_behind_gateway(flow)) {
-        collector.add(flow, None);
-        if let Some(id) = collector.subject(&flow.key.source) {
-            clients.insert(id, flow);
-        }
+        collector.add(flow);
+        clients.extend(collector.subject(&flow.key.source));
     }
-    for (id, flow) in clients {
-        collector.add_presumed_lookups(id, flow);
+    for id in clients {
+        collector.add_presumed_lookups(id);
     }
 
     collector.find_changing_ports(flows);
@@ -184,9 +180,8 @@ impl Collector<'_> {
         self.application(end).filter(|id| self.traffic.contains_key(id))
     }
 
-    /// Adds a flow to the traffic of those of its ends that are subjects. `doubt` says why the flow itself is
-    /// in doubt.
-    fn add(&mut self, flow: &Flow, doubt: Option<Reason>) {
+    /// Adds a flow to the traffic of those of its ends that are subjects.
+    fn add(&mut self, flow: &Flow) {
         let port = Port { protocol: flow.key.protocol.for_policies(), number: flow.key.port };
         // Only a rule without ports would match such a flow, and that would open all ports.
         if port.protocol == Protocol::Other || port.number == 0 {
@@ -194,21 +189,20 @@ impl Collector<'_> {
         }
 
         if let Some(id) = self.subject(&flow.key.source) {
-            self.add_egress(id, flow, port, doubt);
+            self.add_egress(id, flow, port);
         }
         if let Some(id) = self.subject(&flow.key.destination) {
             self.add_ingress(id, flow, port);
         }
     }
 
-    fn add_egress(&mut self, subject: ApplicationId, flow: &Flow, port: Port, doubt: Option<Reason>) {
+    fn add_egress(&mut self, subject: ApplicationId, flow: &Flow, port: Port) {
         let servers = self.servers(flow);
         let traffic = self.traffic.entry(subject).or_default();
         for domain in domains_of(&flow.key.destination) {
             traffic.domains.insert((domain, port));
         }
         for server in servers {
-            let server = RulePeer { doubt: doubt.or(server.doubt), ..server };
             traffic.egress.entry(server).or_default().extend(needed_ports(flow, port));
         }
     }
@@ -229,9 +223,8 @@ impl Collector<'_> {
         }
     }
 
-    /// Adds DNS to the traffic of a subject that has made no lookup. `flow` is one that the subject has
-    /// opened.
-    fn add_presumed_lookups(&mut self, id: ApplicationId, flow: &Flow) {
+    /// Adds DNS to the traffic of a subject that has made no lookup.
+    fn add_presumed_lookups(&mut self, id: ApplicationId) {
         let application = &self.applications.all[id];
         if application.workloads.iter().any(|workload| self.lookups.has_client(workload)) {
             return;
@@ -240,10 +233,35 @@ impl Collector<'_> {
         let presumed = self.lookups.presumed_servers(application.namespace);
         let doubt = if presumed.is_guess { Some(Reason::GuessedDns) } else { None };
         for server in presumed.servers {
-            let protocol = weave_flow_log::Protocol::Udp;
-            let key = FlowKey { destination: Arc::new(server), protocol, port: DNS_PORT, ..flow.key.clone() };
-            self.add(&Flow { key, has_late_replies: false, ..flow.clone() }, doubt);
+            match server {
+                DnsServer::Usual => self.add_dns_egress(id, RulePeer { doubt, peer: Peer::UsualDnsServer }),
+                DnsServer::Known(server) => self.add_lookup(id, &server, doubt),
+            }
         }
+    }
+
+    /// Lets a subject ask a DNS server. `doubt` replaces any other doubt about the client's rule.
+    fn add_lookup(&mut self, client: ApplicationId, server: &End, doubt: Option<Reason>) {
+        let peers = match self.application(server) {
+            Some(id) => vec![RulePeer::certain(Peer::Application(id))],
+            None => self.resolvers(server),
+        };
+        for peer in peers {
+            self.add_dns_egress(client, RulePeer { doubt: doubt.or(peer.doubt), ..peer });
+        }
+        for domain in domains_of(server) {
+            let port = Port { protocol: Protocol::Udp, number: DNS_PORT };
+            self.traffic.entry(client).or_default().domains.insert((domain, port));
+        }
+
+        if let Some(id) = self.subject(server) {
+            let ingress = &mut self.traffic.entry(id).or_default().ingress;
+            ingress.entry(RulePeer::certain(Peer::Application(client))).or_default().extend(DNS_PORTS);
+        }
+    }
+
+    fn add_dns_egress(&mut self, client: ApplicationId, server: RulePeer) {
+        self.traffic.entry(client).or_default().egress.entry(server).or_default().extend(DNS_PORTS);
     }
 
     /// Finds the pairs that have used several ephemeral ports once each, as FTP does. One subject of a pair
@@ -297,26 +315,40 @@ impl Collector<'_> {
             let doubt = if flow.has_late_replies { Some(Reason::LateReplies) } else { None };
             return vec![RulePeer { doubt, peer: Peer::Application(id) }];
         }
-        if let Some(address) = bare_address(end) {
-            return self.servers_for_address(flow, address);
+        if is_lookup(flow) {
+            return self.resolvers(end);
         }
 
-        // A pod asks its resolver before it can know that resolver's name.
-        if let End::Outside { address, .. } = end
-            && is_lookup(flow)
-        {
-            return self.servers_for_address(flow, *address);
+        let Some(address) = bare_address(end) else { return self.unlisted_servers(end) };
+        if self.lookups.is_fixed_destination(flow, address) {
+            vec![RulePeer::certain(Peer::Address(address))]
+        } else {
+            self.changing_servers(end, address)
         }
-        if let End::Hosts { domains, .. } = end
-            && domains.is_empty()
-        {
-            return RulePeer::networks(self.all_addresses(), Reason::ManyServers);
+    }
+
+    /// Returns the peers that stand for a DNS server that belongs to no application.
+    fn resolvers(&self, end: &End) -> Vec<RulePeer> {
+        // Even a resolver with a domain name needs its address: a pod asks it before it can know that name.
+        let (End::Node { address: Some(address), .. } | End::Outside { address, .. }) = *end else {
+            return self.unlisted_servers(end);
+        };
+        if self.cluster.is_agent_dns(address) {
+            vec![RulePeer::certain(Peer::Address(DNS_ADDRESS.into()))]
+        } else if self.lookups.is_fixed_resolver(address) {
+            vec![RulePeer::certain(Peer::Address(address))]
+        } else {
+            self.changing_servers(end, address)
         }
-        // `add_presumed_lookups` makes up this end, so it belongs to no application.
-        if *end == usual_dns_server() {
-            return vec![RulePeer::certain(Peer::UsualDnsServer)];
+    }
+
+    /// Returns all addresses if the end stands for many hosts without names, and no peer otherwise.
+    fn unlisted_servers(&self, end: &End) -> Vec<RulePeer> {
+        if matches!(end, End::Hosts { domains, .. } if domains.is_empty()) {
+            RulePeer::networks(self.all_addresses(), Reason::ManyServers)
+        } else {
+            Vec::new()
         }
-        Vec::new()
     }
 
     /// Returns the network of all addresses for IPv4, and for each family that pods have.
@@ -325,14 +357,10 @@ impl Collector<'_> {
         families.filter_map(|address| Cidr::containing(address, 0))
     }
 
-    /// Returns the peers for a destination that is known by its address: that address if it lasts, and the
-    /// network of all nodes if it is a node's.
-    fn servers_for_address(&self, flow: &Flow, address: IpAddr) -> Vec<RulePeer> {
-        if is_lookup(flow) && self.cluster.is_agent_dns(address) {
-            vec![RulePeer::certain(Peer::Address(DNS_ADDRESS.into()))]
-        } else if self.lookups.is_fixed_destination(flow, address) {
-            vec![RulePeer::certain(Peer::Address(address))]
-        } else if !self.cluster.is_node(&flow.key.destination) {
+    /// Returns the peers for a destination whose address may change: the network of all nodes for a node, and
+    /// the present address for another host.
+    fn changing_servers(&self, end: &End, address: IpAddr) -> Vec<RulePeer> {
+        if !self.cluster.is_node(end) {
             vec![RulePeer::doubtful(Peer::Address(address), Reason::UnnamedServers)]
         } else if self.cluster.is_in_pod_range(address) {
             RulePeer::networks(self.cluster.pod_ranges(), Reason::NodesAsServers)

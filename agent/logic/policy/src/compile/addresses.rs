@@ -185,7 +185,7 @@ impl Addresses {
     /// only announced.
     ///
     /// Also ends the announcements whose address the `new` list reports, or whose pod it lacks.
-    pub(super) fn keep_unreported(&mut self, old: &Pods, new: &Pods) {
+    pub(super) fn reconcile_announcements(&mut self, old: &Pods, new: &Pods) {
         let reported: BTreeSet<_> =
             new.values().flat_map(|pod| usable_addresses(Some(pod), self.ipv6)).collect();
         self.announced.retain(|address, name| !reported.contains(address) && new.contains_key(name));

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, TableFamily};
 use weave_proto::{Ipv6Range, Names};
 
-use super::compiled::{kernel_chain, kernel_sets};
+use super::compiled::{has_twin, kernel_chain, kernel_sets};
+use super::elements::SetEncoder;
 use super::{
-    PRIORITY, TABLE, all_elements, domains, elements, families, fixed_elements, forward_chain, input_chain,
-    ipv6_prefix, multicast, multicast_blocks, new_table, set_id, set_name, table, table_families,
+    PRIORITY, TABLE, all_elements, domains, families, fixed_elements, forward_chain, input_chain,
+    ipv6_prefix, multicast, new_table, set_id, set_name, table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
@@ -151,27 +152,32 @@ impl TableChange<'_> {
     }
 
     fn update_compiled_sets(&self, batch: &mut Batch) {
-        let &Self { old, new, .. } = self;
+        let &Self { table_family, old, new } = self;
+        let encoder = SetEncoder { ruleset: new, table_family };
         let no_ranges = Arc::new(Ipv6Ranges::new());
         for (name, set) in &new.sets {
-            let change = SetChange::of_compiled_set(old.sets.get(name), set);
-            if let Some(range) = new.ipv6 {
+            let (removed, added) = match old.sets.get(name) {
+                Some(old_set) => (Some(subtract(old_set, set)), subtract(set, old_set)),
+                None => (None, set.clone()),
+            };
+
+            if has_twin(new, set) {
+                let twin = set_name(name, IpFamily::V6);
+                let id = set_id(table_family, &twin);
                 let old_ipv6 = old.ipv6_sets.get(name).unwrap_or(&no_ranges);
                 let new_ipv6 = new.ipv6_sets.get(name).unwrap_or(&no_ranges);
-                let twin_change = SetChange {
-                    removed: elements::of_twin(set, range, &change.removed, old_ipv6.difference(new_ipv6)),
-                    added: elements::of_twin(set, range, &change.added, new_ipv6.difference(old_ipv6)),
-                };
-                self.apply_to_set(batch, &set_name(name, IpFamily::V6), twin_change);
+                if let Some(removed) = &removed {
+                    batch.remove_elements(id, &encoder.encode_twin(removed, old_ipv6.difference(new_ipv6)));
+                }
+                batch.add_elements(id, &encoder.encode_twin(&added, new_ipv6.difference(old_ipv6)));
             }
-            self.apply_to_set(batch, name, change);
-        }
-    }
 
-    fn apply_to_set(&self, batch: &mut Batch, set: &str, change: SetChange) {
-        let id = set_id(self.table_family, set);
-        batch.remove_elements(id, &multicast_blocks::for_table(self.table_family, self.new, change.removed));
-        batch.add_elements(id, &multicast_blocks::for_table(self.table_family, self.new, change.added));
+            let id = set_id(table_family, name);
+            if let Some(removed) = &removed {
+                batch.remove_elements(id, &encoder.encode(removed));
+            }
+            batch.add_elements(id, &encoder.encode(&added));
+        }
     }
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
@@ -229,41 +235,24 @@ fn no_elements(_set: &str) -> std::iter::Empty<&'static Element> {
     std::iter::empty()
 }
 
-/// The elements that a set loses, and those that it gains.
-#[derive(Default)]
-struct SetChange {
-    removed: Vec<Element>,
-    added: Vec<Element>,
+/// Returns the elements of a compiled set that its `other` version lacks.
+fn subtract(set: &Elements, other: &Elements) -> Elements {
+    use Elements::{Addresses, Blocks, Domains, PodPorts, Ports};
+    match (set, other) {
+        (Addresses(set), Addresses(other)) => Addresses(subtract_shared(set, other)),
+        (Ports(set), Ports(other)) => Ports(subtract_shared(set, other)),
+        (PodPorts(set), PodPorts(other)) => PodPorts(subtract_shared(set, other)),
+        (Blocks(set), Blocks(other)) => Blocks(subtract_shared(set, other)),
+        (Domains(set), Domains(other)) => Domains(subtract_shared(set, other)),
+        // Sets of different types have no element in common.
+        _ => set.clone(),
+    }
 }
 
-impl SetChange {
-    /// Compares two versions of a compiled set. `old` is `None` for a new set.
-    fn of_compiled_set(old: Option<&Elements>, new: &Elements) -> Self {
-        use Elements::{Addresses, Blocks, PodPorts, Ports};
-        match (old, new) {
-            (Some(Addresses(old)), Addresses(new)) => {
-                Self::between(old, new, |address| Some(elements::address(address)))
-            }
-            (Some(Ports(old)), Ports(new)) => Self::between(old, new, elements::ports),
-            (Some(PodPorts(old)), PodPorts(new)) => Self::between(old, new, elements::pod_port),
-            (Some(Blocks(old)), Blocks(new)) => Self::between(old, new, |range| Some(elements::block(range))),
-            // The set is new, or has domain names. `needs_replacement` has ruled out a change of type.
-            _ => Self { removed: Vec::new(), added: elements::of_compiled_set(new) },
-        }
+fn subtract_shared<T: Ord + Clone>(set: &Arc<BTreeSet<T>>, other: &Arc<BTreeSet<T>>) -> Arc<BTreeSet<T>> {
+    // Rulesets share their unchanged sets, which may have an address for every pod of the cluster.
+    if Arc::ptr_eq(set, other) {
+        return Arc::default();
     }
-
-    fn between<T: Ord>(
-        old: &Arc<BTreeSet<T>>,
-        new: &Arc<BTreeSet<T>>,
-        encode: impl Fn(&T) -> Option<Element>,
-    ) -> Self {
-        // Rulesets share their unchanged sets, which may have an address for every pod of the cluster.
-        if Arc::ptr_eq(old, new) {
-            return Self::default();
-        }
-        Self {
-            removed: old.difference(new).filter_map(&encode).collect(),
-            added: new.difference(old).filter_map(&encode).collect(),
-        }
-    }
+    Arc::new(set.difference(other).cloned().collect())
 }

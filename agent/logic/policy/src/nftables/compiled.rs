@@ -5,7 +5,8 @@
 
 use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Rule, Set, TableFamily, Verdict};
 
-use super::{ITSELF, PORT, deny_chain, elements, families, multicast, multicast_blocks, set_name};
+use super::elements::SetEncoder;
+use super::{ITSELF, PORT, deny_chain, families, multicast, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
 /// Returns the name and the elements of a compiled set, and then those of its twin if it has one.
@@ -15,18 +16,16 @@ pub(super) fn compiled_elements(
     name: &str,
     set: &Elements,
 ) -> Vec<(String, Vec<Element>)> {
-    let ipv4 = elements::of_compiled_set(set);
-    let mut twin = None;
-    if let Some(range) = ruleset.ipv6
-        && has_addresses(set)
-    {
-        let ipv6 = elements::of_twin(set, range, &ipv4, ruleset.ipv6_ranges(name));
-        twin = Some((set_name(name, IpFamily::V6), multicast_blocks::for_table(table_family, ruleset, ipv6)));
+    let encoder = SetEncoder { ruleset, table_family };
+    let mut sets = vec![(name.to_owned(), encoder.encode(set))];
+    if has_twin(ruleset, set) {
+        sets.push((set_name(name, IpFamily::V6), encoder.encode_twin(set, ruleset.ipv6_ranges(name))));
     }
-
-    let mut sets = vec![(name.to_owned(), multicast_blocks::for_table(table_family, ruleset, ipv4))];
-    sets.extend(twin);
     sets
+}
+
+pub(super) const fn has_twin(ruleset: &Ruleset, set: &Elements) -> bool {
+    ruleset.ipv6.is_some() && has_addresses(set)
 }
 
 const fn has_addresses(set: &Elements) -> bool {

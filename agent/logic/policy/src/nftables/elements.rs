@@ -6,14 +6,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weave_nftables::{Element, IpFamily, Verdict, address_from, octets};
+use weave_nftables::{Element, IpFamily, TableFamily, Verdict, octets};
 use weave_proto::Ipv6Range;
 
+use super::multicast_blocks::clip_block;
 use super::{EGRESS, INGRESS, IPV6_RANGE, ITSELF, PROTOCOLS, PROTOCOLS_WITH_PORTS, families, set_name};
 use crate::{Elements, PodPort, PortRange, Protocol, Ruleset};
-
-/// The length of a protocol and a port in a key.
-const PORT_KEY_LEN: usize = 8;
 
 /// Returns the names and elements of the fixed sets that both tables have and that the agent fills.
 pub(super) fn of_fixed_sets(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
@@ -55,39 +53,65 @@ fn pod_key(pod: Ipv4Addr, family: IpFamily, ipv6: Option<Ipv6Range>) -> Option<V
     }
 }
 
-/// Returns the elements of a compiled set.
-pub(super) fn of_compiled_set(set: &Elements) -> Vec<Element> {
-    match set {
-        Elements::Addresses(list) => list.iter().map(address).collect(),
-        Elements::Ports(list) => list.iter().filter_map(ports).collect(),
-        Elements::PodPorts(list) => list.iter().filter_map(pod_port).collect(),
-        Elements::Blocks(list) => list.iter().map(block).collect(),
-        // The elements of such a set come from DNS answers: see `Ruleset::openings`.
-        Elements::Domains(_) => Vec::new(),
-    }
+/// Encodes the elements of a ruleset's compiled sets for one of the two tables.
+pub(super) struct SetEncoder<'a> {
+    pub(super) ruleset: &'a Ruleset,
+    pub(super) table_family: TableFamily,
 }
 
-/// Returns elements for the IPv6 twin of the compiled `set`. Those of pods follow from the elements `ipv4`.
-/// Nodes and blocks have IPv6 addresses of their own, which are in `ipv6`.
-pub(super) fn of_twin<'a>(
-    set: &Elements,
-    range: Ipv6Range,
-    ipv4: &[Element],
-    ipv6: impl Iterator<Item = &'a (Ipv6Addr, Ipv6Addr)>,
-) -> Vec<Element> {
-    // These keys begin with an IPv4 address. Only one in the pod network has an IPv6 address in `range`.
-    let translate = |element: &Element| {
-        let (address, other_fields) = element.key.split_first_chunk::<4>()?;
-        Some(Element::new([&range.address(*address)?.octets(), other_fields].concat()))
-    };
-    match set {
-        Elements::Addresses(_) | Elements::PodPorts(_) => {
-            // Each range of a node is a single address. A set of pods or of their ports has no ranges.
-            let nodes = ipv6.map(|(first, _last)| address(first));
-            ipv4.iter().filter_map(translate).chain(nodes).collect()
+impl SetEncoder<'_> {
+    /// Returns the kernel's elements for `set`. Their addresses are IPv4.
+    pub(super) fn encode(&self, set: &Elements) -> Vec<Element> {
+        match set {
+            Elements::Addresses(list) => list.iter().map(|&address| host(address.into())).collect(),
+            Elements::Ports(list) => list.iter().filter_map(ports).collect(),
+            Elements::PodPorts(list) => {
+                list.iter().filter_map(|port| self.pod_port(port, IpFamily::V4)).collect()
+            }
+            Elements::Blocks(list) => {
+                list.iter().flat_map(|&(first, last)| self.block(first.into(), last.into())).collect()
+            }
+            // The elements of such a set come from DNS answers: see `Ruleset::openings`.
+            Elements::Domains(_) => Vec::new(),
         }
-        Elements::Blocks(_) => ipv6.map(block).collect(),
-        Elements::Ports(_) | Elements::Domains(_) => Vec::new(),
+    }
+
+    /// Returns the kernel's elements for the IPv6 twin of `set`. The addresses of pods follow from their IPv4
+    /// addresses. Nodes and blocks have IPv6 addresses of their own, which are in `ipv6`.
+    pub(super) fn encode_twin<'r>(
+        &self,
+        set: &Elements,
+        ipv6: impl Iterator<Item = &'r (Ipv6Addr, Ipv6Addr)>,
+    ) -> Vec<Element> {
+        match set {
+            Elements::Addresses(list) => {
+                let pods = list.iter().filter_map(|&pod| pod_key(pod, IpFamily::V6, self.ruleset.ipv6));
+                // Each range of a node is a single address.
+                let nodes = ipv6.map(|&(first, _last)| host(first.into()));
+                pods.map(Element::new).chain(nodes).collect()
+            }
+            Elements::PodPorts(list) => {
+                list.iter().filter_map(|port| self.pod_port(port, IpFamily::V6)).collect()
+            }
+            Elements::Blocks(_) => {
+                ipv6.flat_map(|&(first, last)| self.block(first.into(), last.into())).collect()
+            }
+            Elements::Ports(_) | Elements::Domains(_) => Vec::new(),
+        }
+    }
+
+    /// Returns `None` if the pod has no address in this family, or the protocol has no ports.
+    fn pod_port(&self, &PodPort { address, protocol, port }: &PodPort, family: IpFamily) -> Option<Element> {
+        let pod = pod_key(address, family, self.ruleset.ipv6)?;
+        Some(Element::new([pod, port_key(protocol_number(protocol)?, port)].concat()))
+    }
+
+    /// Returns an element for each part of a block that this table has.
+    fn block(&self, first: IpAddr, last: IpAddr) -> Vec<Element> {
+        let (TableFamily::Bridge, Some(pods)) = (self.table_family, self.ruleset.multicast_range) else {
+            return vec![address_range(first, last)];
+        };
+        clip_block(first, last, pods).into_iter().map(|(first, last)| address_range(first, last)).collect()
     }
 }
 
@@ -101,34 +125,20 @@ pub(super) fn jump(key: Vec<u8>, chain: &str) -> Element {
     Element { verdict: Some(Verdict::Jump(chain.to_owned())), ..Element::new(key) }
 }
 
-pub(super) fn address<A: Into<IpAddr> + Copy>(address: &A) -> Element {
-    Element::new(octets((*address).into()))
+fn host(address: IpAddr) -> Element {
+    Element::new(octets(address))
 }
 
-pub(super) fn ports(&PortRange { protocol, first, last }: &PortRange) -> Option<Element> {
+fn ports(&PortRange { protocol, first, last }: &PortRange) -> Option<Element> {
     let protocol = protocol_number(protocol)?;
     Some(Element { end: port_key(protocol, last), ..Element::new(port_key(protocol, first)) })
 }
 
-pub(super) fn pod_port(&PodPort { address, protocol, port }: &PodPort) -> Option<Element> {
-    Some(Element::new([address.octets().to_vec(), port_key(protocol_number(protocol)?, port)].concat()))
-}
-
 /// Returns the element for a range of addresses, with all ports of all protocols.
-pub(super) fn block<A: Into<IpAddr> + Copy>(&(first, last): &(A, A)) -> Element {
-    let key = [octets(first.into()), port_key(0, 0)].concat();
-    let end = [octets(last.into()), port_key(u8::MAX, u16::MAX)].concat();
+fn address_range(first: IpAddr, last: IpAddr) -> Element {
+    let key = [octets(first), port_key(0, 0)].concat();
+    let end = [octets(last), port_key(u8::MAX, u16::MAX)].concat();
     Element { end, ..Element::new(key) }
-}
-
-/// Returns the first and the last address of an element that [`block`] has made. `None` for other elements.
-pub(super) fn block_bounds(element: &Element) -> Option<(IpAddr, IpAddr)> {
-    // Even a block of one address is a range, because it spans all ports.
-    if element.key == element.end {
-        return None;
-    }
-    let address = |key: &[u8]| address_from(key.split_last_chunk::<PORT_KEY_LEN>()?.0);
-    Some((address(&element.key)?, address(&element.end)?))
 }
 
 /// Returns `None` for protocols without ports, because no element with a port matches them.
@@ -139,4 +149,36 @@ fn protocol_number(protocol: Protocol) -> Option<u8> {
 fn port_key(protocol: u8, port: u16) -> Vec<u8> {
     let [high, low] = port.to_be_bytes();
     vec![protocol, 0, 0, 0, high, low, 0, 0]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn block_with_only_some_pods_loses_the_broadcast_address() {
+        let ruleset = Ruleset { multicast_range: "10.32.0.0/12".parse().ok(), ..Ruleset::default() };
+        let encode = |table_family, [first, last]: [[u8; 4]; 2]| {
+            let set = Elements::Blocks(Arc::new(BTreeSet::from([(first.into(), last.into())])));
+            SetEncoder { ruleset: &ruleset, table_family }.encode(&set)
+        };
+        let blocks = |ranges: &[[[u8; 4]; 2]]| -> Vec<Element> {
+            ranges.iter().map(|&[first, last]| address_range(first.into(), last.into())).collect()
+        };
+        let (broadcast, before, after) = ([10, 47, 255, 255], [10, 47, 255, 254], [10, 48, 0, 0]);
+        let (pod, far) = ([10, 40, 0, 0], [10, 255, 255, 255]);
+        for range in [[[10, 32, 0, 0], broadcast], [broadcast, broadcast], [pod, before], [after, far]] {
+            assert_eq!(encode(TableFamily::Bridge, range), blocks(&[range]));
+        }
+        for (range, parts) in [
+            ([pod, broadcast], &[[pod, before]][..]),
+            ([pod, far], &[[pod, before], [after, far]]),
+            ([broadcast, far], &[[after, far]]),
+        ] {
+            assert_eq!(encode(TableFamily::Bridge, range), blocks(parts));
+            assert_eq!(encode(TableFamily::Inet, range), blocks(&[range]));
+        }
+    }
 }

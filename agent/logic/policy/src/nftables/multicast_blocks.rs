@@ -4,15 +4,12 @@
 
 use std::net::IpAddr;
 
-use weave_nftables::{Element, TableFamily, octets};
+use weave_nftables::octets;
 use weave_proto::Cidr;
 use weave_proto::addr::{address_at, position};
 
-use super::elements;
-use crate::Ruleset;
-
 /// Returns whether a Deny or Pass for this range of addresses must apply to every group. That is so if the
-/// range overlaps `pods`, or reaches from unicast into multicast addresses, which [`for_table`] cuts off.
+/// range overlaps `pods`, or reaches from unicast into multicast addresses, which [`clip_block`] cuts off.
 pub(super) fn covers_groups(first: IpAddr, last: IpAddr, pods: Option<Cidr>) -> bool {
     let has_pods = pods.is_some_and(|pods| first <= pods.last() && pods.first() <= last);
     has_pods || reaches_into_groups(first, last)
@@ -29,28 +26,19 @@ fn first_group(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { [224, 0, 0, 0].into() } else { [0xff00, 0, 0, 0, 0, 0, 0, 0].into() }
 }
 
-/// Returns the elements of a compiled set as one of the two tables has them.
+/// Returns the parts of a block that the table for multicast has, each as its first and last address.
 ///
 /// A block such as "all but the cluster's networks" must not let a pod reach other pods by a group. So in the
 /// table for multicast, a range that begins with unicast addresses ends before the first group. For example,
 /// 128.0.0.0/1 ends at 223.255.255.255. Only the range of all addresses stays whole. A range with only some
 /// pods also loses their broadcast address: see [`without_broadcast`].
-pub(super) fn for_table(table_family: TableFamily, ruleset: &Ruleset, set: Vec<Element>) -> Vec<Element> {
-    let (TableFamily::Bridge, Some(pods)) = (table_family, ruleset.multicast_range) else { return set };
-    let mut kept = Vec::new();
-    for element in set {
-        let Some((first, mut last)) = elements::block_bounds(&element) else {
-            kept.push(element);
-            continue;
-        };
-        let has_all_addresses = first.is_unspecified() && octets(last).iter().all(|&byte| byte == u8::MAX);
-        if reaches_into_groups(first, last) && !has_all_addresses {
-            let groups = first_group(first);
-            last = address_at(position(groups) - 1, groups);
-        }
-        kept.extend(without_broadcast(first, last, pods).iter().map(elements::block));
+pub(super) fn clip_block(first: IpAddr, mut last: IpAddr, pods: Cidr) -> Vec<(IpAddr, IpAddr)> {
+    let has_all_addresses = first.is_unspecified() && octets(last).iter().all(|&byte| byte == u8::MAX);
+    if reaches_into_groups(first, last) && !has_all_addresses {
+        let groups = first_group(first);
+        last = address_at(position(groups) - 1, groups);
     }
-    kept
+    without_broadcast(first, last, pods)
 }
 
 /// Cuts the broadcast address of `pods` out of a range that has only some pods, because that address reaches
@@ -77,23 +65,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_with_only_some_pods_loses_the_broadcast_address() {
-        let ruleset = Ruleset { multicast_range: "10.32.0.0/12".parse().ok(), ..Ruleset::default() };
-        let blocks = |ranges: &[[[u8; 4]; 2]]| -> Vec<Element> {
-            ranges.iter().map(|&[first, last]| elements::block(&(first, last))).collect()
-        };
-        let (broadcast, before, after) = ([10, 47, 255, 255], [10, 47, 255, 254], [10, 48, 0, 0]);
-        let (pod, far) = ([10, 40, 0, 0], [10, 255, 255, 255]);
-        for range in [[[10, 32, 0, 0], broadcast], [broadcast, broadcast], [pod, before], [after, far]] {
-            assert_eq!(for_table(TableFamily::Bridge, &ruleset, blocks(&[range])), blocks(&[range]));
-        }
-        for (range, parts) in [
-            ([pod, broadcast], &[[pod, before]][..]),
-            ([pod, far], &[[pod, before], [after, far]]),
-            ([broadcast, far], &[[after, far]]),
-        ] {
-            assert_eq!(for_table(TableFamily::Bridge, &ruleset, blocks(&[range])), blocks(parts));
-            assert_eq!(for_table(TableFamily::Inet, &ruleset, blocks(&[range])), blocks(&[range]));
-        }
+    fn only_the_block_of_all_addresses_reaches_into_groups() {
+        let pods: Cidr = "10.32.0.0/12".parse().unwrap();
+        let [zero, middle, last_unicast, last] =
+            [[0_u8; 4], [128, 0, 0, 0], [223, 255, 255, 255], [255; 4]].map(IpAddr::from);
+        assert_eq!(clip_block(middle, last, pods), [(middle, last_unicast)]);
+        assert_eq!(clip_block(zero, last, pods), [(zero, last)]);
     }
 }
