@@ -3,7 +3,7 @@
 use weave_policy::ClusterState;
 use weave_proto::local::control::{PeerAnswer, PeerQuery, PodSelection};
 use weave_proto::local::status::Status;
-use weave_status::answers::fleet::{self, Fleet};
+use weave_status::answers::fleet::{self, Fleet, FleetCollector};
 use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
 use weave_status::peers::reachable_peers;
 use weave_status::render::Table;
@@ -22,11 +22,13 @@ pub(super) fn run(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let mut fleet = Fleet::new(status);
+    let mut collector = FleetCollector::new(status);
     let peers = reachable_peers(status).into_iter().filter(|&peer| peer != status.name).collect();
     let query = PeerQuery { peers, query: fleet::QUERY, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL };
-    agent.ask(query, |PeerAnswer { peer, result }| fleet.add(peer, result.map(serde_json::from_value)))?;
-    fleet.finish(&request_policies(agent, &fleet)?);
+    agent
+        .ask(query, |PeerAnswer { peer, result }| collector.add(peer, result.map(serde_json::from_value)))?;
+    let cluster = request_policies(agent, &collector)?;
+    let fleet = collector.finish(&cluster);
 
     if output.json {
         terminal.print_json(&fleet)?;
@@ -43,10 +45,10 @@ pub(super) fn run(
 }
 
 /// Returns the policies, and the pods of these containers. Empty if the agent enforces no policies.
-fn request_policies(agent: &AgentClient, fleet: &Fleet) -> CommandResult<ClusterState> {
+fn request_policies(agent: &AgentClient, collector: &FleetCollector) -> CommandResult<ClusterState> {
     let mut cluster = ClusterState::default();
-    for containers in fleet.containers.chunks(ADDRESSES_PER_REQUEST) {
-        let addresses = containers.iter().map(|container| container.address.to_string()).collect();
+    for chunk in collector.addresses().chunks(ADDRESSES_PER_REQUEST) {
+        let addresses = chunk.iter().map(ToString::to_string).collect();
         let Some(objects) = agent.enforced_policies(PodSelection::Named(addresses))? else { break };
         // Each answer has all policies, but may have only the requested pods. So keep the last answer, with the
         // pods of all.

@@ -52,7 +52,7 @@ pub(crate) fn by_problem(nodes: &MeshHealth) -> BTreeMap<SharedProblem, BTreeSet
 
 fn problems_of(health: &NodeHealth) -> Vec<SharedProblem> {
     let mut problems = Vec::new();
-    for problem in health.problems.as_deref().unwrap_or_default() {
+    for problem in health.problems().unwrap_or_default() {
         let text = match &problem.detail {
             Some(detail) => format!("{}: {detail}", problem.summary),
             None => problem.summary.clone(),
@@ -64,7 +64,7 @@ fn problems_of(health: &NodeHealth) -> Vec<SharedProblem> {
             remedy: problem.remedy.clone(),
         });
     }
-    if let Some(reason) = &health.no_answer {
+    if let NodeHealth::Unanswered { reason } = health {
         problems.push(SharedProblem {
             severity: Severity::Warning,
             category: ProblemCategory::Other,

@@ -98,11 +98,7 @@ pub(super) fn run(agent: &AgentClient, args: NodesArgs, terminal: &mut Terminal<
     let mut online = reachable_peers(&status);
     online.remove(&status.name);
     let mut health = health::ask(agent, Vec::from_iter(online), terminal)?;
-    let own = NodeHealth {
-        version: Some(status.version.clone()),
-        problems: Some(status.problems.clone()),
-        no_answer: None,
-    };
+    let own = NodeHealth::Answered { version: status.version.clone(), problems: status.problems.clone() };
     health.insert(status.name, own);
 
     let nodes = list_nodes(&status, &health);

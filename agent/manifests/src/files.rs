@@ -26,8 +26,8 @@ pub(super) enum FoundFile {
     /// A file in YAML or JSON.
     Text {
         documents: Result<Vec<Value>, ParseError>,
-        /// The first line that suggests a mistake.
-        mistake: Option<Mistake>,
+        /// The lines that suggest a mistake: see [`mistakes::find`].
+        mistakes: Vec<Mistake>,
     },
     /// A file in which the operator has commented out everything.
     Comments,
@@ -148,6 +148,6 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     match parse(&text) {
         Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,
         Ok(documents) if documents.is_empty() => FoundFile::Skipped(EMPTY),
-        documents => FoundFile::Text { documents, mistake: mistakes::find(&text) },
+        documents => FoundFile::Text { documents, mistakes: mistakes::find(&text) },
     }
 }

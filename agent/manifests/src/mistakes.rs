@@ -18,9 +18,13 @@ pub(super) struct Mistake {
     pub(super) may_be_silent: bool,
 }
 
-/// Returns the first line that suggests a mistake. Valid manifests can have such lines in their strings.
-pub(super) fn find(text: &str) -> Option<Mistake> {
-    text.lines().zip(1..).find_map(|(line, number)| in_line(line, number))
+/// Returns the first line that suggests a mistake, and the first whose mistake may be silent if that is a later
+/// one. Valid manifests can have such lines in their strings.
+pub(super) fn find(text: &str) -> Vec<Mistake> {
+    let mut mistakes = text.lines().zip(1..).filter_map(|(line, number)| in_line(line, number));
+    let Some(first) = mistakes.next() else { return Vec::new() };
+    let silent = if first.may_be_silent { None } else { mistakes.find(|mistake| mistake.may_be_silent) };
+    [first].into_iter().chain(silent).collect()
 }
 
 fn in_line(line: &str, number: usize) -> Option<Mistake> {

@@ -79,7 +79,7 @@ impl Reader {
 
     pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
         match found {
-            FoundFile::Text { documents, mistake } => self.add_file(file, documents, mistake),
+            FoundFile::Text { documents, mistakes } => self.add_file(file, documents, &mistakes),
             FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
             FoundFile::Spare(text) => {
                 self.spare_policies.extend(Manifests::parse(&file.to_string_lossy(), text).policy_files)
@@ -98,9 +98,9 @@ impl Reader {
         }
     }
 
-    /// Adds the documents of a file. `mistake` is the probable cause of the file's errors, so it is listed
+    /// Adds the documents of a file. The first mistake is the probable cause of its errors, so it is listed
     /// before them.
-    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistake: Option<Mistake>) {
+    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistakes: &[Mistake]) {
         let first_error = self.manifests.errors.len();
         match documents {
             Ok(documents) => {
@@ -110,12 +110,12 @@ impl Reader {
             }
             Err(error) => self.manifests.errors.push(format!("{}: {error}", file.display())),
         }
-        let Some(Mistake { message, may_be_silent }) = mistake else { return };
-        let message = format!("{}: {message}", file.display());
+        let Some(first_mistake) = mistakes.first() else { return };
+        let in_file = |mistake: &Mistake| format!("{}: {}", file.display(), mistake.message);
         if self.manifests.errors.len() > first_error {
-            self.manifests.errors.insert(first_error, message);
-        } else if may_be_silent {
-            self.add_note(message);
+            self.manifests.errors.insert(first_error, in_file(first_mistake));
+        } else if let Some(silent) = mistakes.iter().find(|mistake| mistake.may_be_silent) {
+            self.add_note(in_file(silent));
         }
     }
 
@@ -318,6 +318,13 @@ spec:
   ingress:
   - {action: Deny, from: [{namespaces: {}}], protocols: []}
 ";
+
+    #[test]
+    fn braces_in_a_string_hide_no_later_no_break_space() {
+        let text = "apiVersion: v1\nkind: ConfigMap\ndata:\n  a: '{{'\n  b: c\u{a0}\n";
+        let notes = Manifests::parse("map.yaml", text.to_owned()).notes;
+        assert!(notes.concat().contains("line 5 has a no-break space"), "{notes:?}");
+    }
 
     #[test]
     fn empty_protocols_are_refused_in_a_new_manifest() {

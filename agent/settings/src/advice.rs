@@ -12,7 +12,7 @@ mod unit;
 use std::fmt;
 
 use self::helm::helm_options;
-use self::options::OptionRule;
+use self::options::{OptionRule, PLACEHOLDER, shell_word};
 use self::unit::is_unit_active;
 use crate::OptionSpec;
 use crate::sources::{Decision, Source};
@@ -27,9 +27,6 @@ pub const SETTINGS_FILE: &str = "/etc/weave/weave.env";
 
 /// The steps that replace an agent that the operator has started with one of the unit.
 pub const MOVE_TO_UNIT: &str = "write the agent's present options into that file as variables, and run `weave stop; systemctl enable --now weave`";
-
-/// What advice has in the place of a value that the operator chooses.
-const PLACEHOLDER: &str = "VALUE";
 
 /// What starts the agent on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,16 +150,14 @@ impl Deployment {
 
     /// Returns the steps that set an option, by its variable if one is given.
     fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
-        // A value with a NUL byte cannot be typed into a shell, so the operator must choose another.
-        let value = shlex::try_quote(value).unwrap_or_else(|_| PLACEHOLDER.into());
         match variable {
-            Some(variable) => self.steps_for_variable(name, variable, &value),
-            None => self.steps_for_option(name, &value),
+            Some(variable) => self.steps_for_variable(name, variable, value),
+            None => self.steps_for_option(name, value),
         }
     }
 
     fn steps_for_option(self, name: &str, value: &str) -> String {
-        let option = option_text(name, value);
+        let option = option_text(name, &shell_word(value));
         match self {
             Self::Manual | Self::InactiveUnit => format!("restart the agent with {option}"),
             Self::Unit => {
@@ -173,10 +168,11 @@ impl Deployment {
         }
     }
 
-    fn steps_for_variable(self, name: &str, variable: &str, value: &str) -> String {
+    fn steps_for_variable(self, name: &str, variable: &str, unquoted: &str) -> String {
+        let value = shell_word(unquoted);
         match self {
             Self::Manual => {
-                format!("restart the agent with {} (or {variable}={value})", option_text(name, value))
+                format!("restart the agent with {} (or {variable}={value})", option_text(name, &value))
             }
             Self::InactiveUnit => format!("set `{variable}={value}` in {SETTINGS_FILE}, {MOVE_TO_UNIT}"),
             Self::Unit => {
@@ -190,7 +186,7 @@ impl Deployment {
             Self::Helm => {
                 format!(
                     "run `helm upgrade` with `--atomic --reset-then-reuse-values {}`",
-                    helm_options(name, variable, value)
+                    helm_options(name, variable, unquoted)
                 )
             }
         }

@@ -111,7 +111,7 @@ pub struct Settings {
     #[command(flatten)]
     pub domains: DomainSettings,
     #[command(flatten)]
-    pub watch: HttpSettings,
+    pub http: HttpSettings,
     #[command(flatten)]
     pub log: LogSettings,
     #[command(flatten)]

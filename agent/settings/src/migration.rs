@@ -34,7 +34,7 @@ impl Settings {
         if let Some(port) = NonZeroU16::new(names.in_place_of(self.mesh.port.get())) {
             self.mesh.port = port;
         }
-        for address in [&mut self.watch.http_addr, &mut self.watch.metrics_addr] {
+        for address in [&mut self.http.http_addr, &mut self.http.metrics_addr] {
             if let ListenAddress::Tcp(address) = address {
                 address.set_port(names.in_place_of(address.port()));
             }

@@ -44,6 +44,9 @@ pub struct SharedSettings {
     mtu: Option<Mtu>,
     has_ipv6: Option<bool>,
     has_gateways: bool,
+    /// Keeps the error, which a change reports. Unlike the setting's own parser, [`Networks`] limits the length
+    /// of the list.
+    trusted_subnets: Option<Result<Networks, ValueError>>,
 }
 
 impl SharedSettings {
@@ -55,6 +58,7 @@ impl SharedSettings {
             mtu: parse_value(values, &MTU),
             has_ipv6: values.get(IPV6_PREFIX.name).map(|prefix| prefix != IPV6_PREFIX.default),
             has_gateways: values.get(GATEWAYS.name).is_some_and(|members| members != GATEWAYS.default),
+            trusted_subnets: values.get(TRUSTED_SUBNETS.name).map(|subnets| subnets.parse()),
         }
     }
 
@@ -116,18 +120,18 @@ pub fn check_combination(
     after: &Values,
     node_has_ipv6: bool,
 ) -> Result<(), SharedSettingsError> {
-    let settings = SharedSettings::parse(after);
-    settings.check_mtu(node_has_ipv6)?;
+    let before = SharedSettings::parse(before);
+    let after = SharedSettings::parse(after);
 
-    // Unlike the setting's own parser, `Networks` limits the length of the list.
-    if let Some(subnets) = after.get(TRUSTED_SUBNETS.name) {
-        subnets.parse::<Networks>().map_err(SharedSettingsError::TrustedSubnets)?;
+    after.check_mtu(node_has_ipv6)?;
+    if let Some(Err(error)) = after.trusted_subnets {
+        return Err(SharedSettingsError::TrustedSubnets(error));
     }
-    if settings.has_gateways && settings.no_gateway != Some(true) {
+    if after.has_gateways && after.no_gateway != Some(true) {
         return Err(SharedSettingsError::GatewaysInOpenMesh);
     }
     // `encrypt=$UNSET` in a script must not switch encryption off.
-    if SharedSettings::parse(before).encrypts() && settings.encrypt.is_none() {
+    if before.encrypts() && after.encrypt.is_none() {
         return Err(SharedSettingsError::EncryptionUnset);
     }
     Ok(())
@@ -135,9 +139,10 @@ pub fn check_combination(
 
 /// Returns a note if a change starts encryption, but leaves its exceptions to the nodes.
 pub fn encryption_note(before: &Values, after: &Values) -> Option<&'static str> {
-    let starts_encrypting =
-        !SharedSettings::parse(before).encrypts() && SharedSettings::parse(after).encrypts();
-    if !starts_encrypting || after.contains_key(TRUSTED_SUBNETS.name) {
+    let before = SharedSettings::parse(before);
+    let after = SharedSettings::parse(after);
+    let starts_encrypting = !before.encrypts() && after.encrypts();
+    if !starts_encrypting || after.trusted_subnets.is_some() {
         return None;
     }
     Some("nodes keep their own --trusted-subnets, unless you set trusted-subnets=off")

@@ -27,8 +27,8 @@ fn default_settings_are_those_of_weave_net() {
     assert_eq!(settings.network.range.to_string(), "10.32.0.0/12");
     assert_eq!(settings.ipam.init, IpallocInit::Consensus(None));
     assert_eq!(settings.network.mtu, Mtu(None));
-    assert_eq!(settings.watch.http_addr.to_string(), "127.0.0.1:6784");
-    assert_eq!(settings.watch.metrics_addr.to_string(), "127.0.0.1:6782");
+    assert_eq!(settings.http.http_addr.to_string(), "127.0.0.1:6784");
+    assert_eq!(settings.http.metrics_addr.to_string(), "127.0.0.1:6782");
     assert_eq!(settings.paths.data_dir, Path::new("/var/lib/weave"));
     assert!(settings.mesh.peers.is_empty() && !settings.mesh.resume && settings.refusal().is_none());
     assert!(!settings.nickname().as_str().is_empty());
@@ -54,7 +54,7 @@ fn every_flag_sets_its_setting() {
     assert_eq!(settings.network.mtu, Mtu(NonZeroU16::new(1400)));
     assert!(settings.keeps_client_addresses());
     assert_eq!(settings.node.forward_accept, ForwardAccept::Never);
-    assert_eq!(settings.watch.http_addr, ListenAddress::Off);
+    assert_eq!(settings.http.http_addr, ListenAddress::Off);
     assert_eq!(settings.log, LogSettings { level: LogLevel::Warning, format: LogFormat::Json });
     assert!(!settings.mesh.peers.is_empty());
 }

@@ -41,7 +41,7 @@ pub(super) fn table(nodes: &[Node], now: u64) -> Table {
             path_text(node),
             node.path.as_ref().map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
             latency_text(node),
-            node.health.version.clone(),
+            node.health.version().map(str::to_owned),
         ];
         if has_members {
             cells.push(Some(admission_text(node)));
@@ -76,7 +76,7 @@ pub(crate) fn screen_rows(nodes: &[Node], columns: Columns, now: u64) -> Vec<Vec
             optional_cell(latency_text(node), Tone::Plain),
         ];
         if columns == Columns::Health {
-            row.push(optional_cell(node.health.version.as_ref(), Tone::Plain));
+            row.push(optional_cell(node.health.version(), Tone::Plain));
             row.push(optional_cell(problems_text(&node.health), problems_tone(&node.health)));
         }
         rows.push(row);
@@ -122,24 +122,24 @@ fn latency_text(node: &Node) -> Option<String> {
 
 /// Returns the worst severity of a node's known problems. [`Severity`] sorts errors first.
 fn worst_severity(health: &NodeHealth) -> Option<Severity> {
-    health.problems.as_ref()?.iter().map(|problem| problem.severity).min()
+    health.problems()?.iter().map(|problem| problem.severity).min()
 }
 
 fn problems_tone(health: &NodeHealth) -> Tone {
-    match &health.problems {
-        Some(_) => worst_severity(health).map_or(Tone::Good, Tone::from),
-        None if health.is_hidden() => Tone::Plain,
-        None => Tone::Warning,
+    match health {
+        NodeHealth::Answered { .. } => worst_severity(health).map_or(Tone::Good, Tone::from),
+        NodeHealth::Hidden { .. } => Tone::Plain,
+        NodeHealth::Unanswered { .. } | NodeHealth::NotAsked => Tone::Warning,
     }
 }
 
 /// Returns the worst severity of a node's problems, or why they are unknown.
 fn problems_text(health: &NodeHealth) -> Option<String> {
-    let text = match &health.problems {
-        Some(_) => worst_severity(health).map_or("none", Severity::name),
-        None if health.is_hidden() => "hidden",
-        None if health.no_answer.is_some() => "no answer",
-        None => return None,
+    let text = match health {
+        NodeHealth::Answered { .. } => worst_severity(health).map_or("none", Severity::name),
+        NodeHealth::Hidden { .. } => "hidden",
+        NodeHealth::Unanswered { .. } => "no answer",
+        NodeHealth::NotAsked => return None,
     };
     Some(text.to_owned())
 }

@@ -14,10 +14,9 @@ fn table_is_the_one_in_the_manual() {
     let absent =
         AbsentPeer { name: peer(3), overlay: "10.32.0.3".parse().ok(), underlay: None, last_seen: Some(0) };
     status.router.absent_peers.push(absent);
-    let answer = |version: &str| NodeHealth {
-        version: Some(version.to_owned()),
-        problems: Some(status.problems.clone()),
-        no_answer: None,
+    let answer = |version: &str| NodeHealth::Answered {
+        version: version.to_owned(),
+        problems: status.problems.clone(),
     };
     let health = [(peer(1), answer("0.4.1")), (peer(2), answer("0.4.0"))].into();
 

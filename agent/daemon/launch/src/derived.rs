@@ -162,7 +162,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         control_port: settings.mesh.port.get(),
         tcp_port,
         tcp_listeners: BTreeSet::new(),
-        http_ports: settings.watch.ports(),
+        http_ports: settings.http.ports(),
         is_hidden: false,
         ipv6: None,
         unreachable_ipv6: BTreeSet::new(),

@@ -59,7 +59,7 @@ pub(super) async fn join(
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
-    for server in HttpServer::bind_all(&settings.watch)? {
+    for server in HttpServer::bind_all(&settings.http)? {
         servers.spawn(server.serve(status.clone(), map_source.clone()));
     }
 

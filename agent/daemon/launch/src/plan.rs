@@ -116,7 +116,7 @@ fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
 /// Fails unless the node has the addresses on which the agent must listen.
 fn check_addresses(settings: &Settings) -> Result<()> {
     let mut hosts = Vec::from_iter(settings.mesh.host);
-    for address in [&settings.watch.http_addr, &settings.watch.metrics_addr] {
+    for address in [&settings.http.http_addr, &settings.http.metrics_addr] {
         if let ListenAddress::Tcp(address) = address {
             hosts.push(address.ip());
         }

@@ -71,7 +71,7 @@ pub(crate) async fn start(
     let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));
 
     // In a cluster, the servers have run since the agent began to join.
-    let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.watch)? };
+    let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.http)? };
     handover::note_http_ports(settings);
 
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;

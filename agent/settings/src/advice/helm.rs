@@ -1,5 +1,6 @@
 //! Spells a setting as options of `helm upgrade`.
 
+use super::options::shell_word;
 use crate::table::Setting;
 
 /// The options outside the table for which the chart has a key.
@@ -38,19 +39,22 @@ impl ChartKey {
     fn assignment(self, value: &str) -> String {
         let path = self.path;
         match self.form {
-            Form::Plain => format!("{path}={value}"),
-            Form::List => format!("{path}='{{{value}}}'"),
+            Form::Plain => format!("{path}={}", shell_word(value)),
+            Form::List => {
+                let list = format!("{{{value}}}");
+                format!("{path}={}", shell_word(&list))
+            }
             Form::SecretName => format!("{path}=NAME-OF-SECRET"),
         }
     }
 }
 
 /// Returns the options of Helm that give an agent a value, whether the release has used the chart's key or
-/// `env` so far.
+/// `env` so far. It quotes the value for a shell.
 pub(super) fn helm_options(name: &str, variable: &str, value: &str) -> String {
     let Some(key) = ChartKey::of(name) else {
         // `--set` would split a list at its commas.
-        return format!("--set-literal env.{variable}={value}");
+        return format!("--set-literal env.{variable}={}", shell_word(value));
     };
 
     // `null` deletes a variable that the release has set earlier. But an agent that loses a protection, such as
@@ -59,5 +63,5 @@ pub(super) fn helm_options(name: &str, variable: &str, value: &str) -> String {
     let ends_protection =
         Setting::named(name).is_some_and(|setting| setting.protection.is_some() && setting.default == value);
     let in_env = if ends_protection { value } else { "null" };
-    format!("--set {},env.{variable}={in_env}", key.assignment(value))
+    format!("--set {},env.{variable}={}", key.assignment(value), shell_word(in_env))
 }

@@ -1,4 +1,6 @@
-//! Says by which means each option can be changed.
+//! Says by which means each option can be changed, and how its value is typed.
+
+use std::borrow::Cow;
 
 use crate::OptionSpec;
 use crate::table::{OUTSIDE_CLUSTER, POLICY_DIR, RANGE, SECOND_NAMES, Setting, Sharing};
@@ -24,6 +26,15 @@ const FIXED_IN_KUBERNETES: &[&str] = &[
     POLICY_DIR.name,
     OptionSpec::NO_POLICIES.name,
 ];
+
+/// What advice has in the place of a value that the operator chooses.
+pub(super) const PLACEHOLDER: &str = "VALUE";
+
+/// Quotes a value for a shell, if it needs that.
+pub(super) fn shell_word(value: &str) -> Cow<'_, str> {
+    // A value with a NUL byte cannot be typed into a shell, so the operator must choose another.
+    shlex::try_quote(value).unwrap_or_else(|_| PLACEHOLDER.into())
+}
 
 /// How an option can be changed.
 #[derive(Clone, Copy)]

@@ -2,11 +2,10 @@
 //!
 //! Either a stronger source overrules them, or they depend on another option that is off.
 
-use crate::OptionSpec;
 use crate::resolve::{MESH_POLICIES, Resolved};
 use crate::sources::{Decision, Source, SourcedValue};
 use crate::table::{MULTICAST, POLICY_DIR, Setting};
-use crate::values::{OFF, SWITCH_OFF, SWITCH_ON};
+use crate::{OptionSpec, Settings};
 
 /// An option that has an effect only while a requirement is met.
 struct Dependency {
@@ -45,13 +44,14 @@ impl Requirement {
         }
     }
 
-    /// Returns whether this value of the deciding option meets the requirement.
-    fn is_met_by(self, value: &str) -> bool {
+    const fn is_met_by(self, settings: &Settings) -> bool {
         match self {
-            Self::Multicast | Self::Kubernetes => value == SWITCH_ON,
-            Self::NoKubernetes | Self::Dns => value == SWITCH_OFF,
+            Self::Multicast => settings.network.multicast,
+            Self::Kubernetes => settings.kubernetes.kubernetes,
+            Self::NoKubernetes => !settings.kubernetes.kubernetes,
+            Self::Dns => !settings.dns.no_dns,
             // The mesh's policies are no directory. They overrule the option, which has a warning of its own.
-            Self::NoPolicyDir => value == OFF || value == MESH_POLICIES,
+            Self::NoPolicyDir => settings.network.policy_dir.is_none() || settings.has_mesh_policies,
         }
     }
 }
@@ -76,15 +76,12 @@ impl Resolved {
     /// Returns a warning if the operator has set an option whose requirement is not met.
     fn unmet_warning(&self, dependency: &Dependency) -> Option<String> {
         let &Dependency { option, requirement } = dependency;
-        if !is_changed_by_operator(self.decisions.get(option)?) {
+        if requirement.is_met_by(&self.settings) || !is_changed_by_operator(self.decisions.get(option)?) {
             return None;
         }
 
         let deciding_option = requirement.deciding_option();
         let value = &self.decisions.get(deciding_option)?.chosen.value;
-        if requirement.is_met_by(value) {
-            return None;
-        }
         Some(format!("--{option} has no effect, because {deciding_option} is {value}: remove it"))
     }
 }
@@ -166,6 +163,12 @@ impl Overruled<'_> {
 mod tests {
     use super::*;
     use crate::resolve::tests::resolved;
+
+    #[test]
+    fn spelling_of_a_switch_causes_no_warning() {
+        let warnings = resolved(&["--no-dns=0", "--dns-ttl=5"], None).ignored_options();
+        assert!(warnings.is_empty(), "{warnings:?}");
+    }
 
     #[test]
     fn dependencies_name_only_options_that_exist() {

@@ -37,7 +37,7 @@ pub struct FleetContainer {
     /// Its IPv4 address.
     pub address: IpAddr,
     /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its
-    /// labels.
+    /// labels. The released JSON has these words, which differ from the serialised form of [`Direction`].
     pub isolated: Option<Vec<String>>,
 }
 
@@ -52,11 +52,18 @@ pub struct UnansweredNode {
     pub reason: String,
 }
 
-impl Fleet {
+/// Builds a [`Fleet`] from the answers of the nodes.
+#[derive(Debug)]
+pub struct FleetCollector {
+    containers: Vec<FleetContainer>,
+    unanswered: Vec<UnansweredNode>,
+}
+
+impl FleetCollector {
     /// Starts with the containers of this node. Each other node counts as unreachable until its answer is
-    /// added. The result is complete only after [`Self::finish`].
+    /// added.
     pub fn new(own: &Status) -> Self {
-        let mut fleet = Self::default();
+        let mut fleet = Self { containers: Vec::new(), unanswered: Vec::new() };
         let nodes = if locked_membership(own).is_some() { member_names(own) } else { host_names(own) };
         for (peer, node) in nodes {
             fleet.unanswered.push(UnansweredNode { node, peer, reason: "it is unreachable".to_owned() });
@@ -89,8 +96,7 @@ impl Fleet {
                 name,
                 node: status.nickname.to_string(),
                 address: allocation.address,
-                // This holds without policies. If there are any, `finish` replaces it.
-                isolated: Some(Vec::new()),
+                isolated: None,
             });
         }
     }
@@ -101,20 +107,28 @@ impl Fleet {
         }
     }
 
+    /// Returns the addresses of the containers so far.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.containers.iter().map(|container| container.address).collect()
+    }
+
     /// Sorts the containers, and notes which of them the policies isolate.
-    pub fn finish(&mut self, cluster: &ClusterState) {
+    pub fn finish(mut self, cluster: &ClusterState) -> Fleet {
         self.containers.sort_unstable();
-        if cluster.policies.is_empty() {
-            return;
-        }
 
         let mut pods = BTreeMap::new();
         for pod in cluster.pods.values() {
             pods.extend(pod.addresses.iter().map(|&address| (address, pod)));
         }
         for container in &mut self.containers {
-            container.isolated = pods.get(&container.address).map(|pod| isolated_directions(cluster, pod));
+            container.isolated = if cluster.policies.is_empty() {
+                // Without policies, even a container with unknown labels is open.
+                Some(Vec::new())
+            } else {
+                pods.get(&container.address).map(|pod| isolated_directions(cluster, pod))
+            };
         }
+        Fleet { containers: self.containers, unanswered: self.unanswered }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Reads the problems of other nodes from their status, for `weave nodes`, `weave check` and the web page.
 
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::{ProblemStatus, Status};
 use weave_proto::peer::Query;
@@ -23,21 +24,35 @@ const MAX_PROBLEMS: usize = 16;
 const MAX_TEXT_LENGTH: usize = 1000;
 const MAX_VERSION_LENGTH: usize = 32;
 
-/// What a node has said about itself. It is part of the JSON of `weave nodes`, and so has three flat fields:
-///
-/// | the node | `version` | `problems` | `no_answer` |
-/// |---|---|---|---|
-/// | has answered | set | set | |
-/// | has answered, but hides its problems from this one | set | | |
-/// | has not answered | | | set |
-/// | was not asked | | | |
-#[derive(Debug, Clone, Default, Serialize)]
-pub struct NodeHealth {
-    pub version: Option<String>,
-    /// `None` if the node has not answered, or shows its problems only to other nodes.
-    pub problems: Option<Vec<ProblemStatus>>,
-    /// Why a reachable node has not answered.
-    pub no_answer: Option<String>,
+/// What a node has said about itself.
+#[derive(Debug, Clone, Default)]
+pub enum NodeHealth {
+    #[default]
+    NotAsked,
+    /// The node is reachable, but has not answered.
+    Unanswered {
+        reason: String,
+    },
+    /// The node has answered, but shows its problems only to other nodes.
+    Hidden {
+        version: String,
+    },
+    Answered {
+        version: String,
+        problems: Vec<ProblemStatus>,
+    },
+}
+
+/// The released JSON of `weave nodes` has the same three fields in every state.
+impl Serialize for NodeHealth {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let no_answer = if let Self::Unanswered { reason } = self { Some(reason) } else { None };
+        let mut fields = serializer.serialize_struct("NodeHealth", 3)?;
+        fields.serialize_field("version", &self.version())?;
+        fields.serialize_field("problems", &self.problems())?;
+        fields.serialize_field("no_answer", &no_answer)?;
+        fields.end()
+    }
 }
 
 /// The needed fields of a status of any version.
@@ -83,7 +98,7 @@ impl NodeHealth {
     }
 
     fn unanswered(reason: &str) -> Self {
-        Self { no_answer: Some(one_line(reason, MAX_TEXT_LENGTH)), ..Self::default() }
+        Self::Unanswered { reason: one_line(reason, MAX_TEXT_LENGTH) }
     }
 
     fn answered(answer: HealthAnswer) -> Self {
@@ -100,17 +115,33 @@ impl NodeHealth {
             sanitize(problem);
         }
 
-        let is_hidden = is_restricted && problems.is_empty();
-        Self {
-            version: Some(one_line(&version, MAX_VERSION_LENGTH)),
-            problems: if is_hidden { None } else { Some(problems) },
-            no_answer: None,
+        let version = one_line(&version, MAX_VERSION_LENGTH);
+        if is_restricted && problems.is_empty() {
+            Self::Hidden { version }
+        } else {
+            Self::Answered { version, problems }
+        }
+    }
+
+    /// Returns the version of the node's agent, if it has answered.
+    pub fn version(&self) -> Option<&str> {
+        match self {
+            Self::Hidden { version } | Self::Answered { version, .. } => Some(version),
+            Self::NotAsked | Self::Unanswered { .. } => None,
+        }
+    }
+
+    /// Returns the node's problems, if it has shown them.
+    pub fn problems(&self) -> Option<&[ProblemStatus]> {
+        match self {
+            Self::Answered { problems, .. } => Some(problems),
+            Self::NotAsked | Self::Unanswered { .. } | Self::Hidden { .. } => None,
         }
     }
 
     /// Returns whether the node has answered without its problems.
     pub const fn is_hidden(&self) -> bool {
-        self.version.is_some() && self.problems.is_none()
+        matches!(self, Self::Hidden { .. })
     }
 }
 

@@ -181,7 +181,7 @@ pub(super) async fn health(
 
 /// Reduces the problems of a node to their categories.
 fn redact(node: &mut NodeHealth) {
-    let Some(problems) = &mut node.problems else { return };
+    let NodeHealth::Answered { problems, .. } = node else { return };
     let remedy = "for the details, run `weave nodes`, or first open the map's address of `weave ui`";
     for problem in problems {
         problem.summary = problem.category.name().replace('_', " ");

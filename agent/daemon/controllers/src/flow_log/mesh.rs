@@ -14,7 +14,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
 use weave_router::QueryResult;
-use weave_status::answers::fleet::{self, Fleet};
+use weave_status::answers::fleet::{self, Fleet, FleetCollector};
 use weave_status::answers::flows::{self, FlowCollector};
 use weave_status::answers::health::{self, NodeHealth};
 use weave_status::peers::{host_names, reachable_peers};
@@ -50,14 +50,14 @@ impl MeshFlows {
 
     /// Returns the containers of this node. No other node is asked, so none counts as unanswered.
     pub async fn own_containers(&self) -> Fleet {
-        let fleet = Fleet::new(&*complete_status(&self.status).await);
-        self.with_isolation(Fleet { unanswered: Vec::new(), ..fleet }).await
+        let fleet = FleetCollector::new(&*complete_status(&self.status).await);
+        Fleet { unanswered: Vec::new(), ..self.with_isolation(fleet).await }
     }
 
     /// Returns the containers of this node, and of the others that answer in time.
     pub async fn all_containers(&self) -> Fleet {
         let status = complete_status(&self.status).await;
-        let mut fleet = Fleet::new(&status);
+        let mut fleet = FleetCollector::new(&status);
         let mut peers = reachable_peers(&status);
         peers.remove(&status.name);
         let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
@@ -87,11 +87,10 @@ impl MeshFlows {
     }
 
     /// Adds which containers the network policies isolate.
-    async fn with_isolation(&self, mut fleet: Fleet) -> Fleet {
+    async fn with_isolation(&self, fleet: FleetCollector) -> Fleet {
         let cluster = self.policies.read(|compiler| compiler.cluster().clone()).await;
         // Without a policy engine, no container is isolated.
-        fleet.finish(&cluster.unwrap_or_default());
-        fleet
+        fleet.finish(&cluster.unwrap_or_default())
     }
 
     /// Returns what the other reachable nodes say about themselves.
@@ -99,10 +98,7 @@ impl MeshFlows {
         let mut peers = reachable_peers(&*complete_status(&self.status).await);
         peers.remove(&self.status.borrow().name);
         // Each answer replaces its node's entry, so this one stays for the nodes that `ask_all` gives up.
-        let late = NodeHealth {
-            no_answer: Some("the time for all nodes is over".to_owned()),
-            ..NodeHealth::default()
-        };
+        let late = NodeHealth::Unanswered { reason: "the time for all nodes is over".to_owned() };
         let mut nodes = BTreeMap::from_iter(peers.iter().map(|&peer| (peer, late.clone())));
         let timeout = Duration::from_secs(health::NODE_TIMEOUT.into());
 

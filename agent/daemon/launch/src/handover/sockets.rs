@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
     let mut addresses = Vec::new();
-    for address in [&settings.watch.http_addr, &settings.watch.metrics_addr] {
+    for address in [&settings.http.http_addr, &settings.http.metrics_addr] {
         if let ListenAddress::Tcp(address) = address {
             addresses.push(*address);
         }
@@ -83,8 +83,8 @@ fn is_any_socket_taken(settings: &Settings) -> bool {
     }
 
     let run_dir = &settings.paths.run_dir;
-    has_listener(&settings.watch.http_addr)
-        || has_listener(&settings.watch.metrics_addr)
+    has_listener(&settings.http.http_addr)
+        || has_listener(&settings.http.metrics_addr)
         || has_listener(&ListenAddress::Unix(run_dir.join(control::SOCKET)))
         || has_listener(&ListenAddress::Unix(run_dir.join(cni::SOCKET)))
 }
