@@ -150,7 +150,8 @@ fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) ->
     let report = gather(agent, &filter, node, terminal)?;
 
     // A folded flow sums up many addresses, so it does not show that the log knows a name.
-    let selects_nothing = report.answered > 0 && report.flows.iter().all(|flow| flow.key.is_folded());
+    let selects_nothing =
+        report.answered > 0 && report.flows.iter().all(|flow| flow.key.has_many_addresses());
     let mut unknown_names = Vec::new();
     if args.has_names() && selects_nothing {
         let all = gather(agent, &FlowFilter::default(), node, terminal)?;

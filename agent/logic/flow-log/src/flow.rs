@@ -120,7 +120,7 @@ impl FlowKey {
     }
 
     /// Returns whether an end stands for many addresses, as a remainder or as a group of outside hosts.
-    pub fn is_folded(&self) -> bool {
+    pub fn has_many_addresses(&self) -> bool {
         self.is_remainder()
             || matches!(*self.source, End::Hosts { .. })
             || matches!(*self.destination, End::Hosts { .. })

@@ -240,13 +240,13 @@ impl FlowLog {
     /// Brings a share back within its limit after it has counted `added`. The steps that keep more details
     /// come first.
     fn limit_share(&mut self, id: &ShareId, added: &FlowKey, now: u64) {
-        if self.share_entry(id).is_over_limit() {
+        if self.is_over_limit(id) {
             self.join_full_share(id, now);
         }
 
         // A key for many addresses shows that the kernel or the caller had no room to list them, as in a
         // scan.
-        if added.is_folded() || self.share_entry(id).is_over_limit() {
+        if added.has_many_addresses() || self.is_over_limit(id) {
             self.fold_scan(id, now);
         }
         self.fold_excess(id, now);
@@ -269,7 +269,7 @@ impl FlowLog {
 
         self.count_in_flow(key, observation, now);
         if let Some(group) = host_group(key)
-            && self.share_entry(id).hosts_in(&group) > max_hosts(&group)
+            && self.shares.get(id).is_some_and(|share| share.hosts_in(&group) > max_hosts(&group))
         {
             self.join_hosts(&group, now);
         }
@@ -319,6 +319,10 @@ impl FlowLog {
     /// Returns whether the log has the flow, or a group or remainder into which it may have been folded.
     fn may_have_counted(&self, key: &FlowKey) -> bool {
         self.has_flow(key) || self.has_group_of(key) || self.has_flow(&ShareId::of(key).remainder(key))
+    }
+
+    fn is_over_limit(&self, id: &ShareId) -> bool {
+        self.shares.get(id).is_some_and(Share::is_over_limit)
     }
 
     fn is_flooded(&self, id: &ShareId, now: u64) -> bool {

@@ -49,7 +49,7 @@ pub struct Gap {
     pub message: String,
 }
 
-/// The kinds of gaps.
+/// The kinds of gaps. The released JSON output has one name, `incomplete`, for two of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GapKind {
@@ -59,9 +59,12 @@ pub enum GapKind {
     NoAccess,
     /// The node's agent is too old for a flow log, or the log is off.
     NoLog,
-    /// The node's latest connections wait for their names. Without a node, the report had no room for all
-    /// flows.
-    Incomplete,
+    /// The node's latest connections wait for their names.
+    #[serde(rename = "incomplete")]
+    PendingNames,
+    /// The report had no room for all flows.
+    #[serde(rename = "incomplete")]
+    ReportFull,
     /// The node has not counted some connections.
     Missed,
     /// The node has left the mesh with its log.
@@ -70,13 +73,6 @@ pub enum GapKind {
     Unlabelled,
     /// The node's agent is too old to know its gaps.
     OldAgent,
-}
-
-impl Gap {
-    /// Returns whether a node lacks only its latest connections, which wait for the names of their ends.
-    fn is_wait_for_names(&self) -> bool {
-        self.kind == GapKind::Incomplete && self.node.is_some()
-    }
 }
 
 impl fmt::Display for Gap {
@@ -88,7 +84,14 @@ impl fmt::Display for Gap {
             (Some(node), GapKind::NoAccess) => write!(f, "no access to the flows of {node}: {message}"),
             (Some(node), GapKind::NoLog) => write!(f, "no flow log on {node}: {message}"),
             (Some(node), GapKind::Removed) => write!(f, "lost the flows of {node}: {message}"),
-            (Some(node), GapKind::Incomplete | GapKind::Missed | GapKind::Unlabelled | GapKind::OldAgent) => {
+            (
+                Some(node),
+                GapKind::PendingNames
+                | GapKind::ReportFull
+                | GapKind::Missed
+                | GapKind::Unlabelled
+                | GapKind::OldAgent,
+            ) => {
                 write!(f, "incomplete flows from {node}: {message}")
             }
         }
@@ -98,7 +101,7 @@ impl fmt::Display for Gap {
 impl FlowReport {
     /// Returns whether no connections are missing, apart from the latest ones, which wait for their names.
     pub fn is_complete(&self) -> bool {
-        self.gaps.iter().all(Gap::is_wait_for_names)
+        self.gaps.iter().all(|gap| gap.kind == GapKind::PendingNames)
     }
 
     /// Replaces each container by its workload, and sums the flows that are equal then.

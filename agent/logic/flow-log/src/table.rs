@@ -122,7 +122,7 @@ impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
         let mut folded = BTreeMap::new();
 
         for (mut key, value) in flows {
-            if key.is_folded() {
+            if key.has_many_addresses() {
                 folded.insert(rows.len(), FoldedRow::take_from(&mut key));
             }
             rows.push(Row {

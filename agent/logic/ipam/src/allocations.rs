@@ -18,15 +18,12 @@ use crate::api::{Allocation, FreedAddress, PortPlan, Restored, StoreOp};
 use crate::rejection::RestoreError;
 use crate::space::Space;
 
-/// The generation of a container that was found on the node without an allocation.
-const FOUND_GENERATION: u64 = 0;
-
 /// The allocations of this peer.
 #[derive(Debug, Clone)]
 pub(crate) struct Allocations {
     pub(crate) space: Space,
     pub(crate) by_key: BTreeMap<AttachmentKey, Allocation>,
-    /// Containers that still use an address of another peer.
+    /// Containers that use an address which is not allocated to them: the lost and the found ones.
     pub(crate) lost: BTreeMap<AttachmentKey, Allocation>,
     /// The last number that an allocation got as its generation, or a freed address as its order.
     last_number: u64,
@@ -143,8 +140,7 @@ impl Allocations {
     /// Gives containers that were found without an allocation the address that they use, if it is available.
     /// This is safe: no other peer can have given it to a container, because this peer owns it.
     fn allocate_found(&mut self) {
-        let found: Vec<Allocation> =
-            self.lost.values().filter(|lost| lost.generation == FOUND_GENERATION).cloned().collect();
+        let found: Vec<Allocation> = self.lost.values().filter(|lost| lost.is_found()).cloned().collect();
         for Allocation { key, address, port, .. } in found {
             if self.space.is_available(address) && !self.by_key.contains_key(&key) {
                 self.allocate(key, address, port.map(PortPlan::from));

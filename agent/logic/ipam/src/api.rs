@@ -58,7 +58,8 @@ pub struct Config {
 pub struct Restored {
     pub state: Option<IpamState>,
     pub allocations: Vec<Allocation>,
-    /// Containers that still use an address of another peer.
+    /// Containers that still use an address of another peer, or were found on the node without an allocation.
+    /// A found one keeps its address if this peer owns it.
     pub lost: Vec<Allocation>,
     pub freed: Vec<FreedAddress>,
     /// The last [`StoreOp::PutGeneration`], or zero.
@@ -89,9 +90,16 @@ pub struct Allocation {
     pub address: IpAddr,
     /// The port on the bridge, if the address is a pod's.
     pub port: Option<PodPort>,
-    /// Increases with each ADD on this node. Zero in [`Restored::lost`] for a container that was found on the
-    /// node without an allocation: it keeps its address if this peer owns it.
+    /// Increases with each ADD on this node, from 1. The stored format has no field for a container that was
+    /// found without an allocation, and gives it generation zero.
     pub generation: u64,
+}
+
+impl Allocation {
+    /// Returns whether the container was found on the node, and has not got its address from this peer.
+    pub(crate) const fn is_found(&self) -> bool {
+        self.generation == 0
+    }
 }
 
 /// A freed address.

@@ -77,9 +77,9 @@ pub struct Ipam {
     expected_peers: usize,
     /// The reachable owners.
     donors: BTreeMap<PeerName, Donor>,
-    /// Whether the peers or the ring have changed since `step_universe` last ran. Without such a change, an
-    /// event skips the loops over all owners.
-    is_presence_stale: bool,
+    /// Whether the next `step_universe` must work out again which owners are present, revoked or donors. Set
+    /// when the peers, the members or the ring change. Other events skip these loops over all owners.
+    must_review_owners: bool,
     /// The peer that has taken over this peer's addresses. Set only if this peer was removed.
     heir: Option<PeerName>,
     /// Set once this peer has given all its addresses away to leave.
@@ -136,7 +136,7 @@ impl Ipam {
             unsaved,
             expected_peers: 0,
             donors: BTreeMap::new(),
-            is_presence_stale: true,
+            must_review_owners: true,
             rejections: RejectionCounts::default(),
             outputs: VecDeque::new(),
             last_free_hint: None,
@@ -166,7 +166,7 @@ impl Ipam {
     pub fn handle_peers(&mut self, peers: BTreeMap<PeerName, ReachablePeer>, now: Instant) {
         self.peers = peers;
         self.peers.remove(&self.config.me);
-        self.is_presence_stale = true;
+        self.must_review_owners = true;
         // The request of a peer out of reach has timed out there.
         self.granted_tokens.retain(|peer, _| self.peers.contains_key(peer));
         self.process(None, now);
@@ -178,7 +178,7 @@ impl Ipam {
         let is_new = self.outside != outside;
         if is_new {
             self.outside = outside;
-            self.is_presence_stale = true;
+            self.must_review_owners = true;
             self.update_own_ranges(now);
             self.process(None, now);
         }
@@ -277,7 +277,7 @@ impl Ipam {
     }
 
     /// Returns the heir of this peer if it was removed.
-    pub const fn removed(&self) -> Option<PeerName> {
+    pub const fn heir(&self) -> Option<PeerName> {
         self.heir
     }
 
@@ -328,19 +328,24 @@ impl Ipam {
     /// Advances removals and checkpoints, and updates what follows from the ring: the donors, the heir and
     /// the own ranges.
     fn step_universe(&mut self, now: Instant) {
-        let had_changes = self.have_peers_or_ring_changed();
         self.update_presence(now);
+        let had_changes = self.have_peers_or_ring_changed();
         if had_changes {
             self.request_removal_of_revoked();
         }
 
         let Phase::Founded(founded) = &mut self.phase else { return };
         let result = founded.step(&mut self.rng);
-        // A step that fails may have adopted another checkpoint before.
-        self.is_presence_stale = result != Ok(BaseChange::Kept);
-        if had_changes || self.is_presence_stale {
+        let may_have_new_checkpoint = match result {
+            Ok(BaseChange::Kept) => false,
+            // A step that fails may have adopted another checkpoint before.
+            Ok(BaseChange::Replaced) | Err(_) => true,
+        };
+        if had_changes || may_have_new_checkpoint {
             self.donors = donors_of(founded, &self.peers);
         }
+        // The earlier changes are handled. The owners of a new checkpoint are left to the next event.
+        self.must_review_owners = may_have_new_checkpoint;
 
         if let Some(inheritance) = founded.effects.removed.get(&self.config.me) {
             self.heir = Some(inheritance.heir);
@@ -354,7 +359,7 @@ impl Ipam {
     }
 
     fn have_peers_or_ring_changed(&self) -> bool {
-        self.founded().is_some_and(|founded| self.is_presence_stale || founded.effects.ring_changed)
+        self.founded().is_some_and(|founded| self.must_review_owners || founded.effects.ring_changed)
     }
 
     /// Passes the time and the peers in reach to the universe.

@@ -30,8 +30,8 @@ impl FlowLog {
 
     /// Replaces the flows of a group's single hosts by the flow of the group.
     pub(super) fn join_hosts(&mut self, group: &FlowKey, now: u64) {
-        let hosts = self.share_entry(&ShareId::of(group)).take_flows(|flow| is_in_group(&flow.key, group));
-        for flow in hosts {
+        let Some(share) = self.shares.get_mut(&ShareId::of(group)) else { return };
+        for flow in share.take_flows(|flow| is_in_group(&flow.key, group)) {
             self.merge_into(flow, group, now);
         }
     }
@@ -39,7 +39,7 @@ impl FlowLog {
     /// Joins the runs and the hosts of a share that exceeds its limit. If it stays too large, the next
     /// [`SKIPPED_SEARCHES`] calls do nothing.
     pub(super) fn join_full_share(&mut self, id: &ShareId, now: u64) {
-        let share = self.share_entry(id);
+        let Some(share) = self.shares.get_mut(id) else { return };
         if share.searches_to_skip > 0 {
             share.searches_to_skip -= 1;
             return;
@@ -48,20 +48,23 @@ impl FlowLog {
         let jobs = jobs_of_runs(share.flows.iter().map(|flow| &flow.key.destination));
         self.join_runs(&jobs, now);
         self.join_large_groups(id, now);
-        let share = self.share_entry(id);
-        if share.is_over_limit() {
+        // The share is gone if its own end was one of the runs.
+        if let Some(share) = self.shares.get_mut(id)
+            && share.is_over_limit()
+        {
             share.searches_to_skip = SKIPPED_SEARCHES;
         }
     }
 
     /// Joins the hosts of a share that lacks room, if their group is large or has a flow already.
     fn join_large_groups(&mut self, id: &ShareId, now: u64) {
+        let Some(share) = self.shares.get(id) else { return };
         let mut sizes = BTreeMap::<_, usize>::new();
         let mut joined = BTreeSet::new();
-        for LoggedFlow { key, .. } in &self.share_entry(id).flows {
+        for LoggedFlow { key, .. } in &share.flows {
             if let Some(group) = host_group(key) {
                 *sizes.entry(group).or_default() += 1;
-            } else if key.is_folded() {
+            } else if key.has_many_addresses() {
                 joined.insert(key.clone());
             }
         }
@@ -92,7 +95,7 @@ impl FlowLog {
             let key = FlowKey { source, destination, ..flow.key.clone() };
             self.merge_into(flow, &key, now);
             let id = ShareId::of(&key);
-            if self.share_entry(&id).is_over_limit() {
+            if self.is_over_limit(&id) {
                 self.join_large_groups(&id, now);
                 self.fold_excess(&id, now);
             }
@@ -102,20 +105,20 @@ impl FlowLog {
     /// Folds flows until the share is within its limit. The first fold may only replace a flow by a new
     /// remainder.
     pub(super) fn fold_excess(&mut self, id: &ShareId, now: u64) {
-        while self.share_entry(id).is_over_limit() {
+        while self.is_over_limit(id) {
             self.fold_stalest(id, now);
         }
     }
 
     /// Begins a flood if the share has many flows that look like a scan and form no group, and folds these.
     pub(super) fn fold_scan(&mut self, id: &ShareId, now: u64) {
-        if !self.share_entry(id).has_scan(now) {
+        if !self.shares.get(id).is_some_and(|share| share.has_scan(now)) {
             return;
         }
 
         // The many clients of a public server look like a scan, too, until they are joined.
         self.join_large_groups(id, now);
-        let share = self.share_entry(id);
+        let Some(share) = self.shares.get_mut(id) else { return };
         if !share.has_scan(now) {
             return;
         }
@@ -128,7 +131,7 @@ impl FlowLog {
 
     /// Folds the flow of a share that has been idle for the longest time.
     fn fold_stalest(&mut self, id: &ShareId, now: u64) {
-        let flows = &mut self.share_entry(id).flows;
+        let Some(Share { flows, .. }) = self.shares.get_mut(id) else { return };
         let listed = flows.iter().enumerate().filter(|(_, flow)| !flow.key.is_plain_remainder());
         if let Some((position, _)) = listed.min_by_key(|(_, flow)| flow.history.last()) {
             let flow = flows.swap_remove(position);
@@ -218,7 +221,7 @@ impl FlowLog {
     /// Folds one flow of a large share. Moves a small share as a whole into the remainder of which no end is
     /// known.
     fn shrink(&mut self, id: &ShareId, now: u64) {
-        if self.share_entry(id).flows.len() > LARGE_SHARE_FLOWS {
+        if self.shares.get(id).is_some_and(|share| share.flows.len() > LARGE_SHARE_FLOWS) {
             return self.fold_stalest(id, now);
         }
         let Some(share) = self.shares.remove(id) else { return };

@@ -77,7 +77,7 @@ impl FlowLog {
         if filter.from.as_deref().is_some_and(is_address) || filter.to.as_deref().is_some_and(is_address) {
             return BTreeSet::new();
         }
-        self.flows_since(since).map(|(flow, _)| &flow.key).filter(|key| key.is_folded()).collect()
+        self.flows_since(since).map(|(flow, _)| &flow.key).filter(|key| key.has_many_addresses()).collect()
     }
 
     /// Returns the latest use of a flow that the filter rejects only because the namespace of an end is

@@ -90,7 +90,7 @@ impl ReportBuilder {
         self.count_answer(started);
 
         if pending > 0 {
-            self.add_gap(node, GapKind::Incomplete, PENDING_MESSAGE.to_owned());
+            self.add_gap(node, GapKind::PendingNames, PENDING_MESSAGE.to_owned());
         }
         match now {
             Some(now) => self.add_losses(node, &losses, now),
@@ -167,7 +167,7 @@ impl ReportBuilder {
         if self.left_out > 0 {
             let message =
                 format!("up to {} further flows are left out: select fewer with a filter", self.left_out);
-            report.gaps.push(Gap { node: None, kind: GapKind::Incomplete, message });
+            report.gaps.push(Gap { node: None, kind: GapKind::ReportFull, message });
         }
 
         let flows = self.flows.into_iter().map(|(key, merged)| merged.into_flow(key));

@@ -56,7 +56,7 @@ impl Ipam {
             self.catch_up.await_state(now);
         }
         self.membership = membership;
-        self.is_presence_stale = true;
+        self.must_review_owners = true;
         self.process(None, now);
     }
 
@@ -106,7 +106,7 @@ impl Ipam {
     pub(super) fn note_current_ring(&mut self) {
         if self.catch_up.may_have_old_ring() {
             self.catch_up.confirm_ring();
-            self.is_presence_stale = true;
+            self.must_review_owners = true;
         }
     }
 

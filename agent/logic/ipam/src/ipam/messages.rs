@@ -282,7 +282,7 @@ impl Ipam {
         let donation = founded.ring.grant(block, to, &founded.notary)?;
         founded.effects.changed = true;
         founded.effects.ring_changed = true;
-        self.is_presence_stale = true;
+        self.must_review_owners = true;
         founded.effects.notify(Notice::Donated { block, to });
         Ok(donation)
     }

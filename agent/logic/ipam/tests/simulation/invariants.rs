@@ -131,7 +131,7 @@ pub(crate) fn agreed(world: &World) {
 /// Checks that every running machine can allocate an address. One whose only donation was void would start as a new peer.
 pub(crate) fn all_get_addresses(world: &mut World) {
     let up: Vec<usize> = (0..world.machines.len())
-        .filter(|index| world.machines[*index].ipam.as_ref().is_some_and(|it| it.removed().is_none()))
+        .filter(|index| world.machines[*index].ipam.as_ref().is_some_and(|it| it.heir().is_none()))
         .collect();
     let requests: Vec<_> = up.iter().map(|index| world.allocate(*index)).collect();
     world.pass(Duration::from_secs(30));

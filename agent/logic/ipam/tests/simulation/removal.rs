@@ -137,7 +137,7 @@ fn returned_removed_peer_gives_up_and_reports_its_addresses() {
         world.replies[&request]
     );
     let returned = world.machines[2].ipam.as_ref().unwrap();
-    assert_eq!(returned.removed(), Some(world.machines[0].name));
+    assert_eq!(returned.heir(), Some(world.machines[0].name));
     no_duplicates_among_reachable(&world);
     agreed(&world);
 }
@@ -178,7 +178,7 @@ fn peers_that_were_off_join_as_new_ones_and_no_other_pod_is_touched() {
         off.iter().for_each(|index| world.start(*index));
         world.pass(Duration::from_secs(3));
 
-        assert!(off.iter().all(|index| world.machines[*index].ipam.as_ref().unwrap().removed().is_some()));
+        assert!(off.iter().all(|index| world.machines[*index].ipam.as_ref().unwrap().heir().is_some()));
         assert_eq!(world.machines[on].held().len(), 700);
         heal(&mut world);
         agreed(&world);
@@ -199,7 +199,7 @@ fn running_peers_that_were_removed_together_refuse_until_they_restart() {
 
     restart_conflicting(&mut world);
     agreed(&world);
-    assert_eq!(world.up().filter(|(_, ipam)| ipam.removed().is_some()).count(), 2);
+    assert_eq!(world.up().filter(|(_, ipam)| ipam.heir().is_some()).count(), 2);
 }
 
 #[test]
@@ -446,11 +446,11 @@ proptest! {
         restart_conflicting(&mut world);
     agreed(&world);
         let first = world.machines[0].ipam.as_ref().unwrap();
-        prop_assert_eq!(first.removed(), None, "nobody requested that");
+        prop_assert_eq!(first.heir(), None, "nobody requested that");
         let removed = first.removed_peers();
         for (machine, ipam) in world.up() {
-            prop_assert_eq!(ipam.removed().is_some(), removed.contains(&machine.name));
-            prop_assert!(ipam.removed().is_none() || machine.held().is_empty());
+            prop_assert_eq!(ipam.heir().is_some(), removed.contains(&machine.name));
+            prop_assert!(ipam.heir().is_none() || machine.held().is_empty());
         }
         let request = world.allocate(0);
         world.pass(Duration::from_secs(15));

@@ -69,7 +69,7 @@ impl Router {
 
     /// Outputs [`Output::Rejoin`] once, after this peer was removed for good.
     pub(super) fn rejoin_if_removed(&mut self) {
-        if self.ipam.removed().is_none() {
+        if self.ipam.heir().is_none() {
             return;
         }
         let is_new = self.removals.note_own();

@@ -110,11 +110,11 @@ fn peer_that_owns_nothing_before_the_checkpoint_notices_its_removal() {
     assert_ne!(peers.get(returning).own_ranges(), []);
     peers.send_donation(donation, returning);
     assert_eq!(peers.get(returning).own_ranges(), []);
-    assert_eq!((peers.checkpoint_of(returning), peers.get(returning).removed()), (0, None));
+    assert_eq!((peers.checkpoint_of(returning), peers.get(returning).heir()), (0, None));
     peers.send_state(heir, returning);
 
     // This makes the agent join again as a new peer. Under its old name, it would get no addresses.
-    assert_eq!(peers.get(returning).removed(), Some(name(heir)));
+    assert_eq!(peers.get(returning).heir(), Some(name(heir)));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn removed_voters_that_make_a_checkpoint_after_their_return_still_yield() {
     assert!(peers.get(1).is_in_doubt(), "the own checkpoint has ended the yielding");
     peers.send_state(4, 2);
     peers.gossip(&[1, 2]);
-    assert_eq!([1, 2].map(|voter| peers.get(voter).removed()), [Some(name(4)); 2]);
+    assert_eq!([1, 2].map(|voter| peers.get(voter).heir()), [Some(name(4)); 2]);
 }
 
 #[test]
