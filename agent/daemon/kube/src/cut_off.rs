@@ -57,6 +57,7 @@ impl Cluster {
     }
 }
 
+/// Returns whether this node is alone or in a minority, among the Nodes that should answer.
 fn is_cut_off(nodes: &Nodes, own: &str, reached: &BTreeSet<PeerName>) -> bool {
     let others = nodes.iter().filter(|(name, node)| *name != own && should_answer(node));
     let peers = Vec::from_iter(others.filter_map(|(_, node)| node.peer));

@@ -149,11 +149,12 @@ impl Joiner<'_> {
         let range = pod_cidr.unwrap_or(self.cluster.range);
         self.ranges.check_overlaps(range, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
-            self.fetch_secret(&nodes, &copy).await?;
+            self.copy_or_create_secret(&nodes, &copy).await?;
         }
 
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
-        let founding = if needs_founding { Some(self.fetch_founding(&nodes, range).await?) } else { None };
+        let founding =
+            if needs_founding { Some(self.read_or_decide_founding(&nodes, range).await?) } else { None };
         // An automatic IPv6 prefix is derived from the first split, so the check above could not include it.
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
             self.ranges.check_overlaps(range, founding.as_ref()).await?;
@@ -225,7 +226,7 @@ impl Joiner<'_> {
     }
 
     /// Copies the Secret to this node. Fills it first if it is empty.
-    async fn fetch_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
+    async fn copy_or_create_secret(&mut self, nodes: &Nodes, copy: &DataFile) -> Result<(), JoinError> {
         let api: Api<Secret> = self.cluster.objects();
         let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
         let found = found.ok_or(WaitReason::NoObject(mesh_secret::NAME))?;
@@ -263,7 +264,7 @@ impl Joiner<'_> {
     }
 
     /// Reads the first split from the ConfigMap. Decides it if the ConfigMap is empty.
-    async fn fetch_founding(&mut self, nodes: &Nodes, range: Cidr) -> Result<Founding, JoinError> {
+    async fn read_or_decide_founding(&mut self, nodes: &Nodes, range: Cidr) -> Result<Founding, JoinError> {
         let Cluster { node: own, name, .. } = self.cluster;
         let api: Api<ConfigMap> = self.cluster.objects();
         let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;

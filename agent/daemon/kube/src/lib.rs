@@ -96,13 +96,12 @@ pub use agent_end::report_end;
 pub(crate) use api::AccessError;
 pub use context::AgentContext;
 pub use join::JoinResult;
-pub use membership::has_pods;
+pub use membership::{RemovedForGood, has_pods};
 pub use migration::status::migration_status;
 pub use node_access::NodeAccessError;
 pub use pod_cidr::PodCidrChoice;
 pub use rollout::RolloutError;
 pub use service_lookup::find_service;
-pub use tasks::RemovedForGood;
 pub use workloads::list_workloads;
 
 /// Minimum delay between two changes of the Node. The watch needs a moment to report the first one.
@@ -141,6 +140,7 @@ pub struct Cluster {
     _node_watcher: Task,
 }
 
+/// Why [`Cluster::open`] has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error(

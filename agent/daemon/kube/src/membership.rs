@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
+use tokio::sync::watch::error::RecvError;
 use tokio::time::sleep;
 use weave_cni_server::running_pods::running_pods;
 use weave_controllers::attachment::standing::Membership;
@@ -33,6 +34,11 @@ use super::{Cluster, PATCH_INTERVAL, api, nodes};
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// Interval between two reads of a ConfigMap that does not name this agent's first split.
 const FIRST_SPLIT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a
+/// new peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RemovedForGood;
 
 /// Where the first split in this agent's store comes from.
 #[derive(PartialEq, Eq)]
@@ -113,34 +119,34 @@ impl Cluster {
         }
     }
 
-    /// Takes the two steps that confirm a suspended membership. Returns only if the agent must join this
-    /// cluster as a new peer.
-    pub(super) async fn check_membership(&self, context: &AgentContext) {
+    /// Confirms the membership whenever it is suspended, until the store proves to be from another cluster.
+    /// Returns an error if the agent stops.
+    pub(super) async fn maintain_membership(
+        &self,
+        context: &AgentContext,
+    ) -> Result<RemovedForGood, RecvError> {
         let mut membership = context.membership.subscribe();
-        while membership.wait_for(|membership| !membership.is_confirmed()).await.is_ok() {
+        loop {
+            membership.wait_for(|membership| !membership.is_confirmed()).await?;
             set_membership(context, Membership::Unregistered);
-            if self.compare_first_split(context).await == FirstSplit::OfAnotherCluster {
+            if self.wait_for_first_split(context).await == FirstSplit::OfAnotherCluster {
                 tracing::warn!("the store belongs to another cluster");
-                return;
+                return Ok(RemovedForGood);
             }
 
             // The check above may have set `OtherCluster` while it waited.
             set_membership(context, Membership::Unregistered);
             // Another owner knows of a removal. The API is not trusted for this, because a stolen token can
             // change it.
-            if context.status.clone().wait_for(|status| reaches_an_owner(status)).await.is_err() {
-                break;
-            }
+            context.status.clone().wait_for(|status| reaches_an_owner(status)).await?;
             sleep(REMOVAL_DELAY).await;
             set_membership(context, Membership::Confirmed);
         }
-        // A channel has closed, so the agent is stopping. Returning would make it join as a new peer.
-        std::future::pending().await
     }
 
     /// Waits until the ConfigMap has a first split, and compares it with this agent's. If they differ, also
     /// waits until the node has no pods, and shows that wait in the status.
-    async fn compare_first_split(&self, context: &AgentContext) -> FirstSplit {
+    async fn wait_for_first_split(&self, context: &AgentContext) -> FirstSplit {
         let Some(founding) = context.founding.clone() else { return FirstSplit::OfThisCluster };
         let own = Decision::new(self.range, founding);
         loop {

@@ -46,8 +46,7 @@ pub(super) struct Node {
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
     pub(super) kubelet: KubeletState,
-    /// Whether the condition `NetworkUnavailable` exists and is false.
-    pub(super) is_network_available: bool,
+    pub(super) network: NetworkState,
     /// The kubelet reports that the container runtime has no usable network configuration.
     pub(super) lacks_cni_network: bool,
     /// The Node's parts of the cluster's pod CIDRs. The addresses of its pods need not be in them.
@@ -70,9 +69,20 @@ pub(super) enum KubeletState {
     Silent,
 }
 
+/// What the Node's condition `NetworkUnavailable` says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum NetworkState {
+    /// The condition does not exist, or is neither true nor false.
+    #[default]
+    Unknown,
+    Available,
+    Unavailable,
+}
+
 /// The Node's condition `WeaveReady`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct WeaveReady {
+    /// Whether new pods get a working network. Agents never write the status `Unknown`.
     pub(super) is_true: bool,
     pub(super) reason: String,
 }
@@ -110,6 +120,11 @@ impl From<v1::Node> for Node {
             Some(ready) if ready.status == "Unknown" => KubeletState::Silent,
             Some(_) => KubeletState::Running,
         };
+        let network = match unavailable.map(|condition| condition.status.as_str()) {
+            Some("False") => NetworkState::Available,
+            Some("True") => NetworkState::Unavailable,
+            Some(_) | None => NetworkState::Unknown,
+        };
         let ready_message = ready.and_then(|ready| ready.message.as_deref()).unwrap_or_default();
 
         let pod_cidrs = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
@@ -122,7 +137,7 @@ impl From<v1::Node> for Node {
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
             kubelet,
-            is_network_available: unavailable.is_some_and(|condition| condition.status == "False"),
+            network,
             // The kubelet gives this reason of the runtime only as a part of its message.
             lacks_cni_network: ready_message.contains("NetworkPluginNotReady"),
             pod_cidrs: pod_cidrs.iter().filter_map(|text| text.parse().ok()).collect(),

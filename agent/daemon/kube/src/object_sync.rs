@@ -22,6 +22,7 @@ use weave_os::task;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::advice::Deployment;
 use weave_state_files::data_dir::DataFile;
+use zeroize::Zeroizing;
 
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
@@ -70,12 +71,12 @@ impl Cluster {
 fn copy_or_offer_secret(found: &Secret, copy: &DataFile) -> Reaction {
     match mesh_secret::read(found) {
         Err(error) => Reaction::Warn(error.to_string()),
-        Ok(Some(text)) => match secret_copy::write(copy, &text) {
+        Ok(Some(text)) => match secret_copy::write(copy, &Zeroizing::new(text)) {
             Ok(()) => Reaction::Accept,
             Err(error) => Reaction::Warn(error.to_string()),
         },
         Ok(None) => match secret_copy::read(copy) {
-            Ok(text) => Reaction::Fill(mesh_secret::content(&text)),
+            Ok(text) => Reaction::Fill(mesh_secret::content(&Zeroizing::new(text))),
             Err(error) => Reaction::Warn(error.to_string()),
         },
     }

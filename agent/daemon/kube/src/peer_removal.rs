@@ -19,6 +19,7 @@ use weave_status::StatusSnapshot;
 
 use super::Cluster;
 use super::context::AgentContext;
+use super::membership::RemovedForGood;
 use super::nodes::{self, Node};
 use super::universe::some_of;
 use super::watcher::ObjectCache;
@@ -123,14 +124,16 @@ impl Cluster {
     }
 
     /// Returns when the other peers have removed this one, after reporting which pods lose their addresses.
-    pub(super) async fn wait_for_own_removal(&self, context: &AgentContext) {
+    /// Returns an error if the agent stops.
+    pub(super) async fn wait_for_own_removal(
+        &self,
+        context: &AgentContext,
+    ) -> Result<RemovedForGood, watch::error::RecvError> {
         let mut status = context.status.clone();
-        if status.wait_for(|status| is_removed(status)).await.is_err() {
-            // The agent is stopping. Returning would make it join as a new peer.
-            return std::future::pending().await;
-        }
+        status.wait_for(|status| is_removed(status)).await?;
         let pods = lost_pods(&status.borrow());
         self.report_removal(&removal_message(self.name, &pods)).await;
+        Ok(RemovedForGood)
     }
 }
 

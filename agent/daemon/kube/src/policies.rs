@@ -196,35 +196,33 @@ impl<'a> PolicyFeed<'a> {
     /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two
     /// such answers in a row.
     async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
-        let mut backoff = ApiBackoff::default();
         let mut was_absent = false;
         loop {
-            let discovered = cluster_policy::discover(&self.client).await;
-            self.errors.set(Source::Discovery, discovered.as_ref().err());
-            let Discovery { availability, warning } = match discovered {
-                Ok(discovery) => discovery,
-                Err(error) => {
-                    sleep(error.retry_delay(&mut backoff)).await;
-                    continue;
-                }
-            };
-            backoff.reset();
+            let Discovery { availability, warning } = self.discover_with_retries().await;
             self.notes.set(ProblemKind::UnsupportedPolicies, warning);
 
-            match availability {
-                _ if Some(availability) == last => {}
-                Availability::Absent if !was_absent => {
-                    let needs_second_answer = self.knows_cluster_policies().await;
-                    if !needs_second_answer {
-                        return availability;
-                    }
-                }
-                Availability::Absent | Availability::Unreadable | Availability::Served(_) => {
+            let is_absent = availability == Availability::Absent;
+            if Some(availability) != last {
+                let needs_second_answer = is_absent && !was_absent && self.knows_cluster_policies().await;
+                if !needs_second_answer {
                     return availability;
                 }
             }
-            was_absent = availability == Availability::Absent;
+            was_absent = is_absent;
             sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
+        }
+    }
+
+    /// Asks which kinds of policies the cluster has, until the API server answers.
+    async fn discover_with_retries(&self) -> Discovery {
+        let mut backoff = ApiBackoff::default();
+        loop {
+            let discovered = cluster_policy::discover(&self.client).await;
+            self.errors.set(Source::Discovery, discovered.as_ref().err());
+            match discovered {
+                Ok(discovery) => return discovery,
+                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
+            }
         }
     }
 

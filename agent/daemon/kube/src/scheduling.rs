@@ -9,6 +9,7 @@ use weave_reporting::notes::ProblemKind;
 use super::api::ApiBackoff;
 use super::condition::{Condition, NETWORK_UNAVAILABLE};
 use super::context::AgentContext;
+use super::nodes::NetworkState;
 use super::{Cluster, PATCH_INTERVAL};
 
 impl Cluster {
@@ -29,8 +30,9 @@ impl Cluster {
                 .found
                 .blocking()
                 .all(|problem| problem.kind == ProblemKind::FailingPods);
-            let needs_patch =
-                self.own_node(&cache.borrow_and_update()).is_some_and(|node| !node.is_network_available);
+            let needs_patch = self
+                .own_node(&cache.borrow_and_update())
+                .is_some_and(|node| node.network != NetworkState::Available);
             if !is_ready || !needs_patch {
                 tokio::select! {
                     changed = status.changed() => if changed.is_err() { return },

@@ -14,6 +14,7 @@ use weave_reporting::notes::ProblemKind;
 use weave_settings::Target;
 
 use super::context::AgentContext;
+use super::membership::RemovedForGood;
 use super::nodes::{self, Nodes};
 use super::{Cluster, migration};
 
@@ -21,11 +22,6 @@ use super::{Cluster, migration};
 const CONFLIST_INTERVAL: Duration = Duration::from_secs(10);
 /// A shorter outage of the API server, such as a restart, causes no warning.
 pub(super) const OUTAGE_GRACE: Duration = Duration::from_secs(15);
-
-/// The other peers have removed this one, or it belongs to another cluster. So the agent must join again as a
-/// new peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RemovedForGood;
 
 impl Cluster {
     /// Runs all tasks. Returns when the agent must start again as a new peer.
@@ -54,15 +50,14 @@ impl Cluster {
                 self.watch_dual_stack(&context),
             );
             // The end of all tasks must not look like a removal.
-            std::future::pending::<()>().await;
+            std::future::pending().await
         };
-        // Each of the last two returns when it finds that this peer cannot stay.
+        // After an error, the agent is stopping and will cancel this future.
         tokio::select! {
-            () = tasks => {}
-            () = self.wait_for_own_removal(&context) => {}
-            () = Box::pin(self.check_membership(&context)) => {}
+            never = tasks => never,
+            Ok(removed) = self.wait_for_own_removal(&context) => removed,
+            Ok(removed) = Box::pin(self.maintain_membership(&context)) => removed,
         }
-        RemovedForGood
     }
 
     /// Returns the addresses of the other Nodes' agents, unless the operator configured a list of peers.

@@ -49,7 +49,8 @@ pub(super) struct Agent {
     pub(super) flow_cache: Option<CacheThread>,
     stop: mpsc::Receiver<()>,
     /// Receives the request to restart as a new peer, after the mesh has removed this one.
-    rejoin: mpsc::Receiver<()>,
+    /// `None` if such requests are ignored.
+    rejoin: Option<mpsc::Receiver<()>>,
     /// Becomes true when the agent ends.
     pub(super) shutdown: watch::Sender<bool>,
 }
@@ -74,14 +75,19 @@ struct TaskExit {
 impl Agent {
     pub(super) fn new(stop: mpsc::Receiver<()>, rejoin: mpsc::Receiver<()>) -> Self {
         let shutdown = watch::Sender::new(false);
-        Self { tasks: TaskGroup::new("agent"), awaited_tasks: 0, flow_cache: None, stop, rejoin, shutdown }
+        Self {
+            tasks: TaskGroup::new("agent"),
+            awaited_tasks: 0,
+            flow_cache: None,
+            stop,
+            rejoin: Some(rejoin),
+            shutdown,
+        }
     }
 
     /// Stops reacting to the event loop's requests for a restart as a new peer.
     pub(super) fn ignore_rejoin_requests(&mut self) {
-        // Closing the old receiver would leave a queued request in it.
-        let (_, closed) = mpsc::channel(1);
-        self.rejoin = closed;
+        self.rejoin = None;
     }
 
     /// Starts a task. `name` appears in its error.
@@ -104,6 +110,7 @@ impl Agent {
 
     /// Waits for a signal, a request to stop, or the end of a task. Returns why the agent must end.
     pub(super) async fn run(&mut self, signals: &mut Signals, paths: &PathSettings) -> Result<Exit> {
+        let rejoin_request = async { self.rejoin.as_mut()?.recv().await };
         tokio::select! {
             () = signals.any() => Ok(Exit::Stop),
             _ = self.stop.recv() => {
@@ -113,7 +120,7 @@ impl Agent {
                 tracing::info!("stopping for `weave stop` or `weave reset`");
                 Ok(Exit::Stop)
             }
-            Some(()) = self.rejoin.recv() => Ok(Exit::NewIdentity),
+            Some(()) = rejoin_request => Ok(Exit::NewIdentity),
             ended = next_exit(&mut self.tasks, &mut self.awaited_tasks) => match ended {
                 Some(ended) => ended.result,
                 // The group logs and skips tasks that have panicked.
