@@ -19,17 +19,15 @@
 
 mod batch;
 
-use etherparse::Ipv4Header;
-
 use self::batch::BatchBuffer;
 pub use self::batch::{Batch, MAX_BATCH_LEN, MAX_BATCHES, MAX_RECORDS, Transmit};
 use crate::bundle::{Bundle, BundleRecord, Padding};
 use crate::fragment;
 use crate::header::{Flags, OVERHEAD, RecordKind};
-use crate::inner_headers::{InnerHeaders, Transport, finish_checksum};
+use crate::inner_headers::{InnerHeaders, finish_checksum};
 use crate::sealing_key::{KeyExhausted, RecordFields, SealingKey};
 use crate::segment::{SegmentError, Segmenter, TunPacket};
-use crate::udp_run::{Position, UdpRun};
+use crate::udp_run::{Position, SinglePacket, UdpRunTracker};
 use crate::vnet::VnetHeader;
 
 /// Why a packet was not accepted.
@@ -97,18 +95,9 @@ impl SendParams<'_> {
 pub struct Encapsulator {
     batches: BatchBuffer,
     bundle: Bundle,
-    /// The last packet, if it is a UDP packet that the next one may continue.
-    udp_run: Option<UdpRun>,
+    udp_runs: UdpRunTracker,
     /// Gives the fragments of each packet another identification. It wraps around.
     fragment_serial: u32,
-}
-
-/// The plaintext of a record that contains one packet.
-#[derive(Clone, Copy)]
-struct SinglePacket<'p> {
-    inner: InnerHeaders,
-    flags: Flags,
-    plaintext: &'p [u8],
 }
 
 impl Default for Encapsulator {
@@ -120,7 +109,12 @@ impl Default for Encapsulator {
 impl Encapsulator {
     /// Creates an encapsulator without packets.
     pub fn new() -> Self {
-        Self { batches: BatchBuffer::new(), bundle: Bundle::new(), udp_run: None, fragment_serial: 0 }
+        Self {
+            batches: BatchBuffer::new(),
+            bundle: Bundle::new(),
+            udp_runs: UdpRunTracker::default(),
+            fragment_serial: 0,
+        }
     }
 
     /// Returns true if no packet waits to be sent.
@@ -146,7 +140,7 @@ impl Encapsulator {
         if traffic_class != self.batches.traffic_class() {
             self.seal_bundle(Padding::None, params, out)?;
             self.batches.change_traffic_class(traffic_class, out);
-            self.udp_run = None;
+            self.udp_runs.end_run();
         }
 
         // The bytes are only lent, because an IPv6 packet that is too long is still needed for its fragments.
@@ -158,7 +152,7 @@ impl Encapsulator {
         };
         if segmenter.segments() > 1 {
             self.seal_bundle(Padding::None, params, out)?;
-            self.udp_run = None;
+            self.udp_runs.end_run();
             return self.push_segments(&mut segmenter, params, out);
         }
 
@@ -170,7 +164,7 @@ impl Encapsulator {
 
         self.seal_bundle(Padding::None, params, out)?;
         let counter = params.key.reserve(1)?;
-        let flags = flags | self.continue_udp_run(&packet, Position::StartOfRecord(counter));
+        let flags = flags | self.udp_runs.on_own_record(&packet, counter);
         params.seal_into(
             &mut self.batches,
             params.fields(counter, RecordKind::Packet, flags),
@@ -257,7 +251,7 @@ impl Encapsulator {
     ) -> Result<(), EncapsulateError> {
         let sealed = self.seal_bundle(Padding::None, params, out);
         self.batches.flush(out);
-        self.udp_run = None;
+        self.udp_runs.end_run();
         sealed
     }
 
@@ -298,40 +292,9 @@ impl Encapsulator {
         } else {
             Position::InOpenBundle
         };
-        let flags = packet.flags | self.continue_udp_run(packet, position);
+        let flags = packet.flags | self.udp_runs.on_bundled(packet, position);
         self.bundle.push(packet.plaintext, flags);
-        if let Some(run) = &mut self.udp_run {
-            run.next_position = Position::InOpenBundle;
-        }
         Ok(())
-    }
-
-    /// Continues, begins or ends the UDP run with `packet`. Returns CONTINUES if the receiver can join it
-    /// with the previous packet.
-    fn continue_udp_run(&mut self, packet: &SinglePacket<'_>, position: Position) -> Flags {
-        let previous = self.udp_run.take();
-        let SinglePacket { inner, flags, plaintext } = packet;
-        let is_plain_udp_v4 =
-            inner.v4 && inner.ip_len == Ipv4Header::MIN_LEN && inner.transport == Transport::Udp;
-        if !is_plain_udp_v4 || !flags.contains(Flags::PARTIAL) {
-            return Flags::empty();
-        }
-        let Some((headers, payload)) = plaintext.split_first_chunk() else { return Flags::empty() };
-
-        let next_position = match position {
-            Position::InOpenBundle => Position::InOpenBundle,
-            Position::StartOfRecord(counter) => Position::StartOfRecord(counter + 1),
-        };
-        let run = UdpRun { headers: *headers, payload_len: payload.len(), packets: 1, next_position };
-        let Some(previous) = previous.filter(|previous| previous.is_continued_by(&run, position)) else {
-            self.udp_run = Some(run);
-            return Flags::empty();
-        };
-        // A shorter packet must be the last one of a GSO packet.
-        if run.payload_len == previous.payload_len {
-            self.udp_run = Some(UdpRun { packets: previous.packets + 1, ..run });
-        }
-        Flags::CONTINUES
     }
 
     /// Encrypts the open bundle as one record, if there is one.
@@ -356,10 +319,7 @@ impl Encapsulator {
         let BundleRecord { kind, flags, plaintext } = self.bundle.finish(padding, params.capacity());
         params.seal_into(&mut self.batches, params.fields(counter, kind, flags), plaintext, out);
         self.bundle.clear();
-
-        if let Some(run) = &mut self.udp_run {
-            run.next_position = Position::StartOfRecord(counter + 1);
-        }
+        self.udp_runs.on_bundle_sealed(counter);
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ const IPV6_ADDRESSES: Range<usize> = 8..40;
 pub(crate) const TCP_SEQUENCE: usize = 4;
 pub(crate) const TCP_FLAGS: usize = 13;
 const TCP_CSUM: usize = 16;
-const UDP_LEN: usize = 4;
+const UDP_LEN_FIELD: usize = 4;
 const UDP_CSUM: usize = 6;
 
 /// The ECN codepoint in the second byte of the IP header. The traffic class of IPv6 begins after the
@@ -228,7 +228,7 @@ impl InnerHeaders {
         let (IpNumber(protocol), at) = match self.transport {
             Transport::Tcp => (IpNumber::TCP, self.ip_len + TCP_CSUM),
             Transport::Udp => {
-                packet[self.ip_len + UDP_LEN..][..2].copy_from_slice(&be16(transport_len));
+                packet[self.ip_len + UDP_LEN_FIELD..][..2].copy_from_slice(&be16(transport_len));
                 (IpNumber::UDP, self.ip_len + UDP_CSUM)
             }
             Transport::Other => return,
