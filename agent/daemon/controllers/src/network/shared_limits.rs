@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use weave_node::net::NodeNetwork;
-use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, shortages};
+use weave_node::net::shared_limits::{ReassemblyTimeouts, Shortage, Thresholds, shortages};
 use weave_proto::local::cni::PodPort;
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -49,8 +49,7 @@ impl LimitWatch {
         timeouts.check(Instant::now());
         loop {
             weave_os::tick::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
-            let percent = if is_warning { RESOLVED_PERCENT } else { WARNING_PERCENT };
-            let mut warnings = self.warnings(percent).await;
+            let mut warnings = self.check_limits().await;
             if let Some(shortage) = timeouts.check(Instant::now()) {
                 let (kind, text) = self.describe(shortage).await;
                 warnings.insert(kind, text);
@@ -62,22 +61,37 @@ impl LimitWatch {
         }
     }
 
-    /// Returns a warning for each limit of which at least `percent` per cent are used.
-    async fn warnings(&self, percent: u64) -> BTreeMap<ProblemKind, String> {
+    /// Returns the threshold of each limit, which is lower while that limit has a warning.
+    fn thresholds(&self) -> Thresholds {
+        let percent = |kind| if self.notes.has(kind) { RESOLVED_PERCENT } else { WARNING_PERCENT };
+        Thresholds {
+            connections: percent(ProblemKind::TrackedConnections),
+            masquerade_ports: percent(ProblemKind::MasqueradePorts),
+            neighbours: percent(ProblemKind::Neighbours),
+            fragments: percent(ProblemKind::Fragments),
+        }
+    }
+
+    /// Returns a warning for each limit that has reached its threshold, and one if a check has failed.
+    async fn check_limits(&self) -> BTreeMap<ProblemKind, String> {
         let root = self.sysctl_root.clone();
-        let found = tokio::task::spawn_blocking(move || shortages(&root, percent)).await;
+        let thresholds = self.thresholds();
+        let found = tokio::task::spawn_blocking(move || shortages(&root, thresholds)).await;
         let mut warnings = BTreeMap::new();
+        let mut errors = Vec::new();
         for result in found.unwrap_or_else(|error| vec![Err(error.into())]) {
-            let (problem_kind, warning) = match result {
-                Ok(shortage) => self.describe(shortage).await,
-                // An error does not say which limit it concerns, so all are shown under one kind.
-                Err(error) => (
-                    ProblemKind::TrackedConnections,
-                    format!("cannot check a limit that pods share: {error}"),
-                ),
-            };
-            // A full table of connections is listed first, and matters more than a failed check.
-            warnings.entry(problem_kind).or_insert(warning);
+            match result {
+                Ok(shortage) => {
+                    let (kind, text) = self.describe(shortage).await;
+                    warnings.entry(kind).or_insert(text);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        // A failed check has no kind of its own, and matters less than a full table of connections.
+        if let Some(error) = errors.first() {
+            let text = format!("cannot check a limit that pods share: {error}");
+            warnings.entry(ProblemKind::TrackedConnections).or_insert(text);
         }
         warnings
     }

@@ -48,19 +48,32 @@ pub enum Shortage {
     Ipv6Fragments,
 }
 
-/// Returns the limits of which at least `percent` per cent are used. `sysctl_root` is the directory of the
+/// The percentage of each limit from which it counts as nearly used up.
+#[derive(Debug, Clone, Copy)]
+pub struct Thresholds {
+    /// For [`Shortage::Connections`].
+    pub connections: u64,
+    /// For [`Shortage::MasqueradePorts`].
+    pub masquerade_ports: u64,
+    /// For [`Shortage::Neighbours`].
+    pub neighbours: u64,
+    /// For [`Shortage::Fragments`].
+    pub fragments: u64,
+}
+
+/// Returns the limits whose use has reached their threshold. `sysctl_root` is the directory of the
 /// kernel's settings. The list has an error for each table that cannot be listed, so that this does not hide
 /// the other limits. Unreadable settings and statistics are only logged, because a healthy host may hide them.
-pub fn shortages(sysctl_root: &Path, percent: u64) -> Vec<io::Result<Shortage>> {
+pub fn shortages(sysctl_root: &Path, thresholds: Thresholds) -> Vec<io::Result<Shortage>> {
     let sysctls = Sysctls::new(sysctl_root);
     // The kernel lacks this setting until it tracks connections.
     let connections = read_number_or_log(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
     let checks = [
-        Ok(connection_shortage(&sysctls, connections, percent)),
-        port_shortage(connections, percent),
-        neighbour_shortage(&sysctls, IpFamily::V4, connections, percent),
-        neighbour_shortage(&sysctls, IpFamily::V6, connections, percent),
-        Ok(fragment_shortage(&sysctls, percent)),
+        Ok(connection_shortage(&sysctls, connections, thresholds.connections)),
+        port_shortage(connections, thresholds.masquerade_ports),
+        neighbour_shortage(&sysctls, IpFamily::V4, connections, thresholds.neighbours),
+        neighbour_shortage(&sysctls, IpFamily::V6, connections, thresholds.neighbours),
+        Ok(fragment_shortage(&sysctls, thresholds.fragments)),
     ];
     checks.into_iter().filter_map(Result::transpose).collect()
 }
