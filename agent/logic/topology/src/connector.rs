@@ -19,6 +19,7 @@
 //!   limit: [`crate::link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
 
 mod discovery;
+mod events;
 mod intents;
 mod introductions;
 mod limits;
@@ -61,21 +62,21 @@ const FULL_PEER_FACTOR: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct Connector {
     me: PeerName,
-    pub(crate) resolver: TargetResolver,
-    pub(crate) tcp: TcpTargets,
+    resolver: TargetResolver,
+    tcp: TcpTargets,
     /// The targets that are dialled in a large mesh even if they are not in this peer's *sample*: the random
     /// subset to which `sparse.rs` limits its dials.
     exempt_targets: BTreeSet<Target>,
-    pub(crate) addresses: AddressBook,
+    addresses: AddressBook,
     /// Whether addresses that other peers report are dialled too.
     discovery: bool,
     /// Whether this peer is behind NAT or a firewall, or uses TCP.
-    pub(crate) is_hidden: bool,
+    is_hidden: bool,
     /// The peers on this side of the NAT. Empty unless this peer is hidden.
-    pub(crate) own_network: BTreeSet<PeerName>,
+    own_network: BTreeSet<PeerName>,
     /// The operator's connection limit.
     limit: Option<NonZeroUsize>,
-    pub(crate) sparse: Sparse,
+    sparse: Sparse,
     /// Makes the order of dials differ between peers.
     salt: u64,
     /// When the next address is due. Addresses that wait until an attempt or a link ends are not counted.
@@ -86,8 +87,8 @@ pub(crate) struct Connector {
     /// the link, because the time of the next attempt depends on that.
     unreported: Vec<SocketAddr>,
     introductions: IntroductionQueue,
-    pub(crate) rounds: Rounds,
-    pub(crate) families: Families,
+    rounds: Rounds,
+    families: Families,
 }
 
 /// Delays the dials that the connection limit applies to, after another peer was full.
@@ -129,6 +130,34 @@ impl Connector {
         connector
     }
 
+    pub(crate) const fn resolver(&self) -> &TargetResolver {
+        &self.resolver
+    }
+
+    pub(crate) const fn tcp(&self) -> &TcpTargets {
+        &self.tcp
+    }
+
+    pub(crate) const fn addresses(&self) -> &AddressBook {
+        &self.addresses
+    }
+
+    pub(crate) const fn is_hidden(&self) -> bool {
+        self.is_hidden
+    }
+
+    pub(crate) const fn own_network(&self) -> &BTreeSet<PeerName> {
+        &self.own_network
+    }
+
+    pub(crate) const fn sparse(&self) -> &Sparse {
+        &self.sparse
+    }
+
+    pub(crate) const fn families(&self) -> &Families {
+        &self.families
+    }
+
     /// Returns the operator's targets, those for UDP first.
     pub(crate) fn targets(&self) -> Vec<Target> {
         let mut targets = self.resolver.targets();
@@ -136,7 +165,8 @@ impl Connector {
         targets
     }
 
-    /// Makes the next [`Self::plan`] compute again which addresses to dial.
+    /// Makes the next [`Self::plan`] compute again which addresses to dial. Call it when the [`MeshView`] has
+    /// changed.
     pub(crate) const fn invalidate(&mut self) {
         self.are_intents_stale = true;
     }
@@ -358,7 +388,7 @@ impl Connector {
         Some(Output::Notify(Notice::DialFailed { addr, text, retry }))
     }
 
-    /// Returns whether pods have traffic with a peer behind an obstacle, and there is no link with it by UDP.
+    /// Returns whether pods have traffic with a peer across NAT, a firewall or TCP, which has no link by UDP.
     pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
         self.sparse.busy().iter().any(|peer| !view.links.has_udp(peer))
     }

@@ -20,13 +20,13 @@ impl Topology {
     pub fn connections(&self, now: Instant) -> Vec<ConnectionStatus> {
         let mut connections: Vec<ConnectionStatus> = self.links.in_use().map(established).collect();
         connections.extend(self.links.pending().map(pending));
-        for (addr, entry) in self.connector.addresses.entries() {
+        for (addr, entry) in self.connector.addresses().entries() {
             connections.extend(self.attempt(addr, entry, now));
         }
-        for lookup in self.connector.resolver.errors() {
+        for lookup in self.connector.resolver().errors() {
             connections.push(self.failed_lookup(&lookup, now));
         }
-        for (target, state) in self.connector.tcp.iter() {
+        for (target, state) in self.connector.tcp().iter() {
             connections.extend(self.tcp_attempt(target, state, now));
         }
         connections.extend(self.rejections.iter().map(refused));
@@ -35,7 +35,7 @@ impl Topology {
 
     /// Returns the error of the last lookup of a target's name. `None` unless it has failed.
     pub fn lookup_error(&self, target: &Target) -> Option<&LookupError> {
-        let failed = self.connector.resolver.errors().find(|lookup| lookup.target == target)?;
+        let failed = self.connector.resolver().errors().find(|lookup| lookup.target == target)?;
         Some(failed.error)
     }
 
@@ -87,7 +87,7 @@ impl Topology {
         let state = if retry_at.is_some() { ConnectionState::Retrying } else { ConnectionState::Connecting };
         let mut status = outbound_status(unresolved_address(target), state);
         status.info = format!("cannot look up {target}: {error}");
-        status.peer = self.connector.tcp.peer_at_host_of(target);
+        status.peer = self.connector.tcp().peer_at_host_of(target);
         status.retry_in_seconds = retry_at.map(|at| seconds_until(at, now));
         status
     }

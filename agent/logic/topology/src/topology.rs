@@ -197,11 +197,11 @@ impl Topology {
 
     /// Does the periodic work: expires idle state, compares summaries with neighbours, and repeats probes.
     fn start_round(&mut self, now: Instant) {
-        self.connector.sparse.expire_traffic(now);
+        self.connector.expire_traffic(now);
         // A new check of this peer's IPv4 and IPv6 addresses costs a dial. It helps only while pods lack a
         // link.
         if self.connector.lacks_busy_link(self.view()) {
-            self.connector.families.expire_check(now);
+            self.connector.expire_family_check(now);
         }
         self.close_idle_links(now);
 
@@ -332,10 +332,9 @@ impl Topology {
 
     /// Sets the peers with which VXLAN does not work. They get links also in a large mesh.
     pub fn set_needed_links(&mut self, peers: BTreeSet<PeerName>, now: Instant) {
-        let changed = self.connector.sparse.set_unreached_by_vxlan(peers);
+        let changed = self.connector.set_unreached_by_vxlan(peers);
         if self.is_large() {
             self.reports.add_peers(changed);
-            self.connector.invalidate();
             self.finish_update(now);
         }
     }

@@ -93,18 +93,18 @@ impl Topology {
 
     /// Returns whether the mesh is too large for links between all peers.
     pub const fn is_large(&self) -> bool {
-        self.connector.sparse.is_large()
+        self.connector.sparse().is_large()
     }
 
     /// Estimates how many peers a large mesh will have: one per address of a target. The allocator leaves
     /// addresses for those that have not joined. Returns 0 for a small mesh.
     pub const fn expected_peers(&self) -> usize {
-        if self.is_large() { self.connector.sparse.target_count() } else { 0 }
+        if self.is_large() { self.connector.sparse().target_count() } else { 0 }
     }
 
     /// Returns whether the mesh is large, and the peer needs no link with this one while VXLAN works.
     pub fn is_sparse(&self, peer: &SavedPeer) -> bool {
-        self.connector.sparse.applies_to(peer.features)
+        self.connector.sparse().applies_to(peer.features)
     }
 
     /// Returns whether a peer is *distant*: the mesh is large, and the peer has no link with this one,
@@ -115,7 +115,7 @@ impl Topology {
 
     /// Returns the peers of the last [`Self::set_needed_links`].
     pub const fn needed_links(&self) -> &BTreeSet<PeerName> {
-        self.connector.sparse.unreached_by_vxlan()
+        self.connector.sparse().unreached_by_vxlan()
     }
 
     /// Returns the neighbours, and the links in use with them.
@@ -131,7 +131,11 @@ impl Topology {
     /// Returns the addresses of the TCP targets. For a name, that is the UDP address of its peer with the
     /// target's port. A name whose peer is not known yet is left out.
     pub fn tcp_targets(&self) -> BTreeSet<SocketAddr> {
-        self.connector.tcp.iter().filter_map(|(target, state)| self.tcp_address(target, state.peer)).collect()
+        self.connector
+            .tcp()
+            .iter()
+            .filter_map(|(target, state)| self.tcp_address(target, state.peer))
+            .collect()
     }
 
     fn tcp_address(&self, target: &Target, peer: Option<PeerName>) -> Option<SocketAddr> {

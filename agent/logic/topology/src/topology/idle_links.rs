@@ -18,7 +18,7 @@ impl Topology {
     /// Closes the [quiet](super::quiet) links of a hidden peer whose traffic has ended, or that date from a
     /// smaller mesh.
     pub(super) fn close_idle_links(&mut self, now: Instant) {
-        if !self.connector.is_hidden || !self.is_large() {
+        if !self.connector.is_hidden() || !self.is_large() {
             return;
         }
 
@@ -44,7 +44,7 @@ impl Topology {
             return false;
         }
 
-        let sparse = &self.connector.sparse;
+        let sparse = self.connector.sparse();
         if hubs.contains(&peer) {
             return hubs.len() > MIN_LINKS && sparse.is_spare(peer, saved.features);
         }

@@ -78,9 +78,8 @@ impl Topology {
 
     /// Takes the step after the one that a peer has taken.
     pub(super) fn on_introduction(&mut self, from: PeerName, step: u8, now: Instant) {
-        if step == FIRST_STEP && self.connector.rounds.may_begin_early(now) {
-            self.connector.rounds.begin_now();
-            self.connector.invalidate();
+        if step == FIRST_STEP {
+            self.connector.join_round(now);
         }
         if step < LAST_STEP {
             self.take_step(from, step + 1, now);
@@ -104,15 +103,14 @@ impl Topology {
             // A public peer has nothing to open, and its punches could reach a nested NAT before the other
             // peer's do.
             if self.has_router_in_any_family() {
-                let unseen = self.connector.families.unseen(peer, addresses);
+                let unseen = self.connector.families().unseen(peer, addresses);
                 for &addr in addresses.iter().chain(&unseen) {
                     self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
                 }
             }
-            self.connector.addresses.on_introduction_step(peer, now);
+            self.connector.on_introduction_step(peer, now);
         } else {
-            self.connector.addresses.on_introduced(peer, now);
-            self.connector.invalidate();
+            self.connector.on_introduced(peer, now);
         }
         self.pass_turn(peer, step);
     }
@@ -122,7 +120,7 @@ impl Topology {
         // In its first turn, each peer sends its addresses in both families, so that the other punches to
         // both.
         if step < STEPS_PER_TTL
-            && let Some(own) = self.connector.families.own
+            && let Some(own) = self.connector.families().own
         {
             self.send_routed(peer, RoutedBody::Reachability(Reachability::SenderAt(own)));
         }
@@ -137,7 +135,7 @@ impl Topology {
         if is_behind_router(self.own.features()) {
             return true;
         }
-        let Some(DualAddress(seen_ipv4, _)) = self.connector.families.own else { return false };
+        let Some(DualAddress(seen_ipv4, _)) = self.connector.families().own else { return false };
         self.own.local() != Some(SocketAddr::V4(seen_ipv4))
     }
 

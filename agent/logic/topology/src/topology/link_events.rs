@@ -183,8 +183,7 @@ impl Topology {
         if !is_key_bound {
             self.outputs.push_back(Output::KeyForgotten(link.peer()));
         }
-        self.connector.tcp.on_link_ended(link, reason, now);
-        self.connector.invalidate();
+        self.connector.on_link_ended(link, reason, now);
 
         if !link.is_confirmed() {
             self.connector.on_failure(link.addr, reason.clone(), &mut self.rng, now);
@@ -210,7 +209,7 @@ impl Topology {
         let may_be_caused_by_nat =
             reason.refusal_code().is_none() && self.has_feature(peer, Features::BEHIND_NAT);
         if may_be_caused_by_nat {
-            self.connector.rounds.on_failure(peer, now);
+            self.connector.defer_to_next_round(peer, now);
         }
 
         let nickname = link.hello.nickname.clone();

@@ -34,7 +34,7 @@ impl Topology {
         if link.is_some_and(Link::is_tcp) {
             return Some(Obstacle::Tcp);
         }
-        let is_same_network = self.connector.own_network.contains(&peer);
+        let is_same_network = self.connector.own_network().contains(&peer);
         if link.is_none() && !is_same_network && self.either_has_feature(peer, Features::USES_TCP) {
             return Some(Obstacle::NoUdp);
         }
@@ -75,7 +75,7 @@ impl Topology {
         // The features say that the peer has such a router. This peer may be on the same side of it.
         let may_be_closed = match self.links.to(peer) {
             Some(link) => link.leaves_subnet() && link.peer_port != Some(PortState::Open),
-            None => !self.connector.own_network.contains(&peer),
+            None => !self.connector.own_network().contains(&peer),
         };
         let is_translated = match (saved.underlay, self.peers.local_address(peer)) {
             // The peer publishes its own address in only one family. Addresses of two families cannot be

@@ -37,12 +37,11 @@ impl Topology {
 
     fn update_own_network(&mut self, features: Features) {
         let own_network = if is_hidden(features) { self.find_own_network() } else { BTreeSet::new() };
-        if own_network == self.connector.own_network {
+        if own_network == *self.connector.own_network() {
             return;
         }
-        self.reports.add_peers(own_network.symmetric_difference(&self.connector.own_network).copied());
-        self.connector.own_network = own_network;
-        self.connector.invalidate();
+        self.reports.add_peers(own_network.symmetric_difference(self.connector.own_network()).copied());
+        self.connector.set_own_network(own_network);
     }
 
     /// Returns the configured features, with those that the links show.

@@ -64,11 +64,10 @@ impl Topology {
         let mut has_new = false;
         for &peer in peers {
             if self.obstacle(peer).is_some() {
-                has_new |= self.connector.sparse.on_traffic(peer, now);
+                has_new |= self.connector.on_traffic(peer, now);
             }
         }
         if has_new {
-            self.connector.invalidate();
             self.finish_update(now);
         }
         has_new

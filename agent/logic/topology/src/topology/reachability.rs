@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{DualAddress, Features, Reachability, RoutedBody};
+use weave_proto::peer::{Features, Reachability, RoutedBody};
 
 use super::Topology;
 use crate::{LinkId, Output, PortState, Watch};
@@ -51,7 +51,7 @@ impl Topology {
         if let Some(addresses) = self.links.dual_address(peer) {
             // The target sees both links too, and reports this peer's addresses in return.
             if self.connector.leads_to_target(link) {
-                self.connector.families.on_checked(now);
+                self.connector.on_families_checked(now);
             }
             self.send_routed(peer, RoutedBody::Reachability(Reachability::ReceiverAt(addresses)));
         }
@@ -65,10 +65,9 @@ impl Topology {
         }
         match report {
             Reachability::SenderAt(addresses) => {
-                self.connector.families.on_report(from, addresses, now);
-                self.connector.invalidate();
+                self.connector.on_addresses_reported(from, addresses, now);
             }
-            Reachability::ReceiverAt(addresses) => self.set_own_addresses(addresses),
+            Reachability::ReceiverAt(addresses) => self.connector.set_own_addresses(addresses),
             Reachability::PortOpen => self.set_own_port(id, PortState::Open),
             Reachability::PortClosed => self.set_own_port(id, PortState::Closed),
         }
@@ -84,15 +83,6 @@ impl Topology {
                 outside_link.is_some_and(|link| self.connector.leads_to_target(link))
             }
             Reachability::PortOpen | Reachability::PortClosed => outside_link.is_some(),
-        }
-    }
-
-    /// Notes where a target sees this peer. From new addresses, dials may succeed that have failed so far.
-    fn set_own_addresses(&mut self, addresses: DualAddress) {
-        let old = self.connector.families.own.replace(addresses);
-        if old != Some(addresses) {
-            self.connector.addresses.end_rests();
-            self.connector.invalidate();
         }
     }
 

@@ -27,8 +27,7 @@ impl Topology {
     /// Dials the TCP targets now, next to UDP, because the last run needed them. A link by UDP still replaces
     /// theirs.
     pub fn resume_tcp(&mut self, now: Instant) {
-        self.connector.tcp.skip_delay(now);
-        self.connector.invalidate();
+        self.connector.resume_tcp(now);
         self.finish_update(now);
     }
 

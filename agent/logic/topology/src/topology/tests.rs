@@ -303,7 +303,7 @@ fn target_of_the_operator_is_dialled_whatever_the_sample_is() {
         topology.exempt_from_sample(&[target(2)][..usize::from(is_insisted)]);
         topology.add_targets(vec![target(2)], now);
         let is_wanted = |(at, _): (SocketAddr, _)| at == addr(2);
-        assert_eq!(topology.connector.addresses.entries().any(is_wanted), is_insisted);
+        assert_eq!(topology.connector.addresses().entries().any(is_wanted), is_insisted);
     }
 }
 

@@ -99,7 +99,7 @@ impl Topology {
         // The steps above may have changed this peer's features, or made a new link urgent.
         self.update_own_advertisement(now);
         if self.snapshot.reached_count() > reached_before {
-            self.connector.sparse.on_peers_reached(now);
+            self.connector.on_peers_reached(now);
         }
     }
 
