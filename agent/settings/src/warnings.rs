@@ -5,5 +5,5 @@ mod ignored;
 mod lost;
 mod mesh_change;
 
-pub use self::lost::GUESSED;
+pub use self::lost::{ExpectedValue, ExpectedValues};
 pub use self::mesh_change::MeshChange;

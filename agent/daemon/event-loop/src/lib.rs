@@ -57,7 +57,7 @@ const INPUTS_PER_TURN: usize = 64;
 /// Time per turn for messages and events of the data plane. A request for an address waits for a few turns.
 const MESSAGES_TIME: Duration = Duration::from_millis(5);
 
-/// The member list of a locked mesh. A change arrives after it is on the disk.
+/// The member list of a locked mesh. A change arrives after the attempt to store it, even a failed one.
 pub type MembersReceiver = watch::Receiver<MembersView>;
 
 /// Owns the router and the callers that wait for answers.
@@ -156,18 +156,18 @@ impl EventLoop {
 
             let now = Instant::now();
             self.router.set_wall_clock(unix_time(), now);
-            let mut changes = Vec::new();
+            let mut confirmations = Vec::new();
             for input in inputs.drain(..) {
-                self.handle_input(input, &mut changes, now);
+                self.handle_input(input, &mut confirmations, now);
             }
-            self.handle_messages(event, report, &mut changes, now);
+            self.handle_messages(event, report, &mut confirmations, now);
 
             if self.router.poll_timeout().is_some_and(|(at, _)| at <= now) {
                 self.router.handle_timeout(now);
             }
             self.drop_cancelled(now);
 
-            if self.send_batch(changes).await.is_err() {
+            if self.send_batch(confirmations).await.is_err() {
                 return;
             }
             recorder().turns.observe(now.elapsed().as_secs_f64());
@@ -180,14 +180,14 @@ impl EventLoop {
         &mut self,
         mut event: Option<PeerEvent>,
         mut report: Option<DriverEvent>,
-        changes: &mut Vec<CommitSender>,
+        confirmations: &mut Vec<CommitSender>,
         now: Instant,
     ) {
         while event.is_some() || report.is_some() {
             // Handle the inputs first. One of them may report the new link to which this event or report
             // belongs.
             while let Ok(input) = self.inbox.inputs.try_recv() {
-                self.handle_input(input, changes, now);
+                self.handle_input(input, confirmations, now);
             }
             if let Some(event) = event {
                 self.on_event(event, now);
@@ -208,8 +208,8 @@ impl EventLoop {
         earliest(router, self.status.due())
     }
 
-    /// Handles an input. `changes` collects the callers that wait until their change is on the disk.
-    fn handle_input(&mut self, input: Input, changes: &mut Vec<CommitSender>, now: Instant) {
+    /// Handles an input. `confirmations` collects the callers that wait for the disk.
+    fn handle_input(&mut self, input: Input, confirmations: &mut Vec<CommitSender>, now: Instant) {
         match input {
             Input::Peer(event) => self.on_event(event, now),
             Input::Resolved(target, found) => self.router.handle_resolved(&target, found, now),
@@ -228,11 +228,11 @@ impl EventLoop {
                     EarlierTargets::Keep => self.router.add_targets(targets, now),
                     EarlierTargets::Remove => self.router.replace_targets(targets, now),
                 }
-                changes.push(done);
+                confirmations.push(done);
             }
             Input::Forget { targets, done } => {
                 self.router.forget(&targets, now);
-                changes.push(done);
+                confirmations.push(done);
             }
             Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
@@ -253,7 +253,7 @@ impl EventLoop {
             Input::Read(read) => read(&self.router),
             Input::Change(change, done) => {
                 change(&mut self.router, now);
-                changes.push(done);
+                confirmations.push(done);
             }
             Input::Refresh => self.status.mark_changed(),
         }

@@ -93,7 +93,7 @@ impl StatusPublisher {
     /// Adds the saved times at which peers were last reachable.
     #[must_use]
     pub fn with_last_seen(mut self, last_seen: LastSeen) -> Self {
-        self.collector.last_seen = last_seen;
+        self.collector.set_last_seen(last_seen);
         self
     }
 
@@ -110,7 +110,7 @@ impl StatusPublisher {
     }
 
     pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
-        self.collector.stats = Some(stats);
+        self.collector.set_stats(stats);
         self.mark_changed();
     }
 
@@ -120,7 +120,7 @@ impl StatusPublisher {
     }
 
     pub(super) fn set_deleted_nodes(&mut self, peers: BTreeSet<PeerName>) {
-        self.collector.deleted_nodes = peers;
+        self.collector.set_deleted_nodes(peers);
         self.mark_changed();
     }
 
@@ -140,9 +140,9 @@ impl StatusPublisher {
     /// Returns the time of the next update. `None` if nothing has changed.
     fn update_due(&self) -> Option<Instant> {
         if self.is_brief {
-            self.schedule.brief_update_due(&self.collector.node, &self.published)
+            self.schedule.brief_update_due(self.collector.node(), &self.published)
         } else {
-            self.schedule.complete_update_due(&self.collector.links)
+            self.schedule.complete_update_due(self.collector.links())
         }
     }
 
@@ -167,7 +167,7 @@ impl StatusPublisher {
     /// Publishes the status at once. It is brief in a large mesh, and complete otherwise.
     pub(super) fn publish(&mut self, router: &Router, now: Instant) {
         if self.schedule.has_changes() {
-            self.collector.links.mark_changed();
+            self.collector.mark_links_changed();
         }
 
         let begun = Instant::now();
@@ -208,7 +208,7 @@ impl StatusPublisher {
     fn answer_callers(&mut self, router: &Router, now: Instant) {
         let begun = Instant::now();
         let mut status = Status::clone(&self.published.borrow());
-        self.collector.links.mark_changed();
+        self.collector.mark_links_changed();
         self.complete(&mut status, router, now);
         let status = Arc::new(status);
         for caller in self.callers.drain(..) {
@@ -220,9 +220,10 @@ impl StatusPublisher {
     /// Adds the peers, the targets and the problems to a brief status. Returns the problems.
     fn complete(&mut self, status: &mut Status, router: &Router, now: Instant) -> Problems {
         self.collector.add_peers(status, router, now);
-        // One call reads only a portion of the links. In a large mesh no later update reads the rest, so read
-        // a second portion now. Two portions hold the links of the largest mesh.
-        if self.is_brief && self.collector.links.is_outdated() {
+        if self.is_brief {
+            // Brief updates read no links, so none of them would read the rest.
+            self.collector.catch_up_links(status, router);
+        } else {
             self.collector.add_links(status, router);
         }
         let raised = self.raised_problems(router);
@@ -230,7 +231,7 @@ impl StatusPublisher {
     }
 
     fn raised_problems(&self, router: &Router) -> Vec<Problem> {
-        let mut problems = raised::by_options(&self.collector.fixed.warnings);
+        let mut problems = raised::by_options(self.collector.option_warnings());
         problems.extend(raised::by_tasks(&self.notes.borrow()));
         problems.extend(raised::by_router(router));
         problems

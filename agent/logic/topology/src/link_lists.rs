@@ -13,6 +13,9 @@ use weave_proto::local::status::{PeerLinkStatus, PeerStatus};
 /// links each, the default limit, one update reads all.
 const LINKS_PER_UPDATE: usize = 50_000;
 
+/// The most portions that [`LinkLists::catch_up`] reads.
+const PORTIONS_PER_CATCH_UP: usize = 2;
+
 /// The lists of links as they were last read.
 #[derive(Debug, Default)]
 pub struct LinkLists {
@@ -47,6 +50,15 @@ impl LinkLists {
     /// as it was last read, if any. `peers` must be all peers, in the same order at each call.
     pub fn update(&mut self, peers: &mut [PeerStatus], links_of: impl Fn(PeerName) -> Vec<PeerLinkStatus>) {
         self.read_portion(peers, links_of);
+        self.fill_in(peers);
+    }
+
+    /// Like [`Self::update`], with a larger budget, for a status that no further update follows. Lists beyond
+    /// that budget stay outdated.
+    pub fn catch_up(&mut self, peers: &mut [PeerStatus], links_of: impl Fn(PeerName) -> Vec<PeerLinkStatus>) {
+        for _ in 0..PORTIONS_PER_CATCH_UP {
+            self.read_portion(peers, &links_of);
+        }
         self.fill_in(peers);
     }
 

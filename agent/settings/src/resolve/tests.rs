@@ -9,6 +9,7 @@ use crate::advice::{DaemonSet, Deployment};
 use crate::sources::{Invocation, options_of_member};
 use crate::table::{MTU, MULTICAST, TABLE};
 use crate::token_options;
+use crate::warnings::{ExpectedValue, ExpectedValues};
 
 fn values(words: &str) -> Values {
     let pairs = words.split(' ').filter_map(|word| word.split_once('='));
@@ -83,7 +84,7 @@ fn released_options_of_tokens_are_all_inherited() {
 #[test]
 fn plain_start_misses_each_option_that_a_release_has_saved() {
     for text in stored_texts(EXPECTED_OPTIONS.name) {
-        let mut expected: Values = serde_json::from_str(&text).unwrap();
+        let mut expected: ExpectedValues = serde_json::from_str(&text).unwrap();
         let warnings = resolved(&[], None).track_losses(&mut expected, Deployment::Manual);
         assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:#?}");
         assert_eq!(serde_json::to_string(&expected).unwrap(), text);
@@ -91,8 +92,17 @@ fn plain_start_misses_each_option_that_a_release_has_saved() {
 }
 
 #[test]
+fn expected_values_are_saved_as_plain_strings() {
+    let text = r#"["guessed","FOLDER","443"]"#;
+    let expected =
+        [ExpectedValue::ProbablyOn, ExpectedValue::UnknownFolder, ExpectedValue::Known("443".to_owned())];
+    assert_eq!(serde_json::to_string(&expected).unwrap(), text);
+    assert_eq!(serde_json::from_str::<Vec<ExpectedValue>>(text).unwrap(), expected);
+}
+
+#[test]
 fn cluster_misses_only_its_protections() {
-    let mut expected = Values::new();
+    let mut expected = ExpectedValues::new();
     resolved(&["--kubernetes", "--encrypt", "--tcp-port=443"], None)
         .track_losses(&mut expected, Deployment::Helm);
     let warnings = resolved(&["--kubernetes"], None).track_losses(&mut expected, Deployment::Helm);

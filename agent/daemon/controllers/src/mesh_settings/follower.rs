@@ -108,7 +108,7 @@ impl ListFollower {
             };
 
             if !self.published.is_saved() {
-                let current = self.published.subscribe().borrow().clone();
+                let current = self.published.current();
                 block_in_place(|| self.published.publish(&current, &self.notes));
             }
 
@@ -138,15 +138,15 @@ impl ListFollower {
                 None
             }
         };
-        let awaits_restart = matches!(kept, Some(KeepReason::CannotStart(_)));
+        let is_restart_blocked = matches!(kept, Some(KeepReason::CannotStart(_)));
         // The check may have failed only because the store has a newer list by now.
-        if awaits_restart && self.members.has_changed()? {
+        if is_restart_blocked && self.members.has_changed()? {
             return Ok(Progress::Retry);
         }
 
         let errors = self.settings_errors(&wanted, kept);
         let progress = self.follow_policies(list, view, wanted.settings.has_mesh_policies, errors).await;
-        Ok(if awaits_restart { Progress::Retry } else { progress })
+        Ok(if is_restart_blocked { Progress::Retry } else { progress })
     }
 
     /// Decides how the agent gets the `wanted` settings. Changes nothing.

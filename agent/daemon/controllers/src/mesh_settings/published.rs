@@ -13,13 +13,10 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::Mtu;
 use weave_settings::advice::Deployment;
 use weave_settings::resolve::Resolved;
-use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, TCP_PORT, Values};
-use weave_settings::warnings::GUESSED;
+use weave_settings::table::{ENCRYPT, MTU, POLICY_DIR, TCP_PORT};
+use weave_settings::warnings::{ExpectedValue, ExpectedValues};
 use weave_state_files::data_dir::{DataFile, EXPECTED_OPTIONS, FOLDER_POLICIES, json};
 use weave_store::Loaded;
-
-/// Stands for the path of `--policy-dir` in a warning, if the path was not saved.
-const UNKNOWN_FOLDER: &str = "FOLDER";
 
 /// The settings of the running agent. Their values stay until it restarts, but the member list can change
 /// where each value comes from.
@@ -27,9 +24,9 @@ pub struct PublishedSettings {
     current: watch::Sender<Resolved>,
     file: DataFile,
     /// The content of the file. `None` if it is missing or damaged.
-    saved: Option<Values>,
+    saved: Option<ExpectedValues>,
     read_error: Option<String>,
-    expected: Values,
+    expected: ExpectedValues,
     last_warnings: Vec<String>,
     /// Whether the agent has started, and listens on its `--tcp-port`.
     is_tcp_port_confirmed: bool,
@@ -40,7 +37,7 @@ impl PublishedSettings {
     pub fn open(resolved: &Resolved, loaded: &Loaded) -> Self {
         let settings = &resolved.settings;
         let file = EXPECTED_OPTIONS.at(&settings.paths.data_dir);
-        let (saved, read_error) = match file.read(json::<Values>) {
+        let (saved, read_error) = match file.read(json::<ExpectedValues>) {
             Ok(saved) => (saved, None),
             Err(error) => {
                 (None, Some(format!("{error}; check that this start lacks none, and restart the agent")))
@@ -53,11 +50,11 @@ impl PublishedSettings {
             expected.remove(POLICY_DIR.name);
         } else {
             if saved.is_none() && settings.tunnels.allows(Method::FastDp) && was_encrypted(loaded) {
-                expected.insert(ENCRYPT.name.to_owned(), GUESSED.to_owned());
+                expected.insert(ENCRYPT.name.to_owned(), ExpectedValue::ProbablyOn);
             }
             if FOLDER_POLICIES.at(&settings.paths.data_dir).exists() {
                 // An agent of 0.2.0 has saved its policies, but not the name of their folder.
-                expected.entry(POLICY_DIR.name.to_owned()).or_insert_with(|| UNKNOWN_FOLDER.to_owned());
+                expected.entry(POLICY_DIR.name.to_owned()).or_insert(ExpectedValue::UnknownFolder);
             }
         }
 
@@ -73,6 +70,10 @@ impl PublishedSettings {
         }
     }
 
+    pub(super) fn current(&self) -> Resolved {
+        self.current.borrow().clone()
+    }
+
     pub fn subscribe(&self) -> watch::Receiver<Resolved> {
         self.current.subscribe()
     }
@@ -80,7 +81,7 @@ impl PublishedSettings {
     /// Returns whether this node has encrypted, and the operator has not switched that off. A value that was
     /// only guessed from the saved paths does not count.
     pub fn expects_encryption(&self) -> bool {
-        self.expected.get(ENCRYPT.name).is_some_and(|value| value != GUESSED)
+        self.expected.get(ENCRYPT.name).is_some_and(|value| *value != ExpectedValue::ProbablyOn)
     }
 
     /// Updates the expected values in memory, and returns the warnings about these settings. Changes no file.
@@ -99,17 +100,10 @@ impl PublishedSettings {
 
     /// Makes these settings the expected ones. Returns a warning for each expected value that they lack.
     fn update_expected(&mut self, resolved: &Resolved) -> Vec<String> {
-        let last_port = self.expected.get(TCP_PORT.name).cloned();
-        let warnings = Vec::from_iter(resolved.track_losses(&mut self.expected, Deployment::of_this_node()));
-
         // A new port is expected only after `confirm_tcp_port`.
-        if resolved.settings.network.tcp_port.is_some() && !self.is_tcp_port_confirmed {
-            self.expected.remove(TCP_PORT.name);
-            if let Some(port) = last_port {
-                self.expected.insert(TCP_PORT.name.to_owned(), port);
-            }
-        }
-        warnings
+        let tries_port = resolved.settings.network.tcp_port.is_some() && !self.is_tcp_port_confirmed;
+        let on_trial = if tries_port { Some(&TCP_PORT) } else { None };
+        resolved.track_losses_on_trial(&mut self.expected, on_trial, Deployment::of_this_node())
     }
 
     /// Lets later starts expect the `--tcp-port`. A port that has never worked is no loss.

@@ -25,6 +25,8 @@ const STRICT_FILTER: i32 = 1;
 const LOOSE_FILTER: i32 = 2;
 /// The default address of Weave Net's HTTP API.
 const WEAVE_NET_API: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 6784);
+/// How long Weave Net may take to send its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many bytes of Weave Net's status are read. The encryption is in its first lines.
 const MAX_STATUS: u64 = 4096;
 
@@ -108,7 +110,7 @@ async fn is_encrypted(kind: OldNetworkKind) -> bool {
 
 /// Reads the encryption from the status text of Weave Net's router.
 async fn is_weave_net_encrypted() -> Result<bool> {
-    let status = tokio::time::timeout(WATCH_INTERVAL, weave_net_status()).await??;
+    let status = tokio::time::timeout(STATUS_TIMEOUT, weave_net_status()).await??;
     Ok(status.contains("Encryption: enabled"))
 }
 

@@ -40,35 +40,34 @@ use crate::identity::Identities;
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The task that keeps the node's spec and status up to date.
-pub struct NodeSync {
+/// What is fixed about the node when the agent starts.
+pub struct NodeConfig {
     pub name: PeerName,
     pub bridge_mac: Mac,
+    /// The directory with the attachments of pods that have addresses from other IPAM plugins.
+    pub data_dir: PathBuf,
+    /// The operator's MTU. With `None`, it is derived from the underlay.
+    pub mtu: Option<u32>,
+    /// Whether packets are encrypted. The MTU then leaves room for that from the start.
+    pub encrypts: bool,
+    /// Whether the node has the TUN device for encrypted tunnels.
+    pub has_tun: bool,
+    /// Kubernetes pods that get an IPv6 address get no IPv4 address.
+    pub is_ipv6_only: bool,
+    /// Whether multicast was on in the last run and is off now.
+    pub ends_multicast: bool,
+    pub initial_options: HostOptions,
+}
+
+/// The parts of the agent that [`NodeSync`] reads and drives.
+pub struct NodeHandles {
     pub node: NodeNetwork,
     /// Packets that the flow cache forwards bypass the firewall's counters, so its own counts are added to
     /// those.
     pub flow_cache: FlowCache,
     pub flow_log: FlowLogHandle,
     pub policies: PolicyHandle,
-    /// The directory with the attachments of pods that have addresses from other IPAM plugins.
-    pub data_dir: PathBuf,
     pub presence: Presence,
-    /// The operator's MTU. With `None`, it is derived from the underlay.
-    pub mtu: Option<u32>,
-    /// The MTU of the last spec. `None` before the first one.
-    pub applied_mtu: Option<u32>,
-    /// Whether packets are encrypted. The MTU then leaves room for that from the start.
-    pub encrypts: bool,
-    /// Whether the node has the TUN device for encrypted tunnels.
-    pub has_tun: bool,
-    /// Whether multicast was on in the last run and is off now. Cleared by the first spec.
-    pub ends_multicast: bool,
-    /// The options of the last spec. Only `is_hidden`, `translations` and those for IPv6 change while the
-    /// agent runs.
-    pub options: HostOptions,
-    pub ipv6: Ipv6Gate,
-    /// Kubernetes pods that get an IPv6 address get no IPv4 address.
-    pub is_ipv6_only: bool,
     /// Whether the operator has hidden the node (`weave hide`).
     pub hidden: watch::Receiver<bool>,
     pub identities: Identities,
@@ -82,25 +81,41 @@ pub struct NodeSync {
     pub shutdown: watch::Receiver<bool>,
 }
 
+/// The task that keeps the node's spec and status up to date.
+pub struct NodeSync {
+    config: NodeConfig,
+    handles: NodeHandles,
+    ipv6: Ipv6Gate,
+    /// The MTU of the last spec. `None` before the first one.
+    applied_mtu: Option<u32>,
+    /// The initial options, with the changes that the specs have made since.
+    current_options: HostOptions,
+}
+
 impl NodeSync {
+    pub fn new(config: NodeConfig, handles: NodeHandles, ipv6: Ipv6Gate) -> Self {
+        let current_options = config.initial_options.clone();
+        Self { config, handles, ipv6, applied_mtu: None, current_options }
+    }
+
     /// Runs until the agent stops. The kernel's state stays.
     pub async fn run(mut self) {
-        let mut shutdown = self.shutdown.clone();
-        let mut health = self.node.watch_health();
-        let mut bridge = self.node.watch_bridge();
+        let mut shutdown = self.handles.shutdown.clone();
+        let mut health = self.handles.node.watch_health();
+        let mut bridge = self.handles.node.watch_bridge();
         let mut interval = tokio::time::interval(COUNTERS_INTERVAL);
         let mut counters = Counters::default();
-        let mut containers = self.identities.local();
+        let mut containers = self.handles.identities.local();
         loop {
             tokio::select! {
-                changed = self.snapshots.changed() => {
+                changed = self.handles.snapshots.changed() => {
                     if changed.is_err() { return }
                     self.apply().await;
                     // No report is needed here: the health or the bridge changes if the snapshot has an
                     // effect.
                     continue;
                 }
-                Ok(()) = self.hidden.changed() => self.apply().await,
+                Ok(()) = self.handles.hidden.changed() => self.apply().await,
                 Ok(()) = containers.changed() => {
                     if self.has_outdated_translations() {
                         self.apply().await;
@@ -108,7 +123,7 @@ impl NodeSync {
                     continue;
                 }
                 changed = health.changed() => if changed.is_err() { return },
-                () = self.flow_cache.changed() => {}
+                () = self.handles.flow_cache.changed() => {}
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
                 () = wait_for_shutdown(&mut shutdown) => return self.leave_packets_to_kernel().await,
@@ -126,103 +141,112 @@ impl NodeSync {
 
     /// Passes the spec for the newest snapshot to the network policies and to the reconciler.
     async fn apply(&mut self) {
-        self.options.is_hidden = *self.hidden.borrow_and_update();
-        let Some(snapshot) = self.snapshots.borrow_and_update().clone() else { return };
+        self.current_options.is_hidden = *self.handles.hidden.borrow_and_update();
+        let Some(snapshot) = self.handles.snapshots.borrow_and_update().clone() else { return };
         let wanted_ipv6 = snapshot.ipv6;
         let other_ipv6 = snapshot.other_ipv6.clone();
-        let mut spec = self.spec(snapshot);
-        self.ipv6.admit(&mut spec, wanted_ipv6, &self.policies).await;
+        let mut spec = self.build_spec(snapshot);
+        self.ipv6.admit(&mut spec, wanted_ipv6, &self.handles.policies).await;
         self.ipv6.block_other_ranges(&mut spec, wanted_ipv6, other_ipv6);
-        self.options.clone_from(&spec.options);
+        self.current_options.clone_from(&spec.options);
+        let is_first_spec = self.applied_mtu.is_none();
         self.applied_mtu = Some(spec.mtu);
 
-        if self.ends_multicast {
-            self.ends_multicast = false;
+        if is_first_spec && self.config.ends_multicast {
             // Apply the spec first: the anti-spoofing filter must drop multicast before the network policies
             // stop filtering it.
-            self.node.set_spec(spec.clone());
+            self.handles.node.set_spec(spec.clone());
             // The policies need the pods even after an error, which the status shows.
-            if let Err(error) = self.node.wait_applied().await {
+            if let Err(error) = self.handles.node.wait_applied().await {
                 tracing::debug!(%error, "cannot apply the spec that ends multicast");
             }
         }
-        self.policies.set_pods(spec.pods.clone()).await;
-        self.node.set_spec(spec);
+        self.handles.policies.set_pods(spec.pods.clone()).await;
+        self.handles.node.set_spec(spec);
     }
 
     /// Moves the routes from encrypted tunnels to VXLAN, because the tunnels end with the agent. VXLAN may be
     /// blocked, but no other method works without an agent. Peers that require encryption have no VXLAN
     /// address, so their routes stay.
     async fn leave_packets_to_kernel(&mut self) {
-        let Some(snapshot) = self.snapshots.borrow().clone() else { return };
-        let mut spec = self.spec(snapshot);
+        let Some(snapshot) = self.handles.snapshots.borrow().clone() else { return };
+        let mut spec = self.build_spec(snapshot);
         for peer in spec.peers.iter_mut().filter(|peer| peer.underlay.is_some()) {
             peer.uses_tun = false;
         }
-        self.node.set_spec(spec);
-        if let Err(error) = self.node.wait_applied().await {
+        self.handles.node.set_spec(spec);
+        if let Err(error) = self.handles.node.wait_applied().await {
             tracing::warn!(%error, "packets of some pods are lost until the agent runs again");
         }
     }
 
     /// Returns whether the underlay's MTU has changed. That causes a snapshot only if a path's MTU follows.
     fn has_outdated_mtu(&self) -> bool {
-        let snapshot = self.snapshots.borrow().clone();
+        let snapshot = self.handles.snapshots.borrow().clone();
         let wanted = snapshot.map(|snapshot| self.pod_mtu(&underlay_addresses(&snapshot.table)));
         wanted != self.applied_mtu
     }
 
     /// Returns the MTU for new pods, if the peers have these underlay addresses.
     fn pod_mtu(&self, underlay: &[IpAddr]) -> u32 {
-        let overhead = if self.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
-        self.mtu.unwrap_or_else(|| derived_mtu(self.options.names, underlay) - overhead)
+        let overhead = if self.config.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
+        self.config.mtu.unwrap_or_else(|| derived_mtu(self.config.initial_options.names, underlay) - overhead)
     }
 
     fn has_outdated_translations(&self) -> bool {
-        let snapshot = self.snapshots.borrow().clone();
-        snapshot.and_then(|snapshot| self.translations(&snapshot)) != self.options.translations
+        let snapshot = self.handles.snapshots.borrow().clone();
+        snapshot.and_then(|snapshot| self.read_translations(&snapshot)) != self.current_options.translations
     }
 
     /// Returns [`HostOptions::translations`]. It takes the containers from two sources: a snapshot can lack
     /// the newest ones, and the identities are still empty at the start.
-    fn translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
+    fn read_translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
         // Kubernetes has no translations.
-        self.options.translations.as_ref()?;
+        let uses_translations = self.config.initial_options.translations.is_some();
+        if !uses_translations {
+            return None;
+        }
         let mut pods = snapshot.pods.clone();
         pods.extend(
-            self.identities.local().borrow().values().map(|container| container.attached.port.clone()),
+            self.handles
+                .identities
+                .local()
+                .borrow()
+                .values()
+                .map(|container| container.attached.port.clone()),
         );
-        Some(translations(&self.data_dir, &pods))
+        Some(translations(&self.config.data_dir, &pods))
     }
 
-    fn spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
+    fn build_spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
         let underlay = underlay_addresses(&snapshot.table);
         let mtu = self.pod_mtu(&underlay);
         // A peer drops packets with a pod's address that arrive outside the overlay. So packets to peers are
         // masqueraded even in the networks of `no_masquerade`.
-        let is_in_no_masquerade =
-            |address: &IpAddr| self.options.no_masquerade.iter().any(|range| range.contains(*address));
+        let is_in_no_masquerade = |address: &IpAddr| {
+            self.config.initial_options.no_masquerade.iter().any(|range| range.contains(*address))
+        };
         let masqueraded_peers =
             underlay.iter().map(IpAddr::to_canonical).filter(is_in_no_masquerade).collect();
         let options = HostOptions {
-            translations: self.translations(&snapshot),
+            translations: self.read_translations(&snapshot),
             tcp_listeners: snapshot.tcp_listeners,
             masqueraded_peers,
-            ..self.options.clone()
+            ..self.current_options.clone()
         };
         let mut pods = snapshot.pods;
-        pods.extend(external_ports(&self.data_dir));
+        pods.extend(external_ports(&self.config.data_dir));
         NodeSpec {
-            name: self.name,
-            bridge_mac: self.bridge_mac,
+            name: self.config.name,
+            bridge_mac: self.config.bridge_mac,
             mesh_range: snapshot.universe,
             address: snapshot.address,
             extra_addresses: snapshot.extra_addresses,
             own_ranges: snapshot.own_ranges,
             mtu,
-            peers: peer_specs(self.options.names, &snapshot.table),
+            peers: peer_specs(self.config.initial_options.names, &snapshot.table),
             vxlan_from: snapshot.table.vxlan_from.iter().copied().collect(),
-            has_tun: self.has_tun,
+            has_tun: self.config.has_tun,
             pods,
             options,
         }

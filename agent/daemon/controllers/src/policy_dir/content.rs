@@ -13,6 +13,7 @@ use weave_manifests::{Gap, Manifests};
 use weave_policy::{Labels, ObjectName, Policy};
 use weave_proto::hash::fnv1a;
 
+use super::stamp::StampError;
 use super::summary::first_of;
 
 /// The objects of the folder on which decisions depend.
@@ -51,6 +52,25 @@ pub(super) enum Keep {
     InGaps,
 }
 
+/// Why the folder has no usable content.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ContentError {
+    /// The folder was not read at all.
+    Refused(StampError),
+    /// The diagnostics of the manifests, each with file, object and field.
+    InvalidManifests(Vec<String>),
+}
+
+impl ContentError {
+    /// Returns a message to the operator for each fault.
+    pub(super) fn messages(&self) -> Vec<String> {
+        match self {
+            Self::Refused(error) => vec![error.to_string()],
+            Self::InvalidManifests(diagnostics) => diagnostics.clone(),
+        }
+    }
+}
+
 /// The content of a folder without errors.
 #[derive(PartialEq, Eq)]
 pub(super) struct Content {
@@ -64,11 +84,11 @@ pub(super) struct Content {
 
 impl Content {
     /// Returns the content of the folder, or its errors with file, object and field.
-    pub(super) fn read(folder: &Path, being_written: &BTreeSet<PathBuf>) -> Result<Self, Vec<String>> {
+    pub(super) fn read(folder: &Path, being_written: &BTreeSet<PathBuf>) -> Result<Self, ContentError> {
         let (manifests, gaps) = Manifests::read_with_gaps(folder, being_written);
         let Manifests { cluster, errors, notes, policy_files, namespace_files, .. } = manifests;
         if !errors.is_empty() {
-            return Err(errors);
+            return Err(ContentError::InvalidManifests(errors));
         }
         let relative = |file: PathBuf| file.strip_prefix(folder).unwrap_or(&file).display().to_string();
         let found = FiledPolicies {

@@ -187,7 +187,7 @@ impl Folder {
                 ))
             }
             Ok(content) => content.warning(&self.in_force),
-            Err(errors) => first_of(errors).map(|errors| {
+            Err(error) => first_of(&error.messages()).map(|errors| {
                 format!(
                     "--policy-dir has an error, so the last good network policies stay in force: {errors}"
                 )
@@ -204,7 +204,7 @@ impl Folder {
 fn ensure_readable(reader: &FolderReader) -> Result<()> {
     let errors = match reader.content() {
         Ok(content) => content.unreadable(),
-        Err(errors) => errors.to_vec(),
+        Err(error) => error.messages(),
     };
     ensure!(errors.is_empty(), "cannot read the network policies of --policy-dir: {}", errors.join("\n"));
     Ok(())

@@ -128,12 +128,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     ) -> impl Future<Output = Result<()>> + use<A, P> {
         let mut sources =
             PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
-        self.publish_hash(sources.current().as_ref());
+        self.publish_hash_and_namespaces(sources.current().as_ref());
         self.run(folder, sources)
     }
 
     /// Publishes the hash of the policies and their namespaces, if the policies have changed.
-    fn publish_hash(&self, policies: Option<&FolderPolicies>) {
+    fn publish_hash_and_namespaces(&self, policies: Option<&FolderPolicies>) {
         let hash = policies.map(FolderPolicies::hash);
         let has_changed = *self.policy_hash.borrow() != hash;
         if has_changed {
@@ -189,7 +189,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let hold = PacketHold::default();
         loop {
             let in_force = policies.current();
-            self.publish_hash(in_force.as_ref());
+            self.publish_hash_and_namespaces(in_force.as_ref());
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
             let MeshSnapshot { peers, identities, host_names } =

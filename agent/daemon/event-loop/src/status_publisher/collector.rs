@@ -44,15 +44,15 @@ pub(super) struct Collector {
     /// The first status. Each update takes the peer's name, the version, the start time and the member list
     /// from it.
     base: Status,
-    pub(super) fixed: StaticStatus,
-    pub(super) node: watch::Receiver<NodeStatus>,
+    fixed: StaticStatus,
+    node: watch::Receiver<NodeStatus>,
     /// `None` until the data plane has reported.
-    pub(super) stats: Option<DataplaneStats>,
+    stats: Option<DataplaneStats>,
     /// The owners of addresses that no Kubernetes Node names.
-    pub(super) deleted_nodes: BTreeSet<PeerName>,
+    deleted_nodes: BTreeSet<PeerName>,
     /// The links of each peer, as last read from the topology.
-    pub(super) links: LinkLists,
-    pub(super) last_seen: LastSeen,
+    links: LinkLists,
+    last_seen: LastSeen,
     vxlan_total: TrafficTotal,
     tunnel_total: TrafficTotal,
 }
@@ -70,6 +70,34 @@ impl Collector {
             vxlan_total: TrafficTotal::default(),
             tunnel_total: TrafficTotal::default(),
         }
+    }
+
+    pub(super) fn option_warnings(&self) -> &[String] {
+        &self.fixed.warnings
+    }
+
+    pub(super) const fn node(&self) -> &watch::Receiver<NodeStatus> {
+        &self.node
+    }
+
+    pub(super) const fn links(&self) -> &LinkLists {
+        &self.links
+    }
+
+    pub(super) const fn mark_links_changed(&mut self) {
+        self.links.mark_changed();
+    }
+
+    pub(super) fn set_last_seen(&mut self, last_seen: LastSeen) {
+        self.last_seen = last_seen;
+    }
+
+    pub(super) fn set_stats(&mut self, stats: DataplaneStats) {
+        self.stats = Some(stats);
+    }
+
+    pub(super) fn set_deleted_nodes(&mut self, peers: BTreeSet<PeerName>) {
+        self.deleted_nodes = peers;
     }
 
     pub(super) fn set_members(&mut self, view: &MembersView) {
@@ -103,19 +131,23 @@ impl Collector {
         status
     }
 
-    /// Adds the targets and the peers to a brief status.
+    /// Adds the targets and the peers, without their links, to a brief status.
     pub(super) fn add_peers(&mut self, status: &mut Status, router: &Router, now: Instant) {
         status.router.targets = router.targets();
         status.router.peers = router.peers(status.node.mtu, now);
         for peer in &mut status.router.peers {
             self.add_session(peer.name, peer.method.as_mut());
         }
-        self.add_links(status, router);
     }
 
     /// Reads the next portion of the mesh's links, and gives each peer in the status its list.
     pub(super) fn add_links(&mut self, status: &mut Status, router: &Router) {
         self.links.update(&mut status.router.peers, |peer| router.topology().links_of(peer));
+    }
+
+    /// Like [`Self::add_links`], for a status that no further update follows.
+    pub(super) fn catch_up_links(&mut self, status: &mut Status, router: &Router) {
+        self.links.catch_up(&mut status.router.peers, |peer| router.topology().links_of(peer));
     }
 
     /// Returns the router's status without peers and targets.

@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result};
 use tokio::sync::watch;
 use weave_controllers::network::ipv6::Ipv6Gate;
-use weave_controllers::network::node_sync::NodeSync;
+use weave_controllers::network::node_sync::{NodeConfig, NodeHandles, NodeSync};
 use weave_controllers::network::shared_limits::LimitWatch;
 use weave_flow_cache::{CacheSettings, FlowCache};
 use weave_kernel::tun::Steering;
@@ -67,27 +67,23 @@ impl Wiring {
         // The device shows that multicast was on in the last run.
         let ends_multicast =
             !settings.network.multicast && own::has_device(weave_kernel::names::MULTICAST_VXLAN);
-        let node_sync = NodeSync {
+        let config = NodeConfig {
             name: parts.name,
             bridge_mac: own::bridge_mac(settings.names)?,
+            data_dir: settings.paths.data_dir.clone(),
+            mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
+            encrypts: derived::carries_packets(settings),
+            has_tun: parts.has_tun,
+            is_ipv6_only: settings.ipam.ipv6_only,
+            ends_multicast,
+            initial_options: derived::host_options(settings, self.tcp_port),
+        };
+        let handles = NodeHandles {
             node: self.node.clone(),
             flow_cache,
             flow_log: self.flow_log.clone(),
             policies: self.policies.clone(),
-            data_dir: settings.paths.data_dir.clone(),
             presence: parts.presence,
-            mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
-            applied_mtu: None,
-            encrypts: derived::carries_packets(settings),
-            has_tun: parts.has_tun,
-            ends_multicast,
-            options: derived::host_options(settings, self.tcp_port),
-            ipv6: Ipv6Gate::new(
-                settings.paths.proc_sys.clone(),
-                &settings.paths.data_dir,
-                self.notes.clone(),
-            ),
-            is_ipv6_only: settings.ipam.ipv6_only,
             hidden: self.hidden.subscribe(),
             identities: self.identities.clone(),
             snapshots: self.snapshots.clone(),
@@ -96,6 +92,9 @@ impl Wiring {
             inputs: self.inputs.clone(),
             shutdown: self.shutdown.clone(),
         };
+        let ipv6 =
+            Ipv6Gate::new(settings.paths.proc_sys.clone(), &settings.paths.data_dir, self.notes.clone());
+        let node_sync = NodeSync::new(config, handles, ipv6);
         // At shutdown, the task leaves the pods' packets to the kernel.
         self.spawn_with_cleanup("the node's network", EarlyEnd::EventLoopOrReconcilerGone, node_sync.run());
         Ok(())

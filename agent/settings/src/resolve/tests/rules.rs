@@ -192,7 +192,7 @@ fn check_losses(setting: &Setting, loss: &str, cases: &[Case]) {
         let source = before.found.chosen(setting).source;
         // A joining node has no containers yet.
         if source != Source::Joining && (setting.protection.is_some() || !OF_MESH.contains(&source)) {
-            let mut expected = Values::new();
+            let mut expected = ExpectedValues::new();
             before.found.track_losses(&mut expected, Deployment::Manual);
             files.insert(expected);
         }

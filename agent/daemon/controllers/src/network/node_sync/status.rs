@@ -32,23 +32,23 @@ impl NodeSync {
         counters.intervals_since_received += 1;
         let is_due = counters.intervals_since_received > counters.received.value.len() / PEERS_PER_INTERVAL;
         if is_due {
-            let mut result = self.node.vxlan_traffic().await;
+            let mut result = self.handles.node.vxlan_traffic().await;
             if let Ok(received) = &mut result {
-                self.flow_cache.add_received(received);
+                self.handles.flow_cache.add_received(received);
                 counters.intervals_since_received = 0;
             }
             counters.received.update(result);
         }
-        counters.damaged = damaged_packets::count(self.options.names.vxlan_port);
+        counters.damaged = damaged_packets::count(self.config.initial_options.names.vxlan_port);
     }
 
     /// Returns the pods that have sent the most since the last call, each with its bits per second.
     pub(super) async fn measure_top_senders(&self, send_rates: &mut SendRates) -> BTreeMap<String, u64> {
-        let rates = send_rates.measure(self.options.names, Instant::now());
+        let rates = send_rates.measure(self.config.initial_options.names, Instant::now());
         if rates.is_empty() {
             return BTreeMap::new();
         }
-        let pods = match self.node.pods().await {
+        let pods = match self.handles.node.pods().await {
             Ok(pods) => pods,
             // The list is only a hint, and the next interval measures again.
             Err(error) => {
@@ -64,29 +64,30 @@ impl NodeSync {
     /// Raises or clears the problems because of which no pod can start.
     fn report_refusals(&self, health: &NodeHealth) {
         let full_bridge = if health.is_bridge_full { Some(names::BRIDGE_FULL.to_owned()) } else { None };
-        self.notes.set(ProblemKind::FullBridge, full_bridge);
+        self.handles.notes.set(ProblemKind::FullBridge, full_bridge);
 
-        let lacks_ipv6 = self.notes.has(ProblemKind::NoIpv6) || self.notes.has(ProblemKind::Ipv6Services);
+        let lacks_ipv6 =
+            self.handles.notes.has(ProblemKind::NoIpv6) || self.handles.notes.has(ProblemKind::Ipv6Services);
         let text =
             "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
-        let refusal = if self.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
-        self.notes.set(ProblemKind::Ipv6Only, refusal);
+        let refusal = if self.config.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
+        self.handles.notes.set(ProblemKind::Ipv6Only, refusal);
     }
 
     /// Reads the reconciler's state, and publishes the node's status if it has changed.
     pub(super) async fn report(&mut self, counters: &mut Counters) {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
-        counters.drops.update(self.node.counters().await);
-        counters.dropped_pods.update(self.node.dropped_pods().await);
-        let health = self.node.health();
+        counters.drops.update(self.handles.node.counters().await);
+        counters.dropped_pods.update(self.handles.node.dropped_pods().await);
+        let health = self.handles.node.health();
         self.ipv6.report(&health);
         self.report_refusals(&health);
 
         let status = self.node_status(health, counters);
-        if *self.status.borrow() != status {
-            self.status.send_replace(status);
+        if *self.handles.status.borrow() != status {
+            self.handles.status.send_replace(status);
             // If the queue is full, its inputs cause an update anyway. If it is closed, the agent is stopping.
-            let _ = self.inputs.try_send(Input::Refresh);
+            let _ = self.handles.inputs.try_send(Input::Refresh);
         }
     }
 
@@ -94,8 +95,8 @@ impl NodeSync {
     fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
         let mut warnings = health.foreign_firewall.clone();
         warnings.extend(health.foreign_routes.iter().cloned());
-        warnings.extend(self.flow_cache.warning());
-        if let Err(store_is_gone) = self.presence.check() {
+        warnings.extend(self.handles.flow_cache.warning());
+        if let Err(store_is_gone) = self.handles.presence.check() {
             warnings.push(store_is_gone.to_string());
         }
         warnings.extend(counters.warning());
@@ -103,9 +104,9 @@ impl NodeSync {
     }
 
     fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
-        let bridge = self.node.bridge();
+        let bridge = self.handles.node.bridge();
         let mut warnings = self.warnings(&health, counters);
-        let policies = self.policies.status();
+        let policies = self.handles.policies.status();
         let has_lost_tables = health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME);
         // Network policies have their own warning, with the same advice.
         if has_lost_tables && policies.is_none() {
@@ -123,12 +124,12 @@ impl NodeSync {
         }
 
         NodeStatus {
-            bridge: self.options.names.bridge.to_owned(),
+            bridge: self.config.initial_options.names.bridge.to_owned(),
             bridge_mac: bridge.as_ref().map(|bridge| bridge.bridge_mac.to_string()),
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
-            ipv6_only: self.is_ipv6_only && self.options.ipv6.is_some(),
-            hidden: self.options.is_hidden,
+            ipv6_only: self.config.is_ipv6_only && self.current_options.ipv6.is_some(),
+            hidden: self.current_options.is_hidden,
             extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),
             // The event loop counts the pods.
@@ -137,8 +138,8 @@ impl NodeSync {
             warnings,
             repairs: BTreeMap::from([("kernel state".to_owned(), health.repairs)]),
             policies,
-            flow_cache: Some(self.flow_cache.status()),
-            flow_log: self.flow_log.status(),
+            flow_cache: Some(self.handles.flow_cache.status()),
+            flow_log: self.handles.flow_log.status(),
             drops,
             dropped_pods,
             top_senders: counters.top_senders.clone(),

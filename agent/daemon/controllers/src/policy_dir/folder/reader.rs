@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::policy_dir::content::Content;
+use crate::policy_dir::content::{Content, ContentError};
 use crate::policy_dir::stamp::{Stamp, StampError, stamp};
 use crate::policy_dir::writers::Writers;
 
@@ -29,7 +29,7 @@ enum StampState {
 pub(super) struct FolderReader {
     writers: Writers,
     last_stamp: Result<Stamp, StampError>,
-    content: Result<Content, Vec<String>>,
+    content: Result<Content, ContentError>,
     /// Whether `content` belongs to `last_stamp`.
     is_current: bool,
 }
@@ -43,8 +43,8 @@ impl FolderReader {
     }
 
     /// Returns the content at the last reading, or the folder's errors for the operator.
-    pub(super) fn content(&self) -> Result<&Content, &[String]> {
-        self.content.as_ref().map_err(Vec::as_slice)
+    pub(super) const fn content(&self) -> Result<&Content, &ContentError> {
+        self.content.as_ref()
     }
 
     /// Returns whether no change was seen since the last reading.
@@ -90,9 +90,9 @@ impl FolderReader {
     }
 }
 
-fn read(path: &Path, stamp: &Result<Stamp, StampError>) -> Result<Content, Vec<String>> {
+fn read(path: &Path, stamp: &Result<Stamp, StampError>) -> Result<Content, ContentError> {
     match stamp {
         Ok(stamp) => Content::read(path, &stamp.being_written),
-        Err(error) => Err(vec![error.to_string()]),
+        Err(error) => Err(ContentError::Refused(error.clone())),
     }
 }
