@@ -248,7 +248,8 @@ impl LinkOffers {
         let KeyLink { peer, role, address, udp_port } = entry.link;
         // The address of a link by TCP may be that of a proxy, so the offered port is of no use.
         let port = if udp_port.is_some() { offer.udp_port() } else { None };
-        let ends = SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own: indices.own };
+        let ends =
+            SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own_index: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
             Ok(Some(negotiated)) => negotiated,
             // TLS exports no secret if the link has just gone down.

@@ -141,7 +141,7 @@ impl Sessions {
         for session in self.all.values_mut().filter(|session| session.link() == Some(link)) {
             match end {
                 LinkEnd::Closed => session.unlink(now),
-                LinkEnd::SecretWithdrawn => session.withdraw(now),
+                LinkEnd::SecretWithdrawn => session.withdraw_as_of_unlinking(now),
             }
         }
     }
@@ -156,7 +156,7 @@ impl Sessions {
     /// Marks a session as unlinked, and the secret that admitted its peer as no longer valid.
     pub fn withdraw(&mut self, index: u32, now: Instant) {
         if let Some(session) = self.all.get_mut(&index) {
-            session.withdraw(now);
+            session.withdraw_as_of_unlinking(now);
         }
     }
 
@@ -170,7 +170,7 @@ impl Sessions {
     pub fn withdraw_unlinked(&mut self, includes: impl Fn(&Session) -> bool, now: Instant) {
         for session in self.all.values_mut() {
             if includes(session) {
-                session.withdraw_if_unlinked(now);
+                session.withdraw_now_if_unlinked(now);
             }
         }
     }

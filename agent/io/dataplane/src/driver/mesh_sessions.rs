@@ -104,7 +104,7 @@ impl Driver {
             // can reach it.
             _ => RemoteAddress::UNKNOWN,
         };
-        let ends = SessionEnds { peer, remote, role: *role, own: own.records.index };
+        let ends = SessionEnds { peer, remote, role: *role, own_index: own.records.index };
         let inputs = SessionInputs {
             params: self.offer_params(tunnel),
             record_len: max_packet as usize + OVERHEAD,

@@ -68,7 +68,7 @@ pub struct SessionEnds {
     /// This peer's role in the TLS handshake that the keys come from.
     pub role: Role,
     /// The index that this peer has offered.
-    pub own: u32,
+    pub own_index: u32,
 }
 
 impl SessionEnds {
@@ -92,15 +92,16 @@ impl SessionEnds {
         let role = self.role;
         // The dialer's index comes first. New indices on the same link lead to new keys.
         let (first, second) = match role {
-            Role::Initiator => (self.own, offer.index),
-            Role::Responder => (offer.index, self.own),
+            Role::Initiator => (self.own_index, offer.index),
+            Role::Responder => (offer.index, self.own_index),
         };
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
         let Some(secret) = export(&context) else { return Ok(None) };
 
         let config =
             SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
-        let settings = SessionSettings { index: self.own, peer: self.peer, remote: self.remote, config };
+        let settings =
+            SessionSettings { index: self.own_index, peer: self.peer, remote: self.remote, config };
         Ok(Some((settings, Zeroizing::new(secret))))
     }
 }

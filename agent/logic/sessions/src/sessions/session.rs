@@ -62,12 +62,18 @@ enum LinkState {
 /// The state of a session that ends when it is replaced or idle.
 #[derive(Debug, Clone, Copy)]
 struct Unlinked {
-    /// When the session became unlinked, or when [`Session::withdraw_if_unlinked`] withdrew it.
     since: Instant,
     /// Since when another session is selected. The peer may select that one a little later.
     replaced_since: Option<Instant>,
-    /// Whether the secret that admitted the peer was withdrawn.
-    withdrawn: bool,
+    /// Since when the secret that admitted the peer counts as withdrawn. Never before `since`.
+    withdrawn_since: Option<Instant>,
+}
+
+impl Unlinked {
+    /// Returns when the session was withdrawn, or else when it became unlinked.
+    fn changed_at(self) -> Instant {
+        self.withdrawn_since.unwrap_or(self.since)
+    }
 }
 
 /// Orders the sessions with one peer, by these fields in turn. The highest is selected.
@@ -81,7 +87,7 @@ pub(super) struct Rank {
 /// Orders the sources of keys, the worst first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum SourceRank {
-    UnlinkedSince(Instant),
+    Unlinked { changed_at: Instant },
     Mesh,
     Linked,
 }
@@ -131,27 +137,25 @@ impl Session {
     /// Marks the session as unlinked, unless it is already.
     pub(super) const fn unlink(&mut self, now: Instant) {
         if !self.is_unlinked() {
-            self.state = LinkState::Unlinked(Unlinked { since: now, replaced_since: None, withdrawn: false });
+            self.state =
+                LinkState::Unlinked(Unlinked { since: now, replaced_since: None, withdrawn_since: None });
         }
     }
 
     /// Marks the session as unlinked, and the secret that admitted its peer as no longer valid. It ends
     /// [`RETIRED_LIFETIME`] after it became unlinked, which may have been before `now`.
-    pub(super) const fn withdraw(&mut self, now: Instant) {
+    pub(super) fn withdraw_as_of_unlinking(&mut self, now: Instant) {
         self.unlink(now);
         if let LinkState::Unlinked(unlinked) = &mut self.state {
-            unlinked.withdrawn = true;
+            unlinked.withdrawn_since.get_or_insert(unlinked.since);
         }
     }
 
     /// Withdraws an unlinked session, whose remaining time begins now. Does nothing to other sessions, or if
     /// it is withdrawn already.
-    pub(super) const fn withdraw_if_unlinked(&mut self, now: Instant) {
-        if let LinkState::Unlinked(unlinked) = &mut self.state
-            && !unlinked.withdrawn
-        {
-            unlinked.since = now;
-            unlinked.withdrawn = true;
+    pub(super) fn withdraw_now_if_unlinked(&mut self, now: Instant) {
+        if let LinkState::Unlinked(unlinked) = &mut self.state {
+            unlinked.withdrawn_since.get_or_insert(now);
         }
     }
 
@@ -195,17 +199,18 @@ impl Session {
     /// Returns whether the session is unlinked, and has been replaced, withdrawn or silent for long enough.
     pub(super) fn is_over(&self, now: Instant) -> bool {
         let LinkState::Unlinked(unlinked) = self.state else { return false };
-        let retired_since = if unlinked.withdrawn { Some(unlinked.since) } else { unlinked.replaced_since };
+        let retired_since = unlinked.withdrawn_since.or(unlinked.replaced_since);
         let is_retired = retired_since.is_some_and(|since| now >= since + RETIRED_LIFETIME);
-        let silent_since = self.last_received.unwrap_or(unlinked.since).max(unlinked.since);
+        let changed_at = unlinked.changed_at();
+        let silent_since = self.last_received.unwrap_or(changed_at).max(changed_at);
         is_retired || now >= silent_since + IDLE_TIMEOUT
     }
 
-    pub(super) const fn rank(&self) -> Rank {
+    pub(super) fn rank(&self) -> Rank {
         let source = match self.state {
             LinkState::Linked(_) => SourceRank::Linked,
             LinkState::Mesh => SourceRank::Mesh,
-            LinkState::Unlinked(unlinked) => SourceRank::UnlinkedSince(unlinked.since),
+            LinkState::Unlinked(unlinked) => SourceRank::Unlinked { changed_at: unlinked.changed_at() },
         };
         Rank { is_confirmed: self.is_confirmed(), source, number: self.number }
     }
