@@ -31,8 +31,13 @@ pub enum Applied {
 
 /// Why new containers must still wait.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct HoldError(String);
+#[error("{note}")]
+pub struct HoldError {
+    /// The problem that holds them.
+    pub kind: ProblemKind,
+    /// How the status describes that problem.
+    note: String,
+}
 
 /// The parts of a list that a node must apply.
 #[derive(Debug, PartialEq)]
@@ -88,11 +93,13 @@ impl AppliedHandle {
             return Ok(());
         }
 
-        match HOLDS.into_iter().find_map(|kind| self.note(kind)) {
-            Some(reason) => Err(HoldError(reason)),
-            // The hold has ended together with the time limit.
-            None => Ok(()),
+        for kind in HOLDS {
+            if let Some(note) = self.note(kind) {
+                return Err(HoldError { kind, note });
+            }
         }
+        // The hold has ended together with the time limit.
+        Ok(())
     }
 
     /// Returns how far the node is with a list. It has applied the list when the kernel has the settings and

@@ -1,6 +1,6 @@
 //! Decides which containers or pods a text names. The agent and all commands use these rules.
 
-use weave_policy::Pod;
+use weave_policy::{Pod, WorkloadRef};
 use weave_proto::local::status::{AllocationStatus, Status};
 
 /// The length of a container's ID.
@@ -12,8 +12,8 @@ const SHORT_ID_LEN: usize = 12;
 const RESERVED_ID_PREFIX: &str = "weave:";
 /// How the IDs end under which the drivers for Docker attach containers.
 const ENDPOINT_ID_SUFFIX: &str = "@docker";
-/// The kinds of owners that name a pod after themselves, as policies print them.
-const NAMING_OWNERS: [&str; 2] = ["[ReplicaSet]", "[Job]"];
+/// The kinds of owners that name a pod after themselves.
+const NAMING_OWNERS: [&str; 2] = ["ReplicaSet", "Job"];
 
 /// Returns the ID that the container's runtime shows.
 pub fn id(allocation: &AllocationStatus) -> &str {
@@ -84,6 +84,8 @@ pub fn split_name(name: &str) -> (&str, &str) {
 }
 
 /// Returns the name in `NAME[KIND]`. The operator may type a workload as policies print it.
+///
+/// Unlike [`WorkloadRef::name`], this cuts at the first bracket, so it also accepts `NAME[KIND].NAMESPACE`.
 pub fn without_kind(workload: &str) -> &str {
     workload.split_once('[').map_or(workload, |(name, _)| name)
 }
@@ -179,7 +181,7 @@ fn match_identity(allocation: &AllocationStatus, text: &str) -> Option<Match> {
     names.extend(allocation.names.iter().map(String::as_str));
 
     // Policies print a pod's direct owner, whose name is the pod's without the last part.
-    let names_owner = NAMING_OWNERS.iter().any(|kind| text.ends_with(kind));
+    let names_owner = WorkloadRef::from(text).kind().is_some_and(|kind| NAMING_OWNERS.contains(&kind));
     if names_owner && let Some((owner, _)) = identity.name.rsplit_once('-') {
         names.push(owner);
     }

@@ -44,7 +44,7 @@ fn known_peers(status: &Status) -> KnownPeers<'_> {
     known
 }
 
-/// Returns whether a peer has left, and one that has not has the same host name.
+/// Returns whether a peer has left, and a current peer has its host name.
 fn has_returned_as_new_peer(status: &Status, peer: &PeerStatus) -> bool {
     let mut namesakes = status.router.peers.iter().filter(|other| other.nickname == peer.nickname);
     has_left(status, peer) && namesakes.any(|other| !has_left(status, other))
@@ -107,12 +107,12 @@ pub fn reachable_peers(status: &Status) -> BTreeSet<PeerName> {
 /// Returns whether a peer is unreachable and owns no addresses, as after `weave reset --force` or
 /// `weave rmpeer`. No pod depends on such a peer, and the status lists it for a minute only.
 pub(crate) fn has_left(status: &Status, peer: &PeerStatus) -> bool {
-    !peer.reachable && owns_nothing(status, peer.name)
+    !peer.reachable && lacks_live_share(status, peer.name)
 }
 
 /// Returns whether the peer has no share of the pod CIDR, or its Kubernetes Node is deleted. Before the initial
 /// allocation any peer may still get a share, so the result is false.
-pub(crate) fn owns_nothing(status: &Status, peer: PeerName) -> bool {
+pub(crate) fn lacks_live_share(status: &Status, peer: PeerName) -> bool {
     let shares = status.ipam.as_ref().map(|ipam| ipam.shares.as_slice()).unwrap_or_default();
     !shares.is_empty() && shares.iter().all(|share| share.peer != peer || share.node_deleted)
 }

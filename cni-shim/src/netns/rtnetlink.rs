@@ -26,12 +26,12 @@ const NLMSG_HDRLEN: usize = 16;
 /// Length of `struct ifinfomsg`.
 const IFINFOMSG_LEN: usize = 16;
 /// Length of both headers. Attributes follow them.
-const HEADERS: usize = NLMSG_HDRLEN + IFINFOMSG_LEN;
+const HEADERS_LEN: usize = NLMSG_HDRLEN + IFINFOMSG_LEN;
 /// Each attribute begins with its length and its type, in two bytes each. Attributes are also aligned to this
 /// length.
-const ATTRIBUTE_HEADER: usize = 4;
+const ATTRIBUTE_HEADER_LEN: usize = 4;
 /// Offset of `ifi_flags` in a message. Only `ifi_change` follows it in the headers.
-const FLAGS_OFFSET: usize = HEADERS - 2 * size_of::<u32>();
+const FLAGS_OFFSET: usize = HEADERS_LEN - 2 * size_of::<u32>();
 /// The kernel's largest netlink datagram, in bytes.
 const MAX_REPLY: usize = 32 * 1024;
 
@@ -39,6 +39,7 @@ const MAX_REPLY: usize = 32 * 1024;
 #[derive(Clone, Copy)]
 enum Operation {
     Get,
+    /// Sets the flag `IFF_UP`.
     SetUp,
     Delete,
 }
@@ -107,9 +108,9 @@ fn device_request(operation: Operation, name: &str) -> io::Result<Vec<u8>> {
     };
 
     // The name ends with a zero byte.
-    let attribute_len = u16::try_from(ATTRIBUTE_HEADER + name.len() + 1)
+    let attribute_len = u16::try_from(ATTRIBUTE_HEADER_LEN + name.len() + 1)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-    let length = HEADERS + usize::from(attribute_len).next_multiple_of(ATTRIBUTE_HEADER);
+    let length = HEADERS_LEN + usize::from(attribute_len).next_multiple_of(ATTRIBUTE_HEADER_LEN);
 
     let mut message = Vec::with_capacity(length);
     message.extend_from_slice(&(length as u32).to_ne_bytes());
@@ -147,16 +148,16 @@ fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
 
 /// Returns the value of the attribute with the type `wanted` in a reply about a device.
 fn find_attribute(reply: &[u8], wanted: u16) -> io::Result<Option<&[u8]>> {
-    let mut offset = HEADERS;
+    let mut offset = HEADERS_LEN;
     while offset < reply.len() {
         let length = usize::from(read_u16(reply, offset)?);
         let kind = read_u16(reply, offset + size_of::<u16>())?;
         // This also refuses a length below that of the header, so the loop always advances.
-        let value = reply.get(offset + ATTRIBUTE_HEADER..offset + length).ok_or_else(malformed_reply)?;
+        let value = reply.get(offset + ATTRIBUTE_HEADER_LEN..offset + length).ok_or_else(malformed_reply)?;
         if kind == wanted {
             return Ok(Some(value));
         }
-        offset += length.next_multiple_of(ATTRIBUTE_HEADER);
+        offset += length.next_multiple_of(ATTRIBUTE_HEADER_LEN);
     }
     Ok(None)
 }

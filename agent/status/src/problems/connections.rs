@@ -11,11 +11,11 @@ use weave_reporting::notes::ProblemKind;
 use super::model::{Affected, Problem, if_affected};
 use super::reachability::{OtherPeer, OtherPeers};
 use crate::absence::excused;
-use crate::peers::{locked_membership, owns_nothing};
+use crate::peers::{lacks_live_share, locked_membership};
 
 /// Reports the connections that fail without an explanation.
 ///
-/// An invitation can have the addresses of nodes that have left since. Dials to these are *excused* while this
+/// An invitation can have the addresses of nodes that have left since. Dials to these are tolerated while this
 /// node reaches its mesh. `has_new_targets` ends that, because a target of `weave connect` may be mistyped.
 pub(super) fn failed_connections(
     status: &Status,
@@ -23,14 +23,14 @@ pub(super) fn failed_connections(
     has_new_targets: bool,
 ) -> Option<Problem> {
     let is_connected = peers.values().any(|peer| peer.is_reachable);
-    let may_excuse = is_connected && !has_new_targets && may_all_be_excused(status);
+    let tolerates_stale_dials = is_connected && !has_new_targets && absences_explain_dials(status);
 
     let mut affected = Vec::new();
     for connection in &status.router.connections {
         if !has_error(connection) || is_explained(connection, status, peers) {
             continue;
         }
-        if may_excuse && may_lead_to_former_member(connection, status) {
+        if tolerates_stale_dials && may_lead_to_former_member(connection, status) {
             continue;
         }
         affected.push(describe(connection));
@@ -110,7 +110,7 @@ fn is_dial_to_departed(connection: &ConnectionStatus, name: PeerName, status: &S
     // mesh.
     let is_listed = status.router.peers.iter().any(|peer| peer.name == name);
     connection.outbound
-        && owns_nothing(status, name)
+        && lacks_live_share(status, name)
         && (is_listed || connection.other_secret || connection.unanswered)
 }
 
@@ -126,16 +126,18 @@ fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> 
 
 /// Returns whether enough nodes are known to be absent to explain all dials of [`may_lead_to_former_member`].
 ///
-/// Such a dial names no peer, so only the numbers can be compared. Nothing is excused if every target fails.
-fn may_all_be_excused(status: &Status) -> bool {
+/// Such a dial names no peer, so only the numbers can be compared. They count as unexplained if there are
+/// exactly as many of them as targets, which suggests that every target fails.
+fn absences_explain_dials(status: &Status) -> bool {
     let Some(mesh) = &status.membership else { return false };
     let failing = Vec::from_iter(
         status.router.connections.iter().filter(|connection| may_lead_to_former_member(connection, status)),
     );
     let hosts = BTreeSet::from_iter(failing.iter().map(|connection| connection.address.ip()));
 
-    let has_other_target = failing.len() != status.router.targets.len();
-    hosts.len() <= excused(status).len() + reset_nodes(mesh) && has_other_target
+    let absent_nodes = excused(status).len() + reset_nodes(mesh);
+    let is_one_failure_per_target = failing.len() == status.router.targets.len();
+    hosts.len() <= absent_nodes && !is_one_failure_per_target
 }
 
 /// Returns how many members have left by a reset. Of such a node, the list keeps only the used invitation.

@@ -10,7 +10,7 @@ use weave_reporting::notes::ProblemKind;
 pub(super) const MAX_NAMED: usize = 5;
 /// A problem shows the time of its first object. An object that follows more than this many seconds later
 /// also shows its own.
-const MAX_SAME_TIME: u64 = 60;
+const OWN_TIME_AFTER_SECS: u64 = 60;
 
 /// Something that is wrong now. Its severity follows from its kind.
 #[derive(Debug, Clone)]
@@ -29,13 +29,15 @@ impl Problem {
         Self { kind, summary: text.into(), affected: Vec::new(), remedy: None }
     }
 
-    /// Returns the problem for readers that show only text.
+    /// Returns the problem for readers that show only text: the errors of its failed steps, or else its summary.
     pub fn sentences(&self) -> Vec<String> {
-        if self.kind.category() == ProblemCategory::NodeNotConfigured && !self.affected.is_empty() {
-            // Here each object's text is a whole error message, which says more than the summary.
-            return self.affected.iter().filter_map(|affected| affected.object.clone()).collect();
+        let mut errors = Vec::new();
+        for affected in &self.affected {
+            if let Object::FailedStep { message } = &affected.object {
+                errors.push(message.clone());
+            }
         }
-        vec![self.summary.clone()]
+        if errors.is_empty() { vec![self.summary.clone()] } else { errors }
     }
 
     /// Returns false if another line of `weave status` covers the problem. All reasons for not being ready share
@@ -65,11 +67,22 @@ pub(super) fn if_affected(
     Some(Problem { kind, summary: summary.into(), affected, remedy: remedy.map(str::to_owned) })
 }
 
+/// Something that a problem can affect.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Object {
+    ThisNode,
+    /// A peer, a pod or a connection.
+    Named(String),
+    /// A step in configuring the node. The status identifies it only by its error message.
+    FailedStep {
+        message: String,
+    },
+}
+
 /// An object that a problem affects.
 #[derive(Debug, Clone)]
 pub(super) struct Affected {
-    /// The name of the object. `None` for the node itself.
-    pub(super) object: Option<String>,
+    pub(super) object: Object,
     /// Why it is affected. `None` if unknown.
     reason: Option<String>,
 }
@@ -77,22 +90,26 @@ pub(super) struct Affected {
 impl Affected {
     /// Returns a named object. An empty reason, as the status has it for an unknown one, is left out.
     pub(super) fn new(object: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self { object: Some(object.into()), reason: non_empty(reason.into()) }
+        Self { object: Object::Named(object.into()), reason: non_empty(reason.into()) }
     }
 
     pub(super) fn without_reason(object: impl Into<String>) -> Self {
-        Self { object: Some(object.into()), reason: None }
+        Self { object: Object::Named(object.into()), reason: None }
+    }
+
+    pub(super) fn failed_step(message: impl Into<String>) -> Self {
+        Self { object: Object::FailedStep { message: message.into() }, reason: None }
     }
 
     pub(super) fn this_node(reason: String) -> Self {
-        Self { object: None, reason: non_empty(reason) }
+        Self { object: Object::ThisNode, reason: non_empty(reason) }
     }
 
     /// Returns `OBJECT (since TIME, REASON)`, without the parts that say nothing. `began` is when this object
     /// was affected.
     pub(super) fn describe(&self, began: u64, problem_began: u64) -> String {
         let mut notes = Vec::new();
-        if began > problem_began + MAX_SAME_TIME {
+        if began > problem_began + OWN_TIME_AFTER_SECS {
             notes.push(format!("since {}", timestamp(began)));
         }
         if let Some(reason) = &self.reason {
@@ -100,9 +117,14 @@ impl Affected {
         }
 
         match &self.object {
-            Some(object) if notes.is_empty() => object.clone(),
-            Some(object) => format!("{object} ({})", notes.join(", ")),
-            None => notes.join(", "),
+            Object::ThisNode => notes.join(", "),
+            Object::Named(label) | Object::FailedStep { message: label } => {
+                if notes.is_empty() {
+                    label.clone()
+                } else {
+                    format!("{label} ({})", notes.join(", "))
+                }
+            }
         }
     }
 }

@@ -81,7 +81,7 @@ fn unanswered_dials(names: &Names, status: &Status) -> Option<UnansweredDials> {
 }
 
 pub(super) fn node_not_configured(status: &Status) -> Option<Problem> {
-    let affected = status.node.problems.iter().map(Affected::without_reason).collect();
+    let affected = status.node.problems.iter().map(Affected::failed_step).collect();
     let remedy = "the agent tries again; if this stays, look for other programs that change the same objects";
     if_affected(ProblemKind::NodeNotConfigured, "the node is not fully configured", affected, Some(remedy))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use weave_proto::local::status::{ProblemCategory, ProblemStatus};
 use weave_proto::text::abridged;
 
-use super::model::{Affected, MAX_NAMED, Problem};
+use super::model::{Affected, MAX_NAMED, Object, Problem};
 
 /// Since when each subject has a problem of a category.
 type Times = BTreeMap<(ProblemCategory, Subject), u64>;
@@ -15,16 +15,14 @@ type Times = BTreeMap<(ProblemCategory, Subject), u64>;
 /// What keeps its start time from one update to the next.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
-    ThisNode,
-    /// An affected object, by its name.
-    Object(String),
+    Object(Object),
     /// A problem that names no objects, by its summary.
     WholeProblem(String),
 }
 
 impl From<&Affected> for Subject {
     fn from(affected: &Affected) -> Self {
-        affected.object.clone().map_or(Self::ThisNode, Self::Object)
+        Self::Object(affected.object.clone())
     }
 }
 

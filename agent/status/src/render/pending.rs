@@ -10,6 +10,9 @@
 //! ```
 
 /// The parts of an item of [`IpamStatus::pending`](weave_proto::local::status::IpamStatus::pending).
+///
+/// The command line gets the status as JSON, whose released format has these parts only as one text.
+/// `Ipam::pending_line` in the allocator writes it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PendingRequest<'a> {
     /// What is requested: the item without its reason.
