@@ -32,7 +32,7 @@ use weave_kernel::names::{Mac, TUN, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac
 use weave_proto::ports::DNS_ADDRESS;
 
 use super::error::{NetError, Problem};
-use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey};
+use super::state::{DesiredState, Device, DeviceKind, PodAddresses, Route, RouteKey};
 use super::validate::{MIN_MTU, check_node, check_peer, check_pod, is_valid_underlay};
 use super::{ipv6, sysctl};
 use crate::firewall;
@@ -69,7 +69,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
     let mut ports = BTreeMap::new();
     for pod in &spec.pods {
         neighbours.insert((names.bridge, pod.address), Mac(pod.mac));
-        ports.insert(pod.host_interface.clone(), PortPod::from(pod));
+        ports.insert(pod.host_interface.clone(), PodAddresses::from(pod));
     }
 
     let mut state = DesiredState {
@@ -123,9 +123,9 @@ const fn vxlan_device(underlay: IpAddr) -> &'static str {
 }
 
 fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
-    let device = |kind| Device { kind, mac: Mac(spec.name.mac()), mtu: spec.mtu, has_multicast: false };
+    let device = |kind| Device { kind, mac: Some(Mac(spec.name.mac())), mtu: spec.mtu, has_multicast: false };
     let has_multicast = spec.options.multicast_rate.is_some();
-    let bridge = Device { mac: spec.bridge_mac, has_multicast, ..device(DeviceKind::Bridge) };
+    let bridge = Device { mac: Some(spec.bridge_mac), has_multicast, ..device(DeviceKind::Bridge) };
 
     let mut devices =
         BTreeMap::from([(spec.options.names.bridge, bridge), (VXLAN, device(DeviceKind::Vxlan))]);
@@ -133,8 +133,7 @@ fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
         devices.insert(VXLAN6, device(DeviceKind::Vxlan6));
     }
     if spec.has_tun {
-        // A TUN device has no MAC address, so this one is neither compared nor written.
-        devices.insert(TUN, Device { mac: Mac([0; 6]), ..device(DeviceKind::Tun) });
+        devices.insert(TUN, Device { mac: None, ..device(DeviceKind::Tun) });
     }
     devices
 }

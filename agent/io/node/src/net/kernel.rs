@@ -9,11 +9,10 @@ use std::io;
 use rustix::io::Errno;
 use weave_kernel::{KernelError, Netlink, conntrack, errno};
 use weave_proto::local::status::PeerTraffic;
-use weave_proto::names::USUAL;
 use weave_proto::{Names, PeerName};
 
 use super::error::Problem;
-use super::messages::{self, Indices, NoSuchDevice};
+use super::messages::{self, EncodeError, Indices};
 use super::observe::{self, ObservedState, Scope};
 use super::state::DesiredState;
 use super::step::Step;
@@ -198,14 +197,9 @@ impl Kernel {
     }
 
     fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
-        let port_has_ipv6 =
-            matches!(step, Step::EnslavePort { port, .. } if self.sysctls.has_device_ipv6(port));
-        messages::messages(self.options.names, step, &self.indices, port_has_ipv6).map_err(
-            |NoSuchDevice(name)| {
-                let text = format!("there is no device {name}");
-                step_error(step, io::Error::new(io::ErrorKind::NotFound, text))
-            },
-        )
+        let has_ipv6 = |device: &str| self.sysctls.has_device_ipv6(device);
+        messages::encode_step(self.options.names, step, &self.indices, has_ipv6)
+            .map_err(|error| step_error(step, error.into()))
     }
 
     /// Looks up the index of a device, and notes it for later messages. A missing device is an error.
@@ -252,13 +246,11 @@ pub(super) fn execute_deletion(
     step: &Step,
     indices: &Indices,
 ) -> Result<(), KernelError> {
-    debug_assert!(step.is_deletion());
-    // The names and a port's IPv6 matter only to steps that create a device or add a port.
-    let port_has_ipv6 = false;
-    match messages::messages(&USUAL, step, indices, port_has_ipv6) {
-        Ok(messages) => send_messages(rtnetlink, step, &messages),
+    match messages::encode_deletion(step, indices) {
+        Ok(message) => send_messages(rtnetlink, step, &[message]),
         // Without its device, the object is already gone.
-        Err(NoSuchDevice(_)) => Ok(()),
+        Err(EncodeError::NoSuchDevice(_)) => Ok(()),
+        Err(error) => Err(step_error(step, error.into())),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Builds the netlink messages for the steps of a plan (single changes of the kernel's state).
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -42,32 +43,76 @@ pub(super) const MAX_BRIDGE_GROUPS: u32 = 2 * (MAX_PORTS as u32).next_power_of_t
 /// Interface indices by name.
 pub(super) type Indices = BTreeMap<String, u32>;
 
-/// A step needs this device, which does not exist.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct NoSuchDevice(pub(super) String);
+/// Why a step has no messages.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EncodeError {
+    #[error("there is no device {0}")]
+    NoSuchDevice(String),
+    #[error("the step is no request of rtnetlink")]
+    NotRtnetlink,
+    #[error("the step is no deletion")]
+    NotDeletion,
+    #[error("only the data plane creates a TUN device")]
+    TunDevice,
+    #[error("the agent adds no route of this form")]
+    UnsupportedRoute,
+}
 
-/// Returns the messages of a step, in order. Steps for settings and the firewall have none. `port_has_ipv6`
-/// matters only for [`Step::EnslavePort`], because the kernel refuses settings of IPv6 for a port without it.
-pub(super) fn messages(
+impl From<EncodeError> for io::Error {
+    fn from(error: EncodeError) -> Self {
+        let is_missing = matches!(error, EncodeError::NoSuchDevice(_));
+        Self::new(if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::InvalidInput }, error)
+    }
+}
+
+/// Returns the messages of a step, in order. `has_ipv6` tells whether a device has IPv6. The kernel refuses
+/// settings of IPv6 for one without it.
+pub(super) fn encode_step(
     names: &Names,
     step: &Step,
     indices: &Indices,
-    port_has_ipv6: bool,
-) -> Result<Vec<Vec<u8>>, NoSuchDevice> {
-    let index = |device: &str| indices.get(device).copied().ok_or_else(|| NoSuchDevice(device.to_owned()));
+    has_ipv6: impl Fn(&str) -> bool,
+) -> Result<Vec<Vec<u8>>, EncodeError> {
+    let index = |device: &str| index_of(indices, device);
     let message = match step {
-        Step::Sysctl { .. } | Step::Firewall(_) => return Ok(Vec::new()),
-        Step::CreateDevice { name, device } => return Ok(create_device(names, name, device)),
+        Step::Sysctl { .. } | Step::Firewall(_) => return Err(EncodeError::NotRtnetlink),
+        Step::CreateDevice { name, device } => return create_device(names, name, device),
         Step::AdjustDevice { name, change } => return Ok(adjustments(index(name)?, change)),
-        Step::DeleteDevice { name, .. } => delete(DelLink(by_index(index(name)?, []))),
         Step::AddAddress { device, address } => create(NewAddress(address_message(index(device)?, *address))),
+        Step::AddRoute { key, route } => create(NewRoute(route_message(*key, route, indices)?)),
+        Step::ReplaceRoute { key, route, .. } => put(NewRoute(route_message(*key, route, indices)?)),
+        Step::AddRule { destination, priority } => create(NewRule(rule(*destination, *priority))),
+        Step::PutNeighbour { device, address, mac } => {
+            put(NewNeighbour(neighbour(index(device)?, *address, Some(*mac))))
+        }
+        Step::PutTunnel { device, mac, underlay } => {
+            put(NewNeighbour(tunnel(index(device)?, *mac, Some(*underlay))))
+        }
+        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, has_ipv6(port)),
+        Step::SetPortFlags { port, has_multicast } => port_flags(index(port)?, *has_multicast),
+        Step::PutPortMac { port, mac } => put(NewNeighbour(port_mac(index(port)?, *mac))),
+        Step::DeleteDevice { .. }
+        | Step::DeleteAddress { .. }
+        | Step::DeleteRoute { .. }
+        | Step::DeleteRule { .. }
+        | Step::DeleteNeighbour { .. }
+        | Step::DeleteTunnel { .. }
+        | Step::DeletePortMac { .. } => encode_deletion(step, indices)?,
+    };
+    Ok(vec![message])
+}
+
+/// Returns the message of a step that deletes an object.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other steps are no deletions")]
+pub(super) fn encode_deletion(step: &Step, indices: &Indices) -> Result<Vec<u8>, EncodeError> {
+    let index = |device: &str| index_of(indices, device);
+    let message = match step {
+        Step::DeleteDevice { name, .. } => DelLink(by_index(index(name)?, [])),
         Step::DeleteAddress { device, address, prefix } => {
             let mut message = address_message(index(device)?, *address);
             message.header.prefix_len = *prefix;
-            delete(DelAddress(message))
+            DelAddress(message)
         }
-        Step::AddRoute { key, route } => create(NewRoute(route_message(*key, route, &index)?)),
-        Step::ReplaceRoute { key, route, .. } => put(NewRoute(route_message(*key, route, &index)?)),
         Step::DeleteRoute { key, route } => {
             // In a deletion, this type and this scope match any route.
             let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
@@ -75,26 +120,19 @@ pub(super) fn messages(
             if let Some(device) = route.device() {
                 message.attributes.push(RouteAttribute::Oif(index(device)?));
             }
-            delete(DelRoute(message))
+            DelRoute(message)
         }
-        Step::AddRule { destination, priority } => create(NewRule(rule(*destination, *priority))),
-        Step::DeleteRule { destination, priority } => delete(DelRule(rule(*destination, *priority))),
-        Step::PutNeighbour { device, address, mac } => {
-            put(NewNeighbour(neighbour(index(device)?, *address, Some(*mac))))
-        }
-        Step::DeleteNeighbour { device, address } => {
-            delete(DelNeighbour(neighbour(index(device)?, *address, None)))
-        }
-        Step::PutTunnel { device, mac, underlay } => {
-            put(NewNeighbour(tunnel(index(device)?, *mac, Some(*underlay))))
-        }
-        Step::DeleteTunnel { device, mac } => delete(DelNeighbour(tunnel(index(device)?, *mac, None))),
-        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, port_has_ipv6),
-        Step::SetPortFlags { port, has_multicast } => port_flags(index(port)?, *has_multicast),
-        Step::PutPortMac { port, mac } => put(NewNeighbour(port_mac(index(port)?, *mac))),
-        Step::DeletePortMac { port, mac } => delete(DelNeighbour(port_mac(index(port)?, *mac))),
+        Step::DeleteRule { destination, priority } => DelRule(rule(*destination, *priority)),
+        Step::DeleteNeighbour { device, address } => DelNeighbour(neighbour(index(device)?, *address, None)),
+        Step::DeleteTunnel { device, mac } => DelNeighbour(tunnel(index(device)?, *mac, None)),
+        Step::DeletePortMac { port, mac } => DelNeighbour(port_mac(index(port)?, *mac)),
+        _ => return Err(EncodeError::NotDeletion),
     };
-    Ok(vec![message])
+    Ok(delete(message))
+}
+
+fn index_of(indices: &Indices, device: &str) -> Result<u32, EncodeError> {
+    indices.get(device).copied().ok_or_else(|| EncodeError::NoSuchDevice(device.to_owned()))
 }
 
 /// Returns the requests that create a veth pair and set both ends up.
@@ -160,14 +198,15 @@ pub(crate) fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
 
 /// Returns the request that creates a device with the settings of its kind, and sets it up.
 fn new_link(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Vec<u8> {
-    let mac = LinkAttribute::Address(device.mac.0.to_vec());
+    let mac = device.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec()));
     let group = LinkAttribute::Group(device.kind.group());
-    create(NewLink(up(by_name(name, [mac, LinkAttribute::Mtu(mtu), group, info]))))
+    let attributes = mac.into_iter().chain([LinkAttribute::Mtu(mtu), group, info]);
+    create(NewLink(up(by_name(name, attributes))))
 }
 
 /// Returns all requests that create one of the agent's devices.
-fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
-    match device.kind {
+fn create_device(names: &Names, name: &str, device: &Device) -> Result<Vec<Vec<u8>>, EncodeError> {
+    Ok(match device.kind {
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation,
         // or to the current value, does not count. So create the bridge with another MTU, and then change it.
         DeviceKind::Bridge => {
@@ -189,9 +228,8 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Vec<Vec<u8>> {
                 device.mtu,
             )]
         }
-        // The data plane creates it. A plan has no step for it.
-        DeviceKind::Tun => Vec::new(),
-    }
+        DeviceKind::Tun => return Err(EncodeError::TunDevice),
+    })
 }
 
 /// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the
@@ -342,16 +380,10 @@ fn route_by_key(key: RouteKey, kind: RouteType, scope: RouteScope) -> RouteMessa
     message
 }
 
-fn route_message(
-    key: RouteKey,
-    route: &Route,
-    index: &impl Fn(&str) -> Result<u32, NoSuchDevice>,
-) -> Result<RouteMessage, NoSuchDevice> {
+fn route_message(key: RouteKey, route: &Route, indices: &Indices) -> Result<RouteMessage, EncodeError> {
     let mut message = match route {
-        // `Other` is only observed, and no step adds it.
-        Route::Unreachable | Route::Other(_) => {
-            route_by_key(key, RouteType::Unreachable, RouteScope::Universe)
-        }
+        Route::Other(_) => return Err(EncodeError::UnsupportedRoute),
+        Route::Unreachable => route_by_key(key, RouteType::Unreachable, RouteScope::Universe),
         Route::Direct { .. } => route_by_key(key, RouteType::Unicast, RouteScope::Link),
         Route::Via { gateway, .. } => {
             let mut message = route_by_key(key, RouteType::Unicast, RouteScope::Universe);
@@ -361,7 +393,7 @@ fn route_message(
         }
     };
     if let Some(device) = route.device() {
-        message.attributes.push(RouteAttribute::Oif(index(device)?));
+        message.attributes.push(RouteAttribute::Oif(index_of(indices, device)?));
     }
 
     let (source, mtu) = match route {

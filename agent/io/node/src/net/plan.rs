@@ -26,7 +26,7 @@ use weave_proto::Names;
 use self::device_match::DeviceMatch;
 pub(crate) use self::pod::{attach_port, detach_port, steps_for_pod};
 use super::observe::{ObservedAddress, ObservedState, PortFlags, PortNeighbour, Shape};
-use super::state::{DesiredState, Device, DeviceKind, PortPod, Route, RouteKey, TUNNEL_DEVICES};
+use super::state::{DesiredState, Device, DeviceKind, PodAddresses, Route, RouteKey, TUNNEL_DEVICES};
 use super::step::Step;
 use super::sysctl;
 use crate::firewall;
@@ -277,7 +277,7 @@ impl<'a> Planner<'a> {
         // A bridge that this plan creates has no ports yet.
         let kept_bridge = if self.is_kept(bridge) { self.observed.devices.get(bridge) } else { None };
         let has_multicast = self.desired.devices.get(bridge).is_some_and(|bridge| bridge.has_multicast);
-        for (port, &PortPod { mac, address }) in &self.desired.ports {
+        for (port, &PodAddresses { mac, address }) in &self.desired.ports {
             // While a pod is created or removed, its interface does not exist.
             let Some(found) = self.observed.devices.get(port) else { continue };
             let enslaved = found.up && kept_bridge.is_some_and(|bridge| found.master == Some(bridge.index));

@@ -119,13 +119,21 @@ struct Reconciler {
     has_new_pods: bool,
     macs: ChosenMacs,
     known: KnownPeerObjects,
-    /// The number of the last nftables transaction at the last check. `None` forces the next check.
-    generation: Option<u32>,
+    generation: Generation,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
     /// deleted.
     released_addresses: BTreeSet<IpAddr>,
     foreign_firewalls: ForeignFirewalls,
     health: Health,
+}
+
+/// The number of the last nftables transaction, as the last check or pass has read it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Generation {
+    /// It was not read since the start, or since a change of the agent's tables. Any reading counts as new.
+    Outdated,
+    Unreadable,
+    Read(u32),
 }
 
 /// Why the reconciler stopped waiting.
@@ -156,7 +164,7 @@ impl Reconciler {
             has_new_pods: false,
             macs: ChosenMacs::default(),
             known: KnownPeerObjects::NONE,
-            generation: None,
+            generation: Generation::Outdated,
             released_addresses: BTreeSet::new(),
             foreign_firewalls: ForeignFirewalls::default(),
             health: Health::default(),
@@ -216,7 +224,7 @@ impl Reconciler {
 
     fn on_firewall_change(&mut self) {
         self.known.elements = false;
-        self.generation = None;
+        self.generation = Generation::Outdated;
         self.schedule.on_firewall_change(Instant::now());
     }
 
@@ -246,31 +254,38 @@ impl Reconciler {
         let latest = self.read_generation();
         let has_new_transaction = self.generation != latest;
         self.generation = latest;
-        // After a report about the agent's tables, compare only these first. That is much cheaper than a
-        // complete pass.
-        if has_new_transaction && !self.known.elements && !self.schedule.is_pass_due(now) {
-            match self.firewall_matches() {
-                Ok(matches) => self.known.elements = matches,
-                Err(error) => {
-                    tracing::debug!(%error, "cannot compare the nftables tables, so a pass follows")
-                }
-            }
+        if self.schedule.is_pass_due(now) {
+            self.reconcile();
+            return;
         }
 
-        let firewall_differs = has_new_transaction && !self.known.elements;
-        if self.schedule.is_pass_due(now) || firewall_differs {
-            self.reconcile();
-        } else if self.health.is_applied() {
+        // After a report about the agent's tables, compare only these first. That is much cheaper than a
+        // complete pass.
+        if has_new_transaction && !self.known.elements {
+            let matches = self.firewall_matches().unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot compare the nftables tables, so a pass follows");
+                false
+            });
+            if !matches {
+                self.reconcile();
+                return;
+            }
+            self.known.elements = true;
+        }
+
+        if self.health.is_applied() {
             self.check_foreign_firewalls(has_new_transaction, now);
         }
     }
 
-    /// Returns the number of the last nftables transaction. `None` if it cannot be read, so that the next number
-    /// counts as new.
-    fn read_generation(&self) -> Option<u32> {
-        generation(&self.kernel.netfilter)
-            .inspect_err(|error| tracing::debug!(%error, "cannot check for nftables transactions"))
-            .ok()
+    fn read_generation(&self) -> Generation {
+        match generation(&self.kernel.netfilter) {
+            Ok(number) => Generation::Read(number),
+            Err(error) => {
+                tracing::debug!(%error, "cannot check for nftables transactions");
+                Generation::Unreadable
+            }
+        }
     }
 
     /// Finds out whether another program's firewall has begun or ceased to drop the packets of pods.

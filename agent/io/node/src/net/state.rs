@@ -33,7 +33,7 @@ pub(crate) struct DesiredState {
     /// Forwarding entries of VXLAN devices: the underlay address for a MAC address.
     pub tunnels: BTreeMap<(&'static str, Mac), IpAddr>,
     /// The pods' ports, by name.
-    pub ports: BTreeMap<String, PortPod>,
+    pub ports: BTreeMap<String, PodAddresses>,
     /// Kernel settings, by their path under `/proc/sys`.
     pub sysctls: BTreeMap<String, sysctl::DesiredSetting>,
     pub firewall: firewall::Ruleset,
@@ -43,12 +43,12 @@ pub(crate) struct DesiredState {
 
 /// The addresses of the pod behind a port of the bridge: the part of a [`PodPort`] that the kernel needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PortPod {
+pub(crate) struct PodAddresses {
     pub mac: Mac,
     pub address: IpAddr,
 }
 
-impl From<&PodPort> for PortPod {
+impl From<&PodPort> for PodAddresses {
     fn from(pod: &PodPort) -> Self {
         Self { mac: Mac(pod.mac), address: pod.address }
     }
@@ -58,9 +58,9 @@ impl From<&PodPort> for PortPod {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Device {
     pub kind: DeviceKind,
-    /// A VXLAN device has this peer's name as its address, and the bridge has `NodeSpec::bridge_mac`. The field
-    /// is ignored for a TUN device.
-    pub mac: Mac,
+    /// A VXLAN device has this peer's name as its address, and the bridge has `NodeSpec::bridge_mac`. `None`
+    /// for a TUN device.
+    pub mac: Option<Mac>,
     pub mtu: u32,
     /// Whether it is a bridge that carries multicast.
     pub has_multicast: bool,

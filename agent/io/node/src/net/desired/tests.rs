@@ -46,7 +46,7 @@ fn a_spec_yields_all_objects_that_it_needs() {
     assert_eq!(desired.neighbours[&(VXLAN, ip("10.34.0.1"))], Mac(name(2).mac()));
     assert_eq!(desired.neighbours[&(USUAL.bridge, ip("10.33.0.2"))], Mac([2, 0, 0, 0, 0, 9]));
     assert_eq!(desired.tunnels[&(VXLAN, Mac(name(2).mac()))], ip("192.168.0.2"));
-    let pod = PortPod { mac: Mac([2, 0, 0, 0, 0, 9]), address: ip("10.33.0.2") };
+    let pod = PodAddresses { mac: Mac([2, 0, 0, 0, 0, 9]), address: ip("10.33.0.2") };
     assert_eq!(desired.ports["vethweone"], pod);
     assert!(desired.skipped.is_empty());
 }

@@ -21,7 +21,7 @@ pub struct ObservedDevice {
     pub kind: String,
     /// The MAC address, if the device has one.
     pub mac: Option<Mac>,
-    /// The MTU.
+    /// The MTU, in bytes.
     pub mtu: u32,
     /// The device group.
     pub group: u32,

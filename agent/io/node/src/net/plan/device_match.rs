@@ -51,9 +51,8 @@ impl DeviceMatch {
 /// Compares the attributes that do not depend on the kind of the device.
 fn change_of_common_attributes(desired: &Device, found: &ObservedDevice) -> DeviceChange {
     let mut change = DeviceChange::default();
-    let needs_mac = desired.kind != DeviceKind::Tun;
-    if needs_mac && found.mac != Some(desired.mac) {
-        change.mac = Some(desired.mac);
+    if found.mac != desired.mac {
+        change.mac = desired.mac;
     }
     if found.mtu != desired.mtu {
         change.mtu = Some(desired.mtu);

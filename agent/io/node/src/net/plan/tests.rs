@@ -68,7 +68,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
         };
         let found = ObservedDevice {
             index,
-            mac: Some(device.mac),
+            mac: device.mac,
             mtu: device.mtu,
             group: device.kind.group(),
             up: true,
@@ -78,7 +78,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
         observed.devices.insert((*name).to_owned(), found);
     }
     let bridge = observed.devices[USUAL.bridge].index;
-    for (index, (port, &PortPod { mac, address })) in (20..).zip(&desired.ports) {
+    for (index, (port, &PodAddresses { mac, address })) in (20..).zip(&desired.ports) {
         let found = ObservedDevice {
             index,
             up: true,

@@ -22,20 +22,16 @@ use crate::net::{desired, validate};
 use crate::spec::NodeSpec;
 
 impl Reconciler {
+    /// Attaches pods, and answers each request.
     pub(super) fn attach(&mut self, requests: Vec<AttachRequest>) {
-        let mut pods = Vec::new();
-        let mut replies = Vec::new();
-        for AttachRequest { pod, reply } in requests {
-            match self.validate(&pod) {
-                Ok(()) => {
-                    self.pods.attach(&pod);
-                    self.macs.remove(&pod.host_interface);
-                    pods.push(pod);
-                    replies.push(reply);
-                }
-                Err(error) => send_reply(reply, Err(error)),
+        let Some(spec) = self.spec.clone() else {
+            for request in requests {
+                send_reply(request.reply, Err(NetError::NotReady));
             }
-        }
+            return;
+        };
+        let requests = self.admit(&spec, requests);
+        let pods: Vec<_> = requests.iter().map(|request| request.pod.clone()).collect();
         if pods.is_empty() {
             return;
         }
@@ -45,56 +41,87 @@ impl Reconciler {
             self.delete_connections();
         }
 
-        let mut results = self.connect(&pods);
-        self.watch_or_undo(&pods, &results);
+        let results = self.connect(&spec, &pods);
+        for (pod, _) in pods.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+            self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
+            self.watch_filter.pod_addresses.insert(pod.address);
+        }
+        let mut attached = self.undo_failed(requests, results);
 
-        self.configure_external_pods(&pods, &mut results);
+        // External pods also need address translation, which only a pass sets up. They are rare.
+        if self.has_external_pod(&pods) {
+            self.apply_own_change();
+            let results = attached.iter().map(|request| self.check_port(&request.pod)).collect();
+            attached = self.undo_failed(attached, results);
+        }
+
         self.schedule.on_attach(Instant::now());
-        for (reply, result) in replies.into_iter().zip(results) {
-            send_reply(reply, result);
+        for request in attached {
+            send_reply(request.reply, Ok(()));
         }
     }
 
-    /// Watches the ports that were configured, and detaches the pods of the others.
-    fn watch_or_undo(&mut self, pods: &[PodPort], results: &[Result<(), NetError>]) {
-        for (pod, result) in pods.iter().zip(results) {
-            if result.is_ok() {
-                self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
-                self.watch_filter.pod_addresses.insert(pod.address);
-            } else {
-                self.pods.detach(&pod.host_interface, Instant::now());
+    /// Adds the valid pods to those of the node, and returns their requests. Refuses the other requests.
+    fn admit(&mut self, spec: &NodeSpec, requests: Vec<AttachRequest>) -> Vec<AttachRequest> {
+        let mut admitted = Vec::new();
+        for request in requests {
+            match validate::check_pod(spec, &request.pod) {
+                Ok(()) => {
+                    self.pods.attach(&request.pod);
+                    self.macs.remove(&request.pod.host_interface);
+                    admitted.push(request);
+                }
+                Err(error) => send_reply(request.reply, Err(error.into())),
             }
         }
-        if results.iter().any(Result::is_err) {
-            // Removes what was configured for the failed pods.
-            self.apply_own_change();
-        }
+        admitted
     }
 
-    fn validate(&self, pod: &PodPort) -> Result<(), NetError> {
-        let spec = self.spec.as_ref().ok_or(NetError::NotReady)?;
-        Ok(validate::check_pod(spec, pod)?)
+    /// Removes what was configured for the failed requests, and then answers them. Returns the other requests.
+    /// `results` has one entry per request.
+    fn undo_failed(
+        &mut self,
+        requests: Vec<AttachRequest>,
+        results: Vec<Result<(), NetError>>,
+    ) -> Vec<AttachRequest> {
+        let mut succeeded = Vec::new();
+        let mut failed = Vec::new();
+        for (request, result) in requests.into_iter().zip(results) {
+            match result {
+                Ok(()) => succeeded.push(request),
+                Err(error) => {
+                    self.pods.detach(&request.pod.host_interface, Instant::now());
+                    failed.push((request.reply, error));
+                }
+            }
+        }
+
+        if !failed.is_empty() {
+            self.apply_own_change();
+        }
+        for (reply, error) in failed {
+            send_reply(reply, Err(error));
+        }
+        succeeded
     }
 
     /// Adds pods to the guard and configures their ports. Returns one result per pod.
-    fn connect(&mut self, pods: &[PodPort]) -> Vec<Result<(), NetError>> {
-        let Some(spec) = self.spec.clone() else {
-            return pods.iter().map(|_| Err(NetError::NotReady)).collect();
-        };
-
-        if let Err(error) = self.add_to_guard(&spec, pods) {
+    fn connect(&mut self, spec: &NodeSpec, pods: &[PodPort]) -> Vec<Result<(), NetError>> {
+        if let Err(error) = self.add_to_guard(spec, pods) {
             let error = Arc::new(error);
             return pods.iter().map(|_| Err(NetError::Firewall(Arc::clone(&error)))).collect();
         }
-        self.configure_ports(&spec, pods).into_iter().map(|result| result.map_err(NetError::Kernel)).collect()
+        self.configure_ports(spec, pods).into_iter().map(|result| result.map_err(NetError::Kernel)).collect()
     }
 
     /// Adds pods to the guard's sets. If that fails or the bridge is missing, tries again after a pass.
     fn add_to_guard(&mut self, spec: &NodeSpec, pods: &[PodPort]) -> Result<(), KernelError> {
         let added = self.kernel.add_pod_elements(pods, spec.bridge_mac);
         let has_bridge = self.kernel.index(spec.options.names.bridge).is_some();
-        if added.is_ok() && has_bridge {
-            return Ok(());
+        match added {
+            Ok(()) if has_bridge => return Ok(()),
+            Ok(()) => {}
+            Err(error) => tracing::debug!(%error, "cannot add pods to the guard without a pass"),
         }
         self.reconcile();
         self.kernel.add_pod_elements(pods, spec.bridge_mac)
@@ -117,26 +144,6 @@ impl Reconciler {
             }
         }
         results
-    }
-
-    /// Runs a pass for external pods, which need more than a port: address translation. They are rare.
-    fn configure_external_pods(&mut self, pods: &[PodPort], results: &mut [Result<(), NetError>]) {
-        if !self.has_external_pod(pods) {
-            return;
-        }
-        self.apply_own_change();
-
-        let mut needs_cleanup = false;
-        for (pod, result) in pods.iter().zip(results).filter(|(_, result)| result.is_ok()) {
-            *result = self.check_port(pod);
-            if result.is_err() {
-                self.pods.detach(&pod.host_interface, Instant::now());
-                needs_cleanup = true;
-            }
-        }
-        if needs_cleanup {
-            self.apply_own_change();
-        }
     }
 
     fn has_external_pod(&self, pods: &[PodPort]) -> bool {

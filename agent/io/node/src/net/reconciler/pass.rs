@@ -99,7 +99,10 @@ impl Reconciler {
         for range in spec.pod_ranges() {
             match overlap::overlapping_routes(spec.options.names, range) {
                 Ok(routes) => found.extend(routes),
-                Err(error) => return tracing::debug!(%error, "cannot list routes that overlap the range"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list routes that overlap the range");
+                    return;
+                }
             }
         }
         self.health.set_overlapping_routes(found);
@@ -204,7 +207,7 @@ fn bridge_state(desired: &DesiredState, observed: &ObservedState) -> Option<Brid
     }
     Some(BridgeState {
         bridge_index: found.index,
-        bridge_mac: wanted.mac,
+        bridge_mac: wanted.mac?,
         address: own,
         extra_addresses: extra.into_iter().collect(),
         mtu: wanted.mtu,

@@ -23,7 +23,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(30);
 /// load.
 const PEERS_PER_INTERVAL: usize = 2000;
 /// Delay of a pass after a reported change. `ip link del` alone causes a dozen reports.
-const ROUTE_DELAY: Duration = Duration::from_millis(250);
+const PASS_DELAY: Duration = Duration::from_millis(250);
 /// Delay of a check after a change of the agent's nftables tables. It is short, because nothing guards the pods' ports
 /// while the tables are missing.
 const FIREWALL_DELAY: Duration = Duration::from_millis(20);
@@ -96,7 +96,7 @@ impl Schedule {
 
     /// Schedules a pass soon, but late enough to cover a burst of changes.
     pub(super) fn request_pass(&mut self, now: Instant) {
-        self.next_pass = self.next_pass.min(now + ROUTE_DELAY);
+        self.next_pass = self.next_pass.min(now + PASS_DELAY);
     }
 
     pub(super) fn on_firewall_change(&mut self, now: Instant) {
