@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::AddressAllocator as _;
-use weave_dns::{Domain, NameError, NameRegistry, Server, ServiceRegistry, is_announcement};
+use weave_dns::{Domain, NameError, NameRegistry, Server, ServiceRegistry, is_metadata};
 use weave_event_loop::{Input, internal};
 use weave_node::multicast::Members;
 use weave_proto::local::cni::AttachmentKey;
@@ -70,6 +70,7 @@ impl DirectoryAdapter {
     pub async fn publish(mut self, inputs: mpsc::Sender<Input>) {
         let mut name_changes = self.dns.as_ref().map(|dns| dns.names.subscribe());
         let mut service_changes = self.dns.as_ref().map(|dns| dns.services.subscribe());
+        let mut health_changes = self.dns.as_ref().map(|dns| dns.services.subscribe_to_health());
         loop {
             if let Some(entries) = self.current_entries()
                 && inputs.send(Input::Entries(entries)).await.is_err()
@@ -79,6 +80,7 @@ impl DirectoryAdapter {
             tokio::select! {
                 () = changed(name_changes.as_mut()) => {}
                 () = changed(service_changes.as_mut()) => {}
+                () = changed(health_changes.as_mut()) => {}
                 () = changed(self.members.as_mut()) => {}
             }
         }
@@ -182,7 +184,7 @@ fn member_label(status: &Status, port: &str) -> String {
 fn all_names(server: &Server) -> Vec<NameStatus> {
     let mut all = Vec::new();
     for ListedPeer { listing, .. } in server.live_peers() {
-        let names = listing.entries.names.iter().filter(|entry| !is_announcement(entry));
+        let names = listing.entries.names.iter().filter(|entry| !is_metadata(entry));
         for NameEntry { name, address, container } in names.cloned() {
             // On the wire, a name without a container has an empty ID.
             let container = if container.is_empty() { None } else { Some(container) };

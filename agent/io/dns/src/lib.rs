@@ -35,7 +35,7 @@ pub use registry::NameRegistry;
 pub use scope::{ClientNetworks, HOST_NAME_SUFFIX};
 pub use server::{Network, Server, ServerInputs};
 pub use service_registry::ServiceRegistry;
-pub use services::is_announcement;
+pub use services::is_metadata;
 pub use zone::Zone;
 
 /// The file from which the node's programs get their DNS servers.

@@ -19,7 +19,7 @@ use weave_proto::peer::directory::{CONTAINER_LEN, Entries, Listing, NameEntry};
 
 use crate::namespaces::namespace_of;
 use crate::node_names::{NODES, NodeNames};
-use crate::services::{Services, announcement_name, is_announcement};
+use crate::services::{Services, announcement_name, is_metadata};
 
 /// Marks a container's host name in the directory. It holds only in its namespace, because it is often that
 /// of a real host.
@@ -80,7 +80,7 @@ impl Meaning {
 impl Scope<'_> {
     /// Resolves a name that is relative to the containers' domain. `None` if the mesh does not have it.
     pub(crate) fn resolve_in_domain(&self, name: &str) -> Option<Meaning> {
-        let own = self.client_namespace().and_then(|namespace| self.by_service(name, &namespace));
+        let own = self.client_project().and_then(|namespace| self.by_service(name, &namespace));
         own.or_else(|| self.by_host_name(name))
             .or_else(|| Meaning::from_addresses(self.addresses_in_all_namespaces(name)))
             .or_else(|| self.by_qualified_name(name))
@@ -222,20 +222,30 @@ impl Scope<'_> {
             || self.holders(name).iter().any(|holder| holder.namespace != DEFAULT_NAMESPACE)
     }
 
-    /// Returns true if the client has a namespace, and the name has no address there.
+    /// Returns true if the client has a project, and the name has no address there.
     fn is_missing_in_own_namespace(&self, name: &str) -> bool {
-        let Some(namespace) = self.client_namespace() else { return false };
+        let Some(namespace) = self.client_project() else { return false };
         matches!(self.by_service(name, &namespace), None | Some(Meaning::ServiceDown))
     }
 
-    /// Returns `None` for the node itself, and for containers that belong to no project.
+    /// Returns the client's namespace unless it is `default`, which has no services.
+    fn client_project(&self) -> Option<String> {
+        self.client_namespace().filter(|namespace| namespace != DEFAULT_NAMESPACE)
+    }
+
+    /// Returns the namespace that the client's runtime has reported, or else the project that its names
+    /// show. `None` if neither is known.
     fn client_namespace(&self) -> Option<String> {
-        let namespace = match self.identities.namespace_of(self.client) {
-            Some(namespace) => namespace.to_owned(),
-            None if self.is_node() => return None,
-            None => self.client_entry().and_then(|(entry, all)| namespace_of(entry, all, self.identities))?,
-        };
-        if namespace == DEFAULT_NAMESPACE { None } else { Some(namespace) }
+        match self.identities.namespace_of(self.client) {
+            Some(namespace) => Some(namespace.to_owned()),
+            None if self.is_node() => None,
+            None => self.project_from_listing(),
+        }
+    }
+
+    fn project_from_listing(&self) -> Option<String> {
+        let (entry, entries) = self.client_entry()?;
+        namespace_of(entry, entries, self.identities).filter(|namespace| namespace != DEFAULT_NAMESPACE)
     }
 
     fn is_node(&self) -> bool {
@@ -256,7 +266,7 @@ impl Scope<'_> {
 
     fn is_announced(&self, name: &str, namespace: &str) -> bool {
         let announcement = announcement_name(name, namespace);
-        self.listings.iter().any(|listing| listing.entries.named(&announcement).any(is_announcement))
+        self.listings.iter().any(|listing| listing.entries.named(&announcement).any(is_metadata))
     }
 
     /// Returns the running containers with a name in the client's namespace, which may be `default`.
@@ -266,9 +276,7 @@ impl Scope<'_> {
         if holders.is_empty() {
             return BTreeSet::new();
         }
-        // Unlike `client_namespace`, this also returns `default`.
-        let reported = self.identities.namespace_of(self.client).map(str::to_owned);
-        match reported.or_else(|| self.client_namespace()) {
+        match self.client_namespace() {
             Some(namespace) => addresses_in(holders, &namespace),
             None => BTreeSet::new(),
         }
@@ -276,7 +284,7 @@ impl Scope<'_> {
 
     fn addresses_in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
         let entries = self.listings.iter().flat_map(|listing| listing.entries.named(name));
-        entries.filter(|entry| !is_announcement(entry)).map(|entry| entry.address).collect()
+        entries.filter(|entry| !is_metadata(entry)).map(|entry| entry.address).collect()
     }
 
     fn has_holder(&self, name: &str) -> bool {

@@ -83,11 +83,11 @@ impl ServiceRegistry {
     /// Replaces the addresses of this node's containers that fail their health checks.
     pub fn set_unhealthy(&self, addresses: impl Iterator<Item = IpAddr>) {
         let marks = Vec::from_iter(addresses.map(health::mark));
-        let earlier = self.unhealthy.send_replace(marks.clone());
-        if earlier != marks {
-            // The marks are a part of the listing, so wake the subscribers.
-            self.services.send_modify(|_| {});
-        }
+        self.unhealthy.send_if_modified(|current| {
+            let is_changed = *current != marks;
+            *current = marks;
+            is_changed
+        });
     }
 
     /// Returns whether a container of this node fails its health check.
@@ -95,7 +95,12 @@ impl ServiceRegistry {
         !self.unhealthy.borrow().is_empty()
     }
 
-    /// Returns a receiver that reports each later change of the services or of the unhealthy containers.
+    /// Returns a receiver that reports each later change of the unhealthy containers.
+    pub fn subscribe_to_health(&self) -> watch::Receiver<Vec<NameEntry>> {
+        self.unhealthy.subscribe()
+    }
+
+    /// Returns a receiver that reports each later change of the services.
     pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
         self.services.subscribe()
     }

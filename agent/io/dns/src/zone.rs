@@ -17,7 +17,7 @@ use weave_proto::peer::directory::Listing;
 use crate::domain::Domain;
 use crate::health::prefer_healthy;
 use crate::scope::{HOST_NAME_SUFFIX, Meaning, Scope};
-use crate::services::is_announcement;
+use crate::services::is_metadata;
 
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
 pub(crate) const MAX_UDP_ANSWER: u16 = 1232;
@@ -189,7 +189,7 @@ impl Zone {
 pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Option<&'a str> {
     let entries = listings.iter().flat_map(|listing| &listing.entries.names);
     let entries = entries.filter(|entry| {
-        entry.address == address && !is_announcement(entry) && !entry.name.ends_with(HOST_NAME_SUFFIX)
+        entry.address == address && !is_metadata(entry) && !entry.name.ends_with(HOST_NAME_SUFFIX)
     });
     let best =
         entries.min_by_key(|entry| (entry.container.is_empty(), Reverse(entry.name.len()), &entry.name));

@@ -147,8 +147,7 @@ impl<'a> Admission<'a> {
         let mut recent_error: Option<RecentError> = None;
         loop {
             let result = match self.wait(stop_pipe, ticked_at)? {
-                // Every permit expires within its lifetime.
-                Wake::Stop => return self.end_permits(Instant::now() + PERMIT_LIFETIME),
+                Wake::Stop => return self.count_and_end_permits(|_| true),
                 Wake::Tick => {
                     ticked_at = Instant::now();
                     self.tick(ticked_at)
@@ -221,11 +220,12 @@ impl<'a> Admission<'a> {
         });
     }
 
-    /// Ends the permits of closed connections, and those that expire at or before `time`.
-    fn end_permits(&mut self, time: Instant) -> Result<()> {
+    /// Publishes the traffic of each permit. Ends those of closed connections, and those that `is_due`
+    /// selects.
+    fn count_and_end_permits(&mut self, is_due: impl Fn(&Permit) -> bool) -> Result<()> {
         let mut result = Ok(());
-        let expiries: Vec<_> = self.permits.iter().map(|(&flow, permit)| (flow, permit.expires_at)).collect();
-        for (flow, expires_at) in expiries {
+        let flows: Vec<_> = self.permits.iter().map(|(&flow, permit)| (flow, is_due(permit))).collect();
+        for (flow, must_end) in flows {
             let state = match self.refresh_flow(flow) {
                 Ok(state) => state,
                 // A flow that cannot be observed must not stay cached.
@@ -234,7 +234,7 @@ impl<'a> Admission<'a> {
                     State::Closed
                 }
             };
-            if !state.is_cached() || expires_at <= time {
+            if !state.is_cached() || must_end {
                 let ended = self.end_permit(flow, state);
                 result = result.and(ended);
             }
@@ -256,11 +256,11 @@ impl<'a> Admission<'a> {
     fn tick(&mut self, now: Instant) -> Result<()> {
         self.report_count = 0;
         self.flow_reports.clear();
-        let attached = self.attach_to_node(now);
+        let prepared = self.prepare_node(now);
         let ended_peers = self.tick_shortcut(now);
-        let ended_flows = self.end_permits(now);
+        let ended_flows = self.count_and_end_permits(|permit| permit.expires_at <= now);
         self.programs.detach_unused(now);
-        attached.and(ended_peers).and(ended_flows)
+        prepared.and(ended_peers).and(ended_flows)
     }
 
     /// Checks the uplinks, publishes the shortcut's status, and ends the expired permits of peers.
@@ -282,13 +282,24 @@ impl<'a> Admission<'a> {
         refreshed.and(ended)
     }
 
-    /// Keeps the programs on the bridge and the tunnels while the node has pods. Attaching a program delays
-    /// all changes of devices. So a node without pods attaches none, and joins the mesh sooner.
-    fn attach_to_node(&mut self, now: Instant) -> Result<()> {
+    /// While the node has pods, keeps its programs attached, and cleans up once after an earlier agent.
+    ///
+    /// Attaching a program delays all changes of devices. So a node without pods attaches none, and joins the
+    /// mesh sooner.
+    fn prepare_node(&mut self, now: Instant) -> Result<()> {
         self.bridge = None;
         if !has_pod(self.names).map_err(Error::ListDevices)? {
             return Ok(());
         }
+        self.attach_to_bridge_and_tunnels(now)?;
+        if !self.has_ended_leftover_gaps {
+            self.end_leftover_gaps()?;
+            self.has_ended_leftover_gaps = true;
+        }
+        Ok(())
+    }
+
+    fn attach_to_bridge_and_tunnels(&mut self, now: Instant) -> Result<()> {
         if let Some(bridge) = Device::named(self.names.bridge)? {
             self.bridge = Some(bridge.index);
             self.programs.attach(Program::Notice, &bridge, now)?;
@@ -301,10 +312,6 @@ impl<'a> Admission<'a> {
             {
                 shortcut.watch(&tunnel, &mut self.programs, now)?;
             }
-        }
-        if !self.has_ended_leftover_gaps {
-            self.end_leftover_gaps()?;
-            self.has_ended_leftover_gaps = true;
         }
         Ok(())
     }

@@ -141,7 +141,7 @@ impl FlowCache {
 
     /// Returns a warning if encrypted tunnels lack their program.
     pub fn warning(&self) -> Option<String> {
-        self.changes.borrow().warning.clone()
+        self.changes.borrow().steering_warning.clone()
     }
 
     /// Waits until the status has changed in more than its counters. Cancel-safe.
@@ -217,7 +217,7 @@ fn load(steering: Option<Steering>, published: &watch::Sender<Published>) -> Res
             "requests in encrypted tunnels wait behind streams, because the kernel refuses a BPF program: {}",
             describe(&error)
         );
-        published.send_modify(|published| published.warning = Some(warning));
+        published.send_modify(|published| published.steering_warning = Some(warning));
     }
     Programs::load(&mut loader)
 }

@@ -14,7 +14,7 @@ use weave_kernel::sys::TcxHook;
 use weave_proto::PeerName;
 
 use crate::devices::Device;
-use crate::error::{Error, LoadError, Result};
+use crate::error::{Error, LoadError, Result, describe};
 use crate::layout::{Entry, Flow, Node, PeerEntry, Report};
 
 /// How long a program stays on a device after it was last needed.
@@ -124,7 +124,9 @@ impl Programs {
         let inserted = self.flows.insert(flow, entry, NO_FLAGS).map_err(Error::AddFlow);
         if is_new && inserted.is_err() {
             let restored = self.adjust_port_count(flow, -1);
-            return inserted.and(restored);
+            if let Err(error) = restored {
+                tracing::debug!(error = describe(&error), "cannot restore the count of a port group");
+            }
         }
         inserted
     }

@@ -14,7 +14,7 @@ pub(crate) struct Published {
     /// The cached packets that arrived by VXLAN.
     pub(crate) received: BTreeMap<PeerName, ReceivedTraffic>,
     /// Why encrypted tunnels have no express queue.
-    pub(crate) warning: Option<String>,
+    pub(crate) steering_warning: Option<String>,
 }
 
 /// Where the packets of a flow enter the node.

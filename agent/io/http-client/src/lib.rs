@@ -72,12 +72,12 @@ pub async fn get(
     Ok((head.status, StreamReader::new(chunks.boxed())))
 }
 
-/// Returns the JSON at a path of the API of Docker or podman. `Null` if the object is gone.
-pub async fn get_json(socket: &Path, path: &str) -> Result<Value, HttpError> {
+/// Returns the JSON at a path of the API of Docker or podman. `None` if the status is 404.
+pub async fn get_json(socket: &Path, path: &str) -> Result<Option<Value>, HttpError> {
     let (status, answer) = tokio::time::timeout(API_TIMEOUT, get_bytes(socket, path)).await??;
     match status {
-        StatusCode::OK => Ok(serde_json::from_slice(&answer)?),
-        StatusCode::NOT_FOUND => Ok(Value::Null),
+        StatusCode::OK => Ok(Some(serde_json::from_slice(&answer)?)),
+        StatusCode::NOT_FOUND => Ok(None),
         other => Err(HttpError::Status(other)),
     }
 }

@@ -74,6 +74,7 @@ impl RequesterSearch {
 /// Returns the name of the one container that Docker does not describe, if it is one of `candidates`.
 async fn only_locked_container(engine: &Path, candidates: &BTreeSet<String>) -> Result<Option<String>> {
     let list = get_json(engine, "/containers/json?all=1").await.context("cannot list the containers")?;
+    let list = list.context("the list is invalid: the answer has the status 404")?;
     let list: Vec<ListedContainer> = serde_json::from_value(list).context("the list is invalid")?;
     // The containers that Docker has not described yet, by ID. Only candidates have a name here.
     let mut undescribed = BTreeMap::new();

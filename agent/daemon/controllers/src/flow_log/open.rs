@@ -53,6 +53,8 @@ impl OpenLister {
             let Some(connection) = self.with_true_client(tracked, &requests) else { return };
             let Some(origin) = own.origin(&connection) else { return };
             let OpenConnection { original, idle, is_assured, .. } = connection;
+            // If the time of its last packet is unknown, a connection counts as active now.
+            let idle = idle.unwrap_or(Duration::ZERO);
             let key = key(&connection);
             if keys.len() < MAX_KEYS {
                 keys.insert(key, original.source_port);

@@ -15,8 +15,8 @@ use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::rules::named_namespace;
 
-/// Reads a response. Returns the default for the `null` of an object that is gone. Any other unexpected type
-/// is logged, and also gives the default.
+/// Reads a response. Returns the default for `null`. Any other unexpected type is logged, and also gives the
+/// default.
 pub(super) fn parse<T: DeserializeOwned + Default>(json: Value) -> T {
     if json.is_null() {
         return T::default();

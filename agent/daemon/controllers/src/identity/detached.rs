@@ -93,8 +93,9 @@ impl RuntimeSockets {
 
 /// Returns the names of the runtime's running containers that have no interface in `attached`.
 async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec<String>> {
-    let networks: Vec<ListedNetwork> = parse(get_json(socket, "/networks").await?);
-    let containers: Vec<ListedContainer> = parse(get_json(socket, "/containers/json").await?);
+    let networks: Vec<ListedNetwork> = get_json(socket, "/networks").await?.map(parse).unwrap_or_default();
+    let containers: Vec<ListedContainer> =
+        get_json(socket, "/containers/json").await?.map(parse).unwrap_or_default();
 
     let mut names = Vec::new();
     for network in networks.iter().filter(|network| network.driver == NetworkDriver::Weave) {

@@ -133,7 +133,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = self.inspect(id).await?.context("podman does not know it")?;
         let mut networks = Vec::new();
         for name in details.network_settings.networks.as_ref().context("it has no networks")?.keys() {
-            networks.push(parse(self.get(&format!("networks/{name}/json")).await?));
+            networks.push(self.get(&format!("networks/{name}/json")).await?.map(parse).unwrap_or_default());
         }
         Ok(ContainerNetworks::from_podman(&details, &networks))
     }
@@ -257,7 +257,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         // This is `{"container":["ID"],"event":["start"]}` in percent-encoding.
         let filters = format!("%7B%22container%22:%5B%22{id}%22%5D,%22event%22:%5B%22start%22%5D%7D");
         let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await?;
-        let mut labels = parse::<Event>(event).actor.attributes;
+        let mut labels = event.map(parse::<Event>).unwrap_or_default().actor.attributes;
         let name = labels.remove("name").context("podman has no event with its name")?;
         labels.retain(|key, _| !EVENT_PROPERTIES.contains(&key.as_str()));
         Ok(ContainerDescription { name: Some(name), labels })
@@ -325,16 +325,17 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     /// Returns all containers, also those that have not started yet.
     async fn list(&self) -> Result<Vec<ListedContainer>> {
-        serde_json::from_value(self.get("containers/json?all=true").await?)
-            .context("podman's list is invalid")
+        let list = self.get("containers/json?all=true").await?;
+        let list = list.context("podman's list is invalid: the answer has the status 404")?;
+        serde_json::from_value(list).context("podman's list is invalid")
     }
 
     /// Returns the details of a container. `None` if podman does not know it.
     async fn inspect(&self, id: &str) -> Result<Option<ContainerDetails>> {
-        self.get(&format!("containers/{id}/json")).await.map(parse)
+        Ok(self.get(&format!("containers/{id}/json")).await?.and_then(parse))
     }
 
-    async fn get(&self, path: &str) -> Result<Value> {
+    async fn get(&self, path: &str) -> Result<Option<Value>> {
         let socket = self.socket.as_ref().context("--podman-api is empty")?;
         let answer = weave_http_client::get_json(socket, &format!("{LIBPOD}/{path}")).await;
         answer.with_context(|| format!("cannot ask {}", socket.display()))

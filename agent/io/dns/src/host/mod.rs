@@ -74,8 +74,7 @@ impl HostDns {
         }
     }
 
-    /// Serves the node's programs. If that is off or impossible, undoes the changes of an earlier start
-    /// instead.
+    /// Serves the node's programs. If that is off, undoes the changes of an earlier start instead.
     async fn maintain(&self) {
         let routing = RoutingDomain::new(&self.run_dir);
         if self.is_enabled {

@@ -30,7 +30,7 @@ const CLIENT_SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 impl Server {
     /// Serves the socket that all clients share.
     pub(super) async fn serve_udp(self: &Arc<Self>, socket: UdpSocket) {
-        let mut queue = UdpQueue::new(socket);
+        let mut endpoint = UdpEndpoint::new(socket);
         let mut tasks = TaskGroup::new("busy DNS client");
         let mut busy = BTreeSet::new();
         loop {
@@ -39,7 +39,7 @@ impl Server {
                     busy.remove(&client);
                     continue;
                 }
-                received = queue.receive() => received,
+                received = endpoint.receive() => received,
             };
             if !self.is_client(client) {
                 continue;
@@ -52,43 +52,49 @@ impl Server {
                 && busy.len() < MAX_CLIENT_SOCKETS
                 && !busy.contains(&client.ip())
             {
-                match bind_for_client(&queue.socket, client.ip()) {
+                match bind_for_client(&endpoint.socket, client.ip()) {
                     Ok(socket) => {
                         busy.insert(client.ip());
-                        tasks.spawn(Arc::clone(self).serve_busy_client(UdpQueue::new(socket), client.ip()));
+                        tasks
+                            .spawn(Arc::clone(self).serve_busy_client(UdpEndpoint::new(socket), client.ip()));
                     }
                     Err(error) => tracing::debug!(%client, %error, "cannot open a socket for a busy client"),
                 }
             }
             // Queries above the limit are dropped, because a pause on this socket would delay all clients.
             if count <= MAX_QUERIES {
-                self.serve_datagram(&mut queue, bytes, client).await;
+                self.serve_datagram(&mut endpoint, bytes, client).await;
             }
         }
     }
 
     /// Serves the socket of one client until it is idle. Returns that client.
-    async fn serve_busy_client(self: Arc<Self>, mut queue: UdpQueue, client: IpAddr) -> IpAddr {
-        while let Ok((bytes, sender)) = timeout(CLIENT_SOCKET_TIMEOUT, queue.receive()).await {
+    async fn serve_busy_client(self: Arc<Self>, mut endpoint: UdpEndpoint, client: IpAddr) -> IpAddr {
+        while let Ok((bytes, sender)) = timeout(CLIENT_SOCKET_TIMEOUT, endpoint.receive()).await {
             // Queries of others may have arrived before the socket was connected.
             if self.is_client(sender) {
                 self.throttle(sender.ip()).await;
-                self.serve_datagram(&mut queue, bytes, sender).await;
+                self.serve_datagram(&mut endpoint, bytes, sender).await;
             }
         }
         client
     }
 
-    async fn serve_datagram(self: &Arc<Self>, queue: &mut UdpQueue, bytes: Vec<u8>, client: SocketAddr) {
+    async fn serve_datagram(
+        self: &Arc<Self>,
+        endpoint: &mut UdpEndpoint,
+        bytes: Vec<u8>,
+        client: SocketAddr,
+    ) {
         let Some(request) = parse_query(&bytes) else { return };
         match self.answer_or_reserve(&request, client.ip()) {
             Decision::Answer(answer) => {
-                send(&queue.socket, &encode(&answer, &request, Transport::Udp), client).await
+                send(&endpoint.socket, &encode(&answer, &request, Transport::Udp), client).await
             }
             Decision::Later(slot) => {
                 let server = Arc::clone(self);
-                let socket = Arc::clone(&queue.socket);
-                queue.forwarded.spawn(async move {
+                let socket = Arc::clone(&endpoint.socket);
+                endpoint.forwarded.spawn(async move {
                     let answer = server.answer_later(&request, &bytes, client.ip(), Transport::Udp).await;
                     drop(slot);
                     send(&socket, &answer, client).await;
@@ -99,12 +105,12 @@ impl Server {
 }
 
 /// A UDP socket, and its queries that wait for a resolver.
-struct UdpQueue {
+struct UdpEndpoint {
     socket: Arc<UdpSocket>,
     forwarded: TaskGroup<()>,
 }
 
-impl UdpQueue {
+impl UdpEndpoint {
     fn new(socket: UdpSocket) -> Self {
         Self { socket: Arc::new(socket), forwarded: TaskGroup::new("DNS query") }
     }

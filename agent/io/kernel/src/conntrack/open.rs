@@ -29,8 +29,8 @@ pub struct OpenConnection {
     pub original: Tuple,
     /// The packets of the server, before translation.
     pub replies: Tuple,
-    /// The time since its last packet, in whole seconds. Zero if that time is unknown.
-    pub idle: Duration,
+    /// The time since its last packet, in whole seconds. `None` if that time is unknown.
+    pub idle: Option<Duration>,
     /// Whether both ends use it.
     pub is_assured: bool,
     /// Whether the kernel has missed the handshake of TCP. It then takes the end that has sent first for the
@@ -92,11 +92,9 @@ fn read(entry: &[u8], timeouts: &Timeouts) -> Option<OpenConnection> {
         None if is_udp => Some(timeouts.udp),
         None => None,
     };
-    let idle = match known_timeout {
-        // The kernel rounds `left` down. Subtract a second, so that a packet never seems older than it is.
-        Some(timeout) => Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into()),
-        None => Duration::ZERO,
-    };
+    // The kernel rounds `left` down. Subtract a second, so that a packet never seems older than it is.
+    let idle = known_timeout
+        .map(|timeout| Duration::from_secs(timeout.saturating_sub(left).saturating_sub(1).into()));
 
     let is_picked_up = tcp.is_some_and(lacks_handshake);
     Some(OpenConnection { original, replies, idle, is_assured, is_picked_up })

@@ -39,5 +39,6 @@ pub(super) async fn list_containers(engine: &Path, path: &str) -> Result<Vec<Lis
 /// Returns the object at a path of the API, or the default if it is gone.
 async fn get<T: DeserializeOwned + Default>(engine: &Path, path: &str) -> Result<T> {
     // The text continues the warning "containers of Docker get no DNS names".
-    weave_http_client::get_json(engine, path).await.map(parse).context("cannot ask Docker for them")
+    let found = weave_http_client::get_json(engine, path).await.context("cannot ask Docker for them")?;
+    Ok(found.map(parse).unwrap_or_default())
 }
