@@ -21,7 +21,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
@@ -30,6 +30,7 @@ use weave_controllers::identity::Identities;
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
+use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_os::time::unix_time;
 use weave_peer::MeshTrust;
@@ -62,10 +63,25 @@ pub struct Responder {
     pub tracer: Tracer,
     pub flow_log: FlowLogHandle,
     pub identities: Identities,
-    /// The destination of the last test packet. In a large mesh, the answer to `Query::Status` lists only
-    /// some peers. It includes the peer of this address, because `weave trace` reads the path to that peer
-    /// next.
-    pub traced: watch::Sender<Option<IpAddr>>,
+    pub traced: TracedDestination,
+}
+
+/// The destination of the last [`Query::Send`] from any peer. Clones share it.
+///
+/// In a large mesh, the answer to [`Query::Status`] lists only some peers, and that query's released format
+/// cannot ask for a certain one. So the answer includes the peer of this address, whose path `weave trace`
+/// reads next. Of two concurrent traces, one may show its path's method as unknown.
+#[derive(Clone, Default)]
+pub struct TracedDestination(Arc<Mutex<Option<IpAddr>>>);
+
+impl TracedDestination {
+    fn set(&self, address: IpAddr) {
+        *lock(&self.0) = Some(address);
+    }
+
+    fn get(&self) -> Option<IpAddr> {
+        *lock(&self.0)
+    }
 }
 
 impl Responder {
@@ -103,7 +119,7 @@ impl Responder {
         if is_brief {
             return health::brief(&status);
         }
-        selection::excerpt(&status, *self.traced.borrow())
+        selection::excerpt(&status, self.traced.get())
     }
 
     /// Returns how far this node has applied the member list. `None` if it has no list.
@@ -158,7 +174,7 @@ impl Responder {
             Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
             Query::Find { container } => to_json(&self.find_containers(container).await),
             Query::Send(packet) => {
-                self.traced.send_replace(Some(self.status.borrow().node.to_ipv4(packet.to)));
+                self.traced.set(self.status.borrow().node.to_ipv4(packet.to));
                 to_json(&self.tracer.send(from, packet).await?)
             }
             Query::Watch { source, content } => to_json(&self.tracer.watch(source, content).await?),

@@ -45,7 +45,7 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
         tracer,
         flow_log: FlowLogHandle::default(),
         identities: Identities::new(false),
-        traced: watch::Sender::default(),
+        traced: TracedDestination::default(),
     };
     let _running = task::spawn("responder", responder.run(received));
 

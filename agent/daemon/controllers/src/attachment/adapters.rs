@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_cni_server::{AddressError, BridgeInfo};
+use weave_cni_server::{AddressError, BridgeInfo, PortManager};
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_node::net::{self, NodeNetwork};
@@ -50,14 +50,22 @@ pub struct NodeAdapter {
     /// `None` in Kubernetes.
     pub identity_updates: Option<ContainerUpdates>,
     pub applied: AppliedHandle,
-    /// `None` unless the policy engine runs for containers.
-    pub policy_updates: Option<ContainerUpdates>,
+    pub policy_scope: PolicyScope,
     pub range: Cidr,
     pub is_ipv6_only: bool,
     pub has_multicast: bool,
     pub dns_domain: Option<String>,
     pub is_hidden: watch::Receiver<bool>,
     pub notes: Notes,
+}
+
+/// The workloads to which network policies apply, if the agent enforces any.
+#[derive(Debug, Clone)]
+pub enum PolicyScope {
+    /// Only the pods of Kubernetes, which the API server describes.
+    Pods,
+    /// All containers of this node. An update describes them to the policy engine.
+    Containers(ContainerUpdates),
 }
 
 /// Why the node cannot attach, detach or check a pod's port.
@@ -156,7 +164,33 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
     }
 }
 
-impl weave_cni_server::PortManager for NodeAdapter {
+impl NodeAdapter {
+    /// Attaches a port under [`PolicyScope::Pods`].
+    async fn attach_pod(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {
+        self.policies
+            .attach(port.clone(), pod_uid)
+            .await
+            .map_err(|error| PortError::Policies(error.into()))?;
+        // No rule depends on the container's identity here, so the port need not wait for it.
+        let (updated, attached) = tokio::join!(self.update_containers(), self.node.attach(port));
+        updated?;
+        attached.map_err(PortError::Network)
+    }
+
+    /// Attaches a port under [`PolicyScope::Containers`], where the rules depend on the container's identity.
+    async fn attach_container(&self, port: PodPort) -> Result<(), PortError> {
+        self.update_containers().await?;
+        // A UID names an object of the API server, which this agent does not watch.
+        let pod_uid = None;
+        self.policies
+            .attach_container(port.clone(), pod_uid)
+            .await
+            .map_err(|error| PortError::Policies(error.into()))?;
+        self.node.attach(port).await.map_err(PortError::Network)
+    }
+}
+
+impl PortManager for NodeAdapter {
     type Error = PortError;
 
     fn bridge(&self) -> Result<BridgeInfo, PortError> {
@@ -200,23 +234,10 @@ impl weave_cni_server::PortManager for NodeAdapter {
         self.flow_log.before_attach(port.address).await;
         // The anti-spoofing filter drops the pod's packets until the port is attached. The policies come
         // before that, so they apply from the first packet on.
-        if self.policy_updates.is_some() {
-            self.update_containers().await?;
-            self.policies
-                .attach_container(port.clone(), None)
-                .await
-                .map_err(|error| PortError::Policies(error.into()))?;
-            return self.node.attach(port).await.map_err(PortError::Network);
+        match self.policy_scope {
+            PolicyScope::Pods => self.attach_pod(port, pod_uid).await,
+            PolicyScope::Containers(_) => self.attach_container(port).await,
         }
-
-        self.policies
-            .attach(port.clone(), pod_uid)
-            .await
-            .map_err(|error| PortError::Policies(error.into()))?;
-        // No rule depends on the container's identity here, so the port need not wait for it.
-        let (updated, attached) = tokio::join!(self.update_containers(), self.node.attach(port));
-        updated?;
-        attached.map_err(PortError::Network)
     }
 
     async fn detach(&self, port: PodPort) -> Result<(), PortError> {
@@ -232,8 +253,11 @@ impl weave_cni_server::PortManager for NodeAdapter {
     }
 
     async fn update_containers(&self) -> Result<(), PortError> {
-        for task in self.identity_updates.iter().chain(&self.policy_updates) {
-            task.update().await?;
+        if let Some(identities) = &self.identity_updates {
+            identities.update().await?;
+        }
+        if let PolicyScope::Containers(policies) = &self.policy_scope {
+            policies.update().await?;
         }
         Ok(())
     }

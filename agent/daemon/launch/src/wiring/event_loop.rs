@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
-use weave_api::queries::Responder;
+use weave_api::queries::{Responder, TracedDestination};
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
@@ -82,7 +82,7 @@ impl Wiring {
             tracer: Tracer::new(self.status.clone(), self.node.clone()),
             flow_log: self.flow_log.clone(),
             identities: self.identities.clone(),
-            traced: watch::Sender::default(),
+            traced: TracedDestination::default(),
         }
     }
 }

@@ -8,7 +8,7 @@ use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{HttpServer, MapSource};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, pending_dels};
-use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter, PolicyScope};
 use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::flow_log::MeshFlows;
 use weave_controllers::identity::ContainerUpdates;
@@ -80,7 +80,7 @@ impl Wiring {
 
         let policy_channel = if settings.has_container_policies() {
             let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
-            node.policy_updates = Some(updates.clone());
+            node.policy_scope = PolicyScope::Containers(updates.clone());
             Some(PolicyChannel { updates, requests })
         } else {
             None
@@ -105,7 +105,7 @@ impl Wiring {
     fn node_adapter(&self, settings: &Settings) -> NodeAdapter {
         NodeAdapter {
             identity_updates: None,
-            policy_updates: None,
+            policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),
             flow_log: self.flow_log.clone(),
             names: settings.names,
