@@ -233,15 +233,20 @@ pub(super) enum Action {
     },
 }
 
-/// Returns the parser of the command line. Reads the settings file of the systemd unit for its defaults.
+/// Returns the parser of the command line on a machine without a settings file.
+pub(super) fn command() -> Command {
+    command_with_defaults(&ServiceSettings::default())
+}
+
+/// Returns the parser of the command line, with defaults from the settings file of the systemd unit.
 ///
 /// The parser also knows the options of Weave Net. It ignores empty environment variables, because manifests
 /// often pass on empty ones.
-pub(super) fn command() -> Command {
+pub(super) fn command_with_defaults(file: &ServiceSettings) -> Command {
     let command = help::with_short_help(CommandLine::command());
     // Tests compare the help with fixed texts, so it must not wrap at the width of their terminal.
     let command = if cfg!(test) { command.term_width(100) } else { command };
-    let command = ServiceSettings::read().as_defaults(command);
+    let command = file.apply_defaults(command);
     let command = values::with_common_rules(command);
     weave_net::with_options(command)
 }

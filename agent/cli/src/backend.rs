@@ -10,8 +10,13 @@ use weave_kernel::KernelError;
 use weave_proto::Names;
 use weave_settings::sources::Invocation;
 
+use crate::service_settings::ServiceSettings;
+
 /// Runs the agent, and examines and resets its node.
 pub(crate) trait Backend {
+    /// Reads the settings file of the agent's systemd unit.
+    fn service_settings(&self) -> ServiceSettings;
+
     /// Returns whether this process may change the node's network.
     fn is_privileged(&self) -> bool;
 

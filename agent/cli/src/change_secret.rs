@@ -113,7 +113,7 @@ pub(super) fn run(
         wait_for_agents(agent, change.fingerprint, namespace, args, terminal)?;
     writeln!(terminal.err, "{confirmed} of {expected} agents {}.", result_of(step))?;
     if !args.wait_only {
-        writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?)?;
+        writeln!(terminal.out, "{}", change.next_write(step).map_err(CommandError::Agent)?.as_str())?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ pub(super) fn run(
     backend: &impl Backend,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let file = ServiceSettings::read();
+    let file = backend.service_settings();
     let mut invocation = build_invocation(args.settings, &parser, matches, &file)?;
     // The help texts would otherwise stay in memory for as long as the agent runs.
     drop(parser);
@@ -44,7 +44,7 @@ pub(super) fn run(
         invocation.settings.read_token().map_err(|error| CommandError::usage(error.to_string()))?;
     }
     if args.check {
-        invocation.settings.notes.extend(file.unchecked(&unset_variables()));
+        invocation.settings.notes.extend(file.incomplete_check_note(&unset_variables()));
         return report_check(&backend.check(invocation).map_err(CommandError::Agent)?, terminal);
     }
 

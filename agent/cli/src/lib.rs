@@ -78,7 +78,7 @@ use weave_status::render;
 
 pub use local_backend::{Check, Launch};
 
-use args::{Action, CommandLine, command};
+use args::{Action, CommandLine, command_with_defaults};
 use backend::{Backend, ResetPaths};
 use client::AgentClient;
 use closed_pipe::DiscardIfClosed;
@@ -87,6 +87,7 @@ use local_backend::LocalBackend;
 use members::lock::{lock, unlock};
 use policy::PolicyAction;
 use secret_args::Refusal;
+use service_settings::ServiceSettings;
 use terminal::Terminal;
 
 /// Registers an agent in a run directory. Returns the function that reports the agent's end at the Kubernetes
@@ -107,7 +108,7 @@ pub fn run(launch: Launch, check: Check, begin_node_report: BeginNodeReport) -> 
     let mut terminal = Terminal {
         out: &mut io::stdout(),
         err: &mut io::stderr(),
-        shows_progress: io::stderr().is_terminal(),
+        is_err_terminal: io::stderr().is_terminal(),
         is_interactive: io::stdout().is_terminal(),
     };
     let mut run_command = || match &extended {
@@ -183,7 +184,7 @@ fn launch_with_reports(
     let mut terminal = Terminal {
         out: &mut io::sink(),
         err: &mut terminal::WrappedStderr,
-        shows_progress: false,
+        is_err_terminal: false,
         is_interactive: false,
     };
 
@@ -211,15 +212,19 @@ fn execute(
         return Err(Failure::Refused(refusal.to_string()));
     }
 
-    let mut parser = command();
+    let file = backend.service_settings();
+    let mut parser = command_with_defaults(&file);
     let parsed = parser
         .try_get_matches_from_mut(words)
         .and_then(|matches| Ok((CommandLine::from_arg_matches(&matches)?, matches)));
     let (line, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) if error.use_stderr() => return Err(usage_failure(error)),
+        Err(error) if error.use_stderr() => return Err(usage_failure(error, &file)),
         Err(help) => return show_help(&help, terminal).map_err(Failure::Command),
     };
+
+    // The file can contain secrets, and `weave launch` does not return from `perform` until the agent stops.
+    drop(file);
 
     // An endless command must see the error of a closed pipe, or it would outlive its reader.
     let out: &mut dyn Write =
@@ -227,7 +232,7 @@ fn execute(
     let terminal = &mut Terminal {
         out,
         err: &mut DiscardIfClosed(terminal.err),
-        shows_progress: terminal.shows_progress,
+        is_err_terminal: terminal.is_err_terminal,
         is_interactive: terminal.is_interactive,
     };
 
@@ -249,7 +254,7 @@ fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> CommandResult {
 }
 
 /// Explains why clap refuses the command line.
-fn usage_failure(mut error: clap::Error) -> Failure {
+fn usage_failure(mut error: clap::Error, file: &ServiceSettings) -> Failure {
     let note = weave_net::note(&error).or_else(|| other_tools::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
@@ -263,7 +268,7 @@ fn usage_failure(mut error: clap::Error) -> Failure {
     if secret_args::has_token_prefix(&text.to_string().to_ascii_lowercase()) {
         return Failure::Refused(Refusal::MisplacedToken.to_string());
     }
-    match note.map(str::to_owned).or_else(|| args::variable_note(&error)) {
+    match note.map(str::to_owned).or_else(|| args::variable_note(&error, file)) {
         Some(note) => Failure::Usage(format!("{text}\n  note: {note}\n")),
         None => Failure::Usage(text.to_string()),
     }
@@ -330,7 +335,9 @@ fn perform(
         }
         Action::SetupCni(args) => cni_files::install(&args, names, &run_dir, backend, terminal),
         Action::Version(args) => version::run(&agent, args, terminal),
-        Action::Completion(args) => completion::run(&agent, &args, args::command(), terminal),
+        Action::Completion(args) => {
+            completion::run(&agent, &args, command_with_defaults(&backend.service_settings()), terminal)
+        }
         Action::ManPages { dir } => help::write_man_pages(args::built_in_command(), &dir),
     }
 }

@@ -14,6 +14,7 @@ use weave_settings::sources::Invocation;
 use weave_state_files::data_dir;
 
 use super::backend::{Backend, LeftoverAction, ResetItem, ResetOutcome, ResetPaths};
+use crate::service_settings::ServiceSettings;
 
 /// Runs the agent until it is stopped.
 pub type Launch = fn(Invocation) -> anyhow::Result<()>;
@@ -26,6 +27,10 @@ pub(super) struct LocalBackend {
 }
 
 impl Backend for LocalBackend {
+    fn service_settings(&self) -> ServiceSettings {
+        ServiceSettings::read()
+    }
+
     fn is_privileged(&self) -> bool {
         // If the capabilities are unknown, the kernel decides when the command tries.
         capabilities(None).ok().is_none_or(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))

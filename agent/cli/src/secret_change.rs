@@ -107,7 +107,7 @@ impl SecretChange {
 
     /// Returns what the plugin writes after `last_step`: the words
     /// `RESOURCE-VERSION ANNOTATION LIST-IN-BASE64`. After [`Step::OldRemoved`], there is only the first word.
-    pub(crate) fn next_write(&self, last_step: Step) -> Result<String> {
+    pub(crate) fn next_write(&self, last_step: Step) -> Result<Zeroizing<String>> {
         let version = self.metadata.resource_version.clone().context("the Secret has no resourceVersion")?;
         let present = self.secrets.to_lines();
         let new_secret;
@@ -126,7 +126,7 @@ impl SecretChange {
                 lines.truncate(1);
                 Step::OldRemoved
             }
-            Step::OldRemoved => return Ok(version),
+            Step::OldRemoved => return Ok(Zeroizing::new(version)),
         };
 
         let list = Zeroizing::new(lines.concat());
@@ -135,7 +135,8 @@ impl SecretChange {
         let mut bytes = ByteString(list.as_bytes().to_vec());
         let base64 = serde_json::to_string(&bytes).map(Zeroizing::new);
         bytes.0.zeroize();
-        Ok(format!("{version} {} {}", next_step.annotation(fingerprint), base64?.trim_matches('"')))
+        let annotation = next_step.annotation(fingerprint);
+        Ok(Zeroizing::new([version.as_str(), annotation.as_str(), base64?.trim_matches('"')].join(" ")))
     }
 }
 
@@ -178,7 +179,7 @@ mod tests {
         let new = &lists[2];
         assert_eq!(lists[..2], [format!("old\n{new}"), format!("{new}old\n")]);
         assert_ne!(fingerprints[0], fingerprints[1]);
-        assert_eq!(change.next_write(Step::OldRemoved).unwrap(), "7");
+        assert_eq!(change.next_write(Step::OldRemoved).unwrap().as_str(), "7");
     }
 
     #[test]

@@ -56,18 +56,12 @@ pub(super) struct ServiceSettings {
 }
 
 impl ServiceSettings {
-    const fn new(bytes: Vec<u8>) -> Self {
+    pub(super) const fn new(bytes: Vec<u8>) -> Self {
         Self { bytes, read_error: None }
     }
 
     /// Reads the file. It counts as empty if that fails, because all commands must work without it.
     pub(super) fn read() -> Self {
-        // Tests do not depend on the machine on which they run.
-        if cfg!(test) {
-            return Self::new(
-                std::env::var_os("TEST_SERVICE_SETTINGS").unwrap_or_default().into_encoded_bytes(),
-            );
-        }
         match File::open(FILE).and_then(|file| text::read_bytes(file, MAX_SETTINGS_MIB)) {
             Ok(bytes) => Self::new(bytes),
             // The file is optional. It can contain secrets, so it may be closed to this user.
@@ -79,7 +73,7 @@ impl ServiceSettings {
     }
 
     /// Makes the variables the defaults of their options.
-    pub(super) fn as_defaults(&self, command: Command) -> Command {
+    pub(super) fn apply_defaults(&self, command: Command) -> Command {
         let text = self.text();
         command.mut_subcommands(|subcommand| {
             if COMMANDS.contains(&subcommand.get_name()) {
@@ -108,7 +102,7 @@ impl ServiceSettings {
 
     /// Returns a warning for a check that lacks variables of the file. `missing` are those that the
     /// environment lacks.
-    pub(super) fn unchecked(&self, missing: &[String]) -> Option<String> {
+    pub(super) fn incomplete_check_note(&self, missing: &[String]) -> Option<String> {
         let text = self.text();
         if missing.iter().all(|name| intended_value(&text, name).is_none()) {
             return None;

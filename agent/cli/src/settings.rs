@@ -21,7 +21,7 @@ Show the settings with which a node's agent runs: each value, its source, what i
 node. The JSON has all options. Secrets are not shown.";
 
 /// Seconds for one node's answer.
-const QUERY_TIMEOUT: u32 = 5;
+const QUERY_TIMEOUT_SECONDS: u32 = 5;
 /// How many nodes are asked at the same time.
 const PARALLEL_QUERIES: u32 = 200;
 
@@ -92,8 +92,12 @@ pub(super) fn ask(
     peers: Vec<PeerName>,
 ) -> CommandResult<BTreeMap<PeerName, Result<NodeSettings, SettingsError>>> {
     let mut answers = BTreeMap::new();
-    let query =
-        PeerQuery { peers, query: Query::Settings {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+    let query = PeerQuery {
+        peers,
+        query: Query::Settings {},
+        timeout: QUERY_TIMEOUT_SECONDS,
+        parallel: PARALLEL_QUERIES,
+    };
     agent.ask(query, |PeerAnswer { peer, result }| {
         let settings = match result {
             Ok(json) => serde_json::from_value(json).map_err(SettingsError::Malformed),

@@ -34,7 +34,7 @@ pub(super) struct Terminal<'a> {
     pub out: &'a mut dyn Write,
     pub err: &'a mut dyn Write,
     /// Whether standard error is a terminal, where a long command shows its progress.
-    pub shows_progress: bool,
+    pub is_err_terminal: bool,
     /// Whether standard output is a terminal, where text can be replaced.
     pub is_interactive: bool,
 }
@@ -47,7 +47,7 @@ impl Terminal<'_> {
 
     /// Returns the terminal behind standard error. `None` for a pipe or a file.
     pub(super) fn error_screen(&self) -> Option<Screen> {
-        if self.shows_progress { Some(Screen::detect(io::stderr())) } else { None }
+        if self.is_err_terminal { Some(Screen::detect(io::stderr())) } else { None }
     }
 
     /// Prints a table. On a terminal, it fits the window.
@@ -93,7 +93,7 @@ impl Terminal<'_> {
         if yes {
             return Ok(());
         }
-        if !self.shows_progress || !io::stdin().is_terminal() {
+        if !self.is_err_terminal || !io::stdin().is_terminal() {
             return Err(CommandError::usage(
                 "nothing was changed, because no terminal can confirm it: add --yes",
             ));
@@ -117,7 +117,7 @@ impl Terminal<'_> {
 
     /// Replaces the last line of the terminal.
     pub(super) fn progress(&mut self, text: &str) {
-        if self.shows_progress {
+        if self.is_err_terminal {
             self.write_err(&format!("{ERASE_LINE}{text}"));
         }
     }

@@ -18,6 +18,7 @@ use weave_proto::local::status::Status;
 use weave_status::render::View;
 use weave_status::samples::sample;
 
+use super::args::command;
 use super::backend::{LeftoverAction, ResetItem, ResetOutcome};
 use weave_settings::Settings;
 use weave_settings::sources::Invocation;
@@ -58,6 +59,12 @@ fn run_on(
 }
 
 impl Backend for FakeBackend {
+    fn service_settings(&self) -> ServiceSettings {
+        ServiceSettings::new(
+            std::env::var_os("TEST_SERVICE_SETTINGS").unwrap_or_default().into_encoded_bytes(),
+        )
+    }
+
     fn has_only_docker(&self) -> bool {
         false
     }
@@ -114,7 +121,7 @@ fn weave(backend: &FakeBackend, args: &[&str]) -> Output {
     let exit = run_on(
         args,
         backend,
-        &mut Terminal { out: &mut out, err: &mut err, shows_progress: false, is_interactive: false },
+        &mut Terminal { out: &mut out, err: &mut err, is_err_terminal: false, is_interactive: false },
     );
     Output { exit, out: String::from_utf8(out).unwrap(), err: String::from_utf8(err).unwrap() }
 }
@@ -394,8 +401,12 @@ impl Write for ClosedPipe {
 fn closed_output_pipe_does_not_hide_a_failure() {
     let node = node();
     let args = ["weave", "--run-dir", node.run_dir(), "status", "--strict"];
-    let mut terminal =
-        Terminal { out: &mut ClosedPipe, err: &mut ClosedPipe, shows_progress: false, is_interactive: false };
+    let mut terminal = Terminal {
+        out: &mut ClosedPipe,
+        err: &mut ClosedPipe,
+        is_err_terminal: false,
+        is_interactive: false,
+    };
     assert_eq!(run_on(args.map(OsString::from), &FakeBackend::default(), &mut terminal), Exit::Problems);
 }
 
@@ -414,7 +425,7 @@ fn closed_output_pipe_is_not_an_error() {
         let args: Vec<_> = [&["weave", "--run-dir", node.run_dir()], args].concat();
         let mut err = Vec::new();
         let mut terminal =
-            Terminal { out: &mut ClosedPipe, err: &mut err, shows_progress: false, is_interactive: false };
+            Terminal { out: &mut ClosedPipe, err: &mut err, is_err_terminal: false, is_interactive: false };
         let exit = run_on(args.iter().map(OsString::from), &FakeBackend::default(), &mut terminal);
         assert_eq!((exit, err.as_slice()), (Exit::Done, &b""[..]), "{args:?}");
     }
@@ -567,7 +578,8 @@ fn check_shows_its_progress_on_a_terminal_and_fails_for_a_missing_node() {
     let node = node();
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let args = ["weave", "--run-dir", node.run_dir(), "check"].map(OsString::from);
-    let mut terminal = Terminal { out: &mut out, err: &mut err, shows_progress: true, is_interactive: false };
+    let mut terminal =
+        Terminal { out: &mut out, err: &mut err, is_err_terminal: true, is_interactive: false };
     assert_eq!(run_on(args, &FakeBackend::default(), &mut terminal), Exit::Failed);
     let (out, err) = (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap());
     assert!(err.contains("2 of 3 nodes have finished") && err.ends_with("\r\x1b[K"), "{err:?}");

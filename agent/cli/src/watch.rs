@@ -91,7 +91,8 @@ async fn run(
 fn capture(show: impl Fn(&mut Terminal<'_>) -> CommandResult) -> CommandResult<String> {
     let mut out = Vec::new();
     let mut err = io::sink();
-    match show(&mut Terminal { out: &mut out, err: &mut err, shows_progress: false, is_interactive: false }) {
+    match show(&mut Terminal { out: &mut out, err: &mut err, is_err_terminal: false, is_interactive: false })
+    {
         Ok(()) | Err(CommandError::Printed(_)) => Ok(String::from_utf8_lossy(&out).into_owned()),
         Err(CommandError::Client(
             error @ (ClientError::NotRunning { .. }

@@ -8,8 +8,8 @@ use clap::{Arg, Command};
 use weave_os::text::trim;
 use weave_settings::values::list_items;
 
-use super::{built_in_command, command};
-use crate::service_settings;
+use super::{built_in_command, command_with_defaults};
+use crate::service_settings::{self, ServiceSettings};
 
 /// EXTRA_ARGS cannot be split into words.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,7 @@ fn subcommand(words: &[OsString]) -> Option<&OsStr> {
 
 /// Returns a note for an invalid value that comes from an environment variable or from the settings file.
 /// `None` for any other error.
-pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
+pub(crate) fn variable_note(error: &clap::Error, file: &ServiceSettings) -> Option<String> {
     let (Some(ContextValue::String(refused_option)), Some(ContextValue::String(value))) =
         (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
     else {
@@ -70,7 +70,7 @@ pub(crate) fn variable_note(error: &clap::Error) -> Option<String> {
     };
 
     // This parser has the defaults from the settings file, like the one that has refused the value.
-    let mut command = command();
+    let mut command = command_with_defaults(file);
     // The error names the option as clap displays it, such as `--no-dns[=<SWITCH>]`. Only the options of a
     // built command can be displayed.
     command.build();

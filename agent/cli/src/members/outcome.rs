@@ -128,7 +128,7 @@ pub(crate) fn report(
     let outcome = command(&mut Terminal {
         out: &mut std::io::stderr(),
         err: &mut *terminal.err,
-        shows_progress: terminal.shows_progress,
+        is_err_terminal: terminal.is_err_terminal,
         is_interactive: false,
     })?;
     terminal.print_json(&outcome)?;

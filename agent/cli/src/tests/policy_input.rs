@@ -245,7 +245,7 @@ fn denied_connection_fails_although_the_pipe_is_closed() {
     let (_, mut out) = io::pipe().unwrap();
     let args = [&["weave", "policy", "check", file.path().to_str().unwrap()][..], &QUESTION].concat();
     let mut terminal =
-        Terminal { out: &mut out, err: &mut io::sink(), shows_progress: false, is_interactive: false };
+        Terminal { out: &mut out, err: &mut io::sink(), is_err_terminal: false, is_interactive: false };
     assert_eq!(
         run_on(args.into_iter().map(OsString::from), &FakeBackend::default(), &mut terminal),
         Exit::Failed

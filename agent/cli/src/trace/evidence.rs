@@ -12,7 +12,7 @@ use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
 use super::firewalls::{FirewallSteps, Firewalls, has_failed};
-use super::policies::{Policies, PolicyDecision};
+use super::policies::{PolicyDecision, PolicyVerdict};
 use super::steps::{LossProof, StepResult, TraceStep};
 use crate::client::ClientError;
 
@@ -40,7 +40,7 @@ pub(super) struct Evidence {
     /// A ping from the last node to its pod. `None` if the packet ends elsewhere.
     pub(super) to_pod: Option<PingResult>,
     /// The network policies' decision, or why the agent has not sent them. `None` if there are no policies.
-    pub(super) policies: Option<Result<Policies, ClientError>>,
+    pub(super) policies: Option<Result<PolicyVerdict, ClientError>>,
     pub(super) firewalls: Firewalls,
 }
 
@@ -117,8 +117,8 @@ fn describe_end(end: &TraceEnd) -> String {
     }
 }
 
-fn policy_step(policies: &Result<Policies, ClientError>) -> TraceStep {
-    let Policies { decision, egress, ingress, hint } = match policies {
+fn policy_step(policies: &Result<PolicyVerdict, ClientError>) -> TraceStep {
+    let PolicyVerdict { decision, egress, ingress, hint } = match policies {
         Ok(policies) => policies,
         Err(error) => {
             let step = fact("policy", format!("not tested, {error}"));

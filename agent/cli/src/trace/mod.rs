@@ -88,7 +88,7 @@ impl Destination {
 
 /// Time limit for the answer of another agent, in seconds. It sends a packet three times, for two seconds in
 /// all.
-const TIMEOUT: u32 = 10;
+const QUERY_TIMEOUT_SECONDS: u32 = 10;
 
 pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let args = &TraceArgs { to: args.to.with_port(args.port)?, ..args.clone() };
@@ -221,7 +221,7 @@ fn method(
 /// Sends a query to one peer. Errors of the local agent also become a [`Failure`], so that a step can show them.
 fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {
     let mut result = Err(Failure::new(FailureCode::TimedOut, "its agent did not answer"));
-    let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT, parallel: 1 };
+    let query = PeerQuery { peers: vec![peer], query, timeout: QUERY_TIMEOUT_SECONDS, parallel: 1 };
     agent
         .ask(query, |answer| result = answer.result)
         .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;

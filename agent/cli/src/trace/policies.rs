@@ -15,7 +15,7 @@ use crate::policy::{Bypass, Judgement, judge};
 
 /// What the policies decide on the packet, with the reason for each direction.
 #[derive(Debug)]
-pub(super) struct Policies {
+pub(super) struct PolicyVerdict {
     pub(super) decision: PolicyDecision,
     pub(super) egress: String,
     pub(super) ingress: String,
@@ -41,7 +41,7 @@ pub(super) fn evaluate(
     from: &TraceEnd,
     to: &TraceEnd,
     content: PacketContent,
-) -> Result<Option<Policies>, ClientError> {
+) -> Result<Option<PolicyVerdict>, ClientError> {
     let addresses =
         [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
     let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
@@ -79,7 +79,7 @@ pub(super) fn evaluate(
     } else {
         PolicyDecision::Denied
     };
-    Ok(Some(Policies { decision, egress: verdict.egress.to_string(), ingress, hint }))
+    Ok(Some(PolicyVerdict { decision, egress: verdict.egress.to_string(), ingress, hint }))
 }
 
 /// Returns what the policies know about an address. The API server may report only one of a pod's addresses,

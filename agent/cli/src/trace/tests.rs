@@ -2,7 +2,7 @@ use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketOutcome, Trac
 use weave_status::samples::{peer, sample};
 
 use super::ends::MeshNode;
-use super::policies::{Policies, PolicyDecision};
+use super::policies::{PolicyDecision, PolicyVerdict};
 use super::*;
 use crate::client::tests::{failure, with_answer};
 
@@ -68,7 +68,7 @@ fn first_failed_step_is_the_place_of_the_loss() {
     assert!(printed(&lost).contains("at the step \"receiver\""), "{}", printed(&lost));
     lost.between = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
-    lost.policies = Some(Ok(Policies {
+    lost.policies = Some(Ok(PolicyVerdict {
         hint: None,
         decision: PolicyDecision::Denied,
         egress: "allowed, no policy decides".to_owned(),
