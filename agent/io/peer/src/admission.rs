@@ -8,7 +8,7 @@
 //!    budget are dropped without an answer. QUIC repeats a peer's attempt within a second, and the topology
 //!    dials again later.
 //! 2. **Under load, a source must prove its address.** This applies if its budget is used up or
-//!    [`RETRY_ABOVE`] handshakes are in progress. The source must then return a token that was sent to its
+//!    [`RETRY_THRESHOLD`] handshakes are in progress. The source must then return a token that was sent to its
 //!    address (QUIC's Retry, which needs no state). Proven addresses have separate budgets. So a host that
 //!    forges a peer's address cannot use up that peer's budget.
 //! 3. **The number of handshakes is limited.** At [`MAX_HANDSHAKES`], new attempts are dropped.
@@ -27,7 +27,7 @@ use weave_proto::{RateLimit, TokenBucket};
 const SOURCE_LIMIT: RateLimit = RateLimit { per_second: 16, burst: 64 };
 /// With this many handshakes in progress, sources must prove their address. Only a large mesh that restarts
 /// after a power cut starts so many within some milliseconds. A Retry then costs its peers one round trip.
-pub(super) const RETRY_ABOVE: usize = 48;
+pub(super) const RETRY_THRESHOLD: usize = 48;
 /// Maximum number of handshakes in progress. Each uses up to 50 KiB.
 pub(super) const MAX_HANDSHAKES: usize = 256;
 /// Maximum number of stored sources. Only sources that have used part of their budget are stored.
@@ -46,7 +46,7 @@ pub(super) enum Verdict {
 
 /// Whether a source has proven that it receives packets at its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SourceAddress {
+pub(super) enum Validation {
     Unvalidated,
     Validated,
 }
@@ -55,7 +55,7 @@ pub(super) enum SourceAddress {
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     /// By the source's [`network`].
-    sources: BTreeMap<(IpAddr, SourceAddress), TokenBucket>,
+    sources: BTreeMap<(IpAddr, Validation), TokenBucket>,
 }
 
 impl Admission {
@@ -64,23 +64,23 @@ impl Admission {
     pub(super) fn handle_attempt(
         &mut self,
         source: IpAddr,
-        address: SourceAddress,
+        validation: Validation,
         handshakes: usize,
         now: Instant,
     ) -> Verdict {
         if handshakes >= MAX_HANDSHAKES {
             return Verdict::Ignore;
         }
-        if handshakes >= RETRY_ABOVE && address == SourceAddress::Unvalidated {
+        if handshakes >= RETRY_THRESHOLD && validation == Validation::Unvalidated {
             return Verdict::Retry;
         }
 
-        let key = (network(source), address);
+        let key = (network(source), validation);
         let mut budget = self.sources.get(&key).copied().unwrap_or_else(|| TokenBucket::new(SOURCE_LIMIT));
         if budget.take(1, now).is_err() {
-            return match address {
-                SourceAddress::Validated => Verdict::Ignore,
-                SourceAddress::Unvalidated => Verdict::Retry,
+            return match validation {
+                Validation::Validated => Verdict::Ignore,
+                Validation::Unvalidated => Verdict::Retry,
             };
         }
 
@@ -90,7 +90,7 @@ impl Admission {
 
     /// Stores a budget if there is room. Otherwise only the limits on the number of handshakes apply to its
     /// source. Refusing it instead would let a host with many addresses lock out all peers.
-    fn store_budget(&mut self, key: (IpAddr, SourceAddress), budget: TokenBucket, now: Instant) {
+    fn store_budget(&mut self, key: (IpAddr, Validation), budget: TokenBucket, now: Instant) {
         let is_stored = self.sources.contains_key(&key);
         if !is_stored && self.sources.len() >= MAX_SOURCES {
             // A source with a full budget needs no entry.

@@ -220,8 +220,8 @@ impl ConnectionAttempt {
             local,
             is_tcp: self.protocol == Protocol::Tcp,
             key: established.key,
-            hello: established.hello.clone(),
-            nonce: established.nonce,
+            hello: established.peer_hello.clone(),
+            nonce: established.own_nonce,
         }
     }
 

@@ -19,7 +19,7 @@ use weave_os::task::TaskGroup;
 use weave_proto::PeerKey;
 use weave_topology::{DialId, Reason, Target};
 
-use super::admission::{Admission, SourceAddress, Verdict};
+use super::admission::{Admission, Validation, Verdict};
 use super::attempt::{ConnectionAttempt, HandshakeGuard};
 use super::data::DataAttempt;
 use super::endpoint::{self, Protocol};
@@ -129,13 +129,10 @@ impl ConnectionManager {
     fn on_incoming(&mut self, incoming: Incoming) {
         let source = incoming.remote_address().ip().to_canonical();
         let handshakes = self.handshakes.load(Ordering::Relaxed);
-        let address = if incoming.remote_address_validated() {
-            SourceAddress::Validated
-        } else {
-            SourceAddress::Unvalidated
-        };
+        let validation =
+            if incoming.remote_address_validated() { Validation::Validated } else { Validation::Unvalidated };
 
-        match self.admission.handle_attempt(source, address, handshakes, Instant::now()) {
+        match self.admission.handle_attempt(source, validation, handshakes, Instant::now()) {
             Verdict::Admit => {
                 let handshake = HandshakeGuard::new(&self.handshakes);
                 self.tasks.spawn(self.attempt(Protocol::Udp).accept(incoming, handshake));
@@ -155,7 +152,7 @@ impl ConnectionManager {
     fn on_tcp_connection(&mut self, stream: TcpStream, addr: SocketAddr) {
         let handshakes = self.handshakes.load(Ordering::Relaxed);
         let verdict =
-            self.admission.handle_attempt(addr.ip(), SourceAddress::Validated, handshakes, Instant::now());
+            self.admission.handle_attempt(addr.ip(), Validation::Validated, handshakes, Instant::now());
         if verdict == Verdict::Admit {
             let handshake = HandshakeGuard::new(&self.handshakes);
             self.tasks.spawn(self.attempt(Protocol::Tcp).accept_tcp(stream, addr, handshake));

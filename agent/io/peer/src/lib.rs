@@ -52,7 +52,9 @@ pub use endpoint::Protocol;
 pub use event::PeerEvent;
 #[cfg(any(test, feature = "testing"))]
 pub use mesh_tls::MeshSecrets;
-pub use mesh_tls::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+pub use mesh_tls::{
+    HandshakeError, HandshakeState, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer,
+};
 pub use proxy::{ProxyError, ProxyLogins, ProxySettings, ProxyUrlError, TunnelError};
 pub use secret::{SecretError, Secrets, random_secret};
 pub use secret_reload::SECRETS_INTERVAL;

@@ -48,9 +48,9 @@ pub(super) struct EstablishedLink {
     writer: MessageWriter,
     /// The key that the peer has proven to hold.
     pub(super) key: PeerKey,
-    pub(super) hello: Hello,
-    /// The nonce of this peer's hello.
-    pub(super) nonce: u64,
+    pub(super) peer_hello: Hello,
+    /// The nonce of the hello that this agent has sent.
+    pub(super) own_nonce: u64,
     pub(super) handle: Arc<LinkHandle>,
 }
 
@@ -81,7 +81,7 @@ pub(super) async fn exchange_hellos(
             reader.establish(version);
             writer.set_version(version);
             let handle = Arc::new(LinkHandle::new(certificate, connection, watchdog));
-            Ok(EstablishedLink { reader, writer, key, hello, nonce: own.nonce, handle })
+            Ok(EstablishedLink { reader, writer, key, peer_hello: hello, own_nonce: own.nonce, handle })
         }
         Err(end) => Err(writer.finish(end).await),
     }

@@ -49,6 +49,8 @@ pub enum HandshakeError {
     /// The peer has the cluster secret, but its key does not belong to the name that it uses.
     #[error("the peer presented a certificate for another key")]
     OtherKey,
+    #[error("the handshake is not complete")]
+    Incomplete,
     #[error("the other side has closed the handshake")]
     Closed,
     #[error("the other side uses another protocol")]
@@ -98,6 +100,15 @@ pub struct MeshOffer {
     pub vxlan_source: Option<IpAddr>,
 }
 
+/// How far a handshake is after a flight of the other end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HandshakeState {
+    /// The other end must send a further flight.
+    NeedsFlight,
+    /// [`MeshTls::finish`] can follow, after this end's last flight.
+    Complete,
+}
+
 /// A handshake in progress.
 pub struct MeshTls {
     tls: Connection,
@@ -105,6 +116,8 @@ pub struct MeshTls {
     latest_trust: watch::Receiver<Trust>,
     own: MeshOffer,
     offer_sent: bool,
+    /// `None` until the other end has passed the checks of [`Self::read_flight`] and has sent its offer.
+    peer_offer: Option<MeshOffer>,
     framer: Framer,
 }
 
@@ -164,16 +177,16 @@ impl MeshTls {
     fn new(tls: Connection, latest_trust: watch::Receiver<Trust>, own: MeshOffer) -> Self {
         let mut framer = Framer::new();
         framer.set_version(VERSION);
-        Self { tls, latest_trust, own, offer_sent: false, framer }
+        Self { tls, latest_trust, own, offer_sent: false, peer_offer: None, framer }
     }
 
     /// Processes a flight of the other end. Once its certificate is verified, adds this end's offer to the
-    /// next flight. Returns the other end's offer, or `None` if a further flight is needed.
+    /// next flight.
     ///
     /// # Errors
     /// Returns an error if the flight is malformed or the certificate is not trusted. Send the next flight
     /// nevertheless: it may contain an alert for the other end.
-    pub fn read_flight(&mut self, flight: &[u8]) -> Result<Option<MeshOffer>, HandshakeError> {
+    pub fn read_flight(&mut self, flight: &[u8]) -> Result<HandshakeState, HandshakeError> {
         let mut rest = flight;
         while !rest.is_empty() {
             if self.tls.read_tls(&mut rest)? == 0 {
@@ -186,7 +199,7 @@ impl MeshTls {
         }
 
         if self.tls.is_handshaking() {
-            return Ok(None);
+            return Ok(HandshakeState::NeedsFlight);
         }
         if self.tls.alpn_protocol() != Some(MESH_ALPN) {
             return Err(HandshakeError::OtherProtocol);
@@ -195,7 +208,9 @@ impl MeshTls {
             return Err(HandshakeError::UntrustedCertificate);
         }
         self.write_offer()?;
-        self.read_offer()
+        let Some(offer) = self.read_offer()? else { return Ok(HandshakeState::NeedsFlight) };
+        self.peer_offer = Some(offer);
+        Ok(HandshakeState::Complete)
     }
 
     /// Returns whether one of the current secrets has signed the other end's certificate.
@@ -255,12 +270,19 @@ impl MeshTls {
         &self.own
     }
 
-    /// Ends the handshake. `offer` is the result of [`read_flight`](Self::read_flight). Returns `None` if the
-    /// other end's certificate has no Ed25519 key.
-    pub fn finish(self, offer: MeshOffer) -> Option<VerifiedPeer> {
-        let certificate = self.tls.peer_certificates()?.first()?.clone().into_owned();
-        let key = tls::key_of(&certificate)?;
-        Some(VerifiedPeer { key, offer, certificate: PeerCertificate(certificate), tls: self.tls })
+    /// Ends the handshake with the peer that must hold `key`.
+    ///
+    /// # Errors
+    /// Returns an error if the handshake is not complete, or if the other end's certificate has another key.
+    pub fn finish(self, key: PeerKey) -> Result<VerifiedPeer, HandshakeError> {
+        let (Some(offer), Some([certificate, ..])) = (self.peer_offer, self.tls.peer_certificates()) else {
+            return Err(HandshakeError::Incomplete);
+        };
+        let certificate = certificate.clone().into_owned();
+        if tls::key_of(&certificate) != Some(key) {
+            return Err(HandshakeError::OtherKey);
+        }
+        Ok(VerifiedPeer { key, offer, certificate: PeerCertificate(certificate), tls: self.tls })
     }
 }
 

@@ -30,7 +30,9 @@ use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_peer::{HandshakeError, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer};
+use weave_peer::{
+    HandshakeError, HandshakeState, MeshOffer, MeshTls, MeshTrust, PeerCertificate, VerifiedPeer,
+};
 use weave_proto::peer::{HandshakeStep, MeshHandshake};
 use weave_proto::{Backoff, PeerName};
 use weave_router::UnlinkedPeer;
@@ -364,26 +366,28 @@ impl PeerHandshake {
         // Empty flights do not advance TLS, so the peer can send any number of them.
         running.flights_received = running.flights_received.saturating_add(1);
 
-        let peer_offer = running.tls.read_flight(flight);
+        let state = running.tls.read_flight(flight);
         // If reading failed, the answer is an alert.
         let answer = self.next_flight().map(|message| (self.unlinked.name, message));
         let mut completed = None;
-        match peer_offer {
-            // The handshake needs another flight.
-            Ok(None) => {}
-            Ok(Some(offer)) => completed = self.complete(offer),
+        match state {
+            Ok(HandshakeState::NeedsFlight) => {}
+            Ok(HandshakeState::Complete) => completed = self.complete(),
             Err(error) => self.fail(&error),
         }
         Progress { answer, completed }
     }
 
     /// Ends the running handshake. It fails unless the peer's certificate has the advertised key.
-    fn complete(&mut self, offer: MeshOffer) -> Option<CompletedHandshake> {
+    fn complete(&mut self) -> Option<CompletedHandshake> {
         let tls = self.running.take()?.tls;
         let own = tls.own().clone();
-        let Some(verified) = tls.finish(offer).filter(|verified| verified.key == self.unlinked.key) else {
-            self.fail(&HandshakeError::OtherKey);
-            return None;
+        let verified = match tls.finish(self.unlinked.key) {
+            Ok(verified) => verified,
+            Err(error) => {
+                self.fail(&error);
+                return None;
+            }
         };
 
         self.next_start = None;

@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::SourceAddress::{Unvalidated, Validated};
+use super::Validation::{Unvalidated, Validated};
 use super::*;
 
 #[test]
@@ -66,8 +66,8 @@ fn budget_refills_with_time() {
 fn many_pending_handshakes_require_proven_addresses_up_to_a_limit() {
     let (mut admission, now) = (Admission::default(), Instant::now());
 
-    assert_eq!(admission.handle_attempt(host(1), Unvalidated, RETRY_ABOVE, now), Verdict::Retry);
-    assert_eq!(admission.handle_attempt(host(1), Validated, RETRY_ABOVE, now), Verdict::Admit);
+    assert_eq!(admission.handle_attempt(host(1), Unvalidated, RETRY_THRESHOLD, now), Verdict::Retry);
+    assert_eq!(admission.handle_attempt(host(1), Validated, RETRY_THRESHOLD, now), Verdict::Admit);
     assert_eq!(admission.handle_attempt(host(1), Validated, MAX_HANDSHAKES, now), Verdict::Ignore);
 }
 

@@ -33,28 +33,19 @@ fn handshake(
     change: impl Fn(usize, &mut Vec<u8>),
 ) -> Result<(VerifiedPeer, VerifiedPeer), HandshakeError> {
     let (mut client, mut server) = (one.trust.connect(offer(1))?, other.trust.accept(offer(2))?);
-    let mut offers = (None, None);
     for number in 0..4 {
-        let (from, to, received) = if number % 2 == 0 {
-            (&mut client, &mut server, &mut offers.1)
-        } else {
-            (&mut server, &mut client, &mut offers.0)
-        };
+        let (from, to) =
+            if number % 2 == 0 { (&mut client, &mut server) } else { (&mut server, &mut client) };
         let mut flight = from.write_flight();
         assert!(!flight.is_empty() && flight.len() <= weave_proto::peer::tunnel::MAX_FLIGHT / 2);
         change(number, &mut flight);
-        *received = to.read_flight(&flight)?;
+        to.read_flight(&flight)?;
     }
     assert!(
         client.write_flight().is_empty() && server.write_flight().is_empty(),
         "there are only four flights"
     );
-    let finish = |end: MeshTls, offer: Option<MeshOffer>| {
-        offer
-            .and_then(|offer| end.finish(offer))
-            .ok_or_else(|| HandshakeError::Io(std::io::Error::other("no offer, or no key")))
-    };
-    Ok((finish(client, offers.0)?, finish(server, offers.1)?))
+    Ok((client.finish(other.identity.key())?, server.finish(one.identity.key())?))
 }
 
 #[test]
