@@ -66,13 +66,6 @@ impl ReaderState {
     const fn is_running(&self) -> bool {
         matches!(self, Self::Running { .. })
     }
-
-    /// Forgets a failed start, so that [`Domains::update_reader`] tries again.
-    fn allow_retry(&mut self) {
-        if let Self::Failed(_) = self {
-            *self = Self::Stopped;
-        }
-    }
 }
 
 /// The policy engine's side of policies with domain names. It starts and stops the reader, and lets resolutions expire.
@@ -120,26 +113,35 @@ impl Domains {
         lock(&self.shared.resolutions).set_pods(&devices.collect());
     }
 
-    /// Lets resolutions expire if that is due, or if a pod has too many. Returns true if any have.
-    ///
-    /// The same timer paces the retries of a reader that could not start: see [`ReaderState::allow_retry`].
+    /// Returns whether to call [`Self::expire`]: its interval has passed, or a pod has too many resolutions.
+    pub(super) fn is_expiry_due(&self, now: Instant) -> bool {
+        self.next_expiry <= now || lock(&self.shared.resolutions).needs_early_expiry(uptime())
+    }
+
+    /// Lets resolutions expire, and schedules the next time. Returns true if any have expired.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        let is_due = self.next_expiry <= now || lock(&self.shared.resolutions).needs_early_expiry(uptime());
-        if !is_due {
-            return false;
-        }
         // No resolution lasts less than `min_ttl`, so at this pace none stays for more than twice its time.
         self.next_expiry = now + Duration::from_secs(self.options.min_ttl.into()).min(MAX_EXPIRY_INTERVAL);
-        self.reader.allow_retry();
         lock(&self.shared.resolutions).expire(uptime())
     }
 
-    /// Starts the reader if these rules need DNS answers, and stops it otherwise.
+    /// Assumes that the kernel has this ruleset, unless the table's content is known.
     ///
     /// After a start, the engine calls this with the saved policies. So the rules that the last run has left
     /// in the kernel get new openings before the API server has answered.
-    pub(super) fn update_reader(&mut self, ruleset: &Ruleset) {
+    pub(super) fn assume_applied(&self, ruleset: &Ruleset) {
         self.shared.assume_applied(ruleset);
+    }
+
+    /// Forgets a failed start of the reader, so that [`Self::update_reader`] tries again.
+    pub(super) fn allow_reader_retry(&mut self) {
+        if let ReaderState::Failed(_) = self.reader {
+            self.reader = ReaderState::Stopped;
+        }
+    }
+
+    /// Starts a stopped reader if these rules need DNS answers, and stops it if they need none.
+    pub(super) fn update_reader(&mut self, ruleset: &Ruleset) {
         if ruleset.domain_sets.is_empty() {
             self.reader = ReaderState::Stopped;
         } else if let ReaderState::Stopped = self.reader {

@@ -188,7 +188,7 @@ impl PolicyEngine {
             tokio::select! {
                 request = self.requests.recv() => match request {
                     Some(request) => self.handle(request),
-                    None => return,
+                    None => break,
                 },
                 Some(change) = self.inputs.changes.recv() => self.update(change),
                 Some(pod) = self.inputs.announced.recv() => self.on_announced(&pod),
@@ -197,13 +197,12 @@ impl PolicyEngine {
                     self.verify_job.request(Instant::now());
                 }
                 () = sleep_until(due) => {}
-                () = wait_for_shutdown(&mut shutdown) => {
-                    return block_in_place(|| self.saved.finish(|| self.compiler.small_snapshot()));
-                }
+                () = wait_for_shutdown(&mut shutdown) => break,
             }
             self.handle_queued();
             block_in_place(|| self.work(Instant::now()));
         }
+        block_in_place(|| self.saved.finish(|| self.compiler.small_snapshot()));
     }
 
     /// Returns when [`Self::work`] has something to do.
@@ -275,34 +274,69 @@ impl PolicyEngine {
         }
     }
 
-    /// Passes a change of the cluster to the compiler, and schedules saving it.
+    /// Handles a change of the cluster.
     fn update(&mut self, change: Change) {
-        let is_policy = matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_));
-        let knew_policies = self.startup.knows_policies();
-        self.startup.on_change(&change);
-        let is_first_policy = is_policy && !self.has_any_policy();
-        let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
+        self.advance_startup(&change);
+        if matches!(change, Change::NetworkPolicies(_) | Change::ClusterNetworkPolicies(_)) {
+            self.update_policies(change);
+        } else {
+            self.update_other_objects(change);
+        }
+    }
 
+    /// Ends the wait for the policies if this change completes their lists.
+    fn advance_startup(&mut self, change: &Change) {
+        let knew_policies = self.startup.knows_policies();
+        self.startup.on_change(change);
+        if !self.startup.has_all_lists() {
+            return;
+        }
+        if !knew_policies {
+            // Empty lists change nothing, but the next run must know that there are no policies.
+            self.schedule_save(Changed::Policies);
+        }
+        self.inputs.notes.set(ProblemKind::MissingPolicies, None);
+    }
+
+    fn update_policies(&mut self, change: Change) {
+        let had_any_policy = self.has_any_policy();
         let has_changed = self.compiler.update(change);
-        if has_changed && knew_policies {
-            self.schedule_save(if is_policy { Changed::Policies } else { Changed::Pods });
+        if has_changed {
+            self.schedule_save(Changed::Policies);
+        }
+        if !had_any_policy {
+            // No pod was announced while the cluster had no policy.
+            self.announce(&self.pods.current());
+        }
+    }
+
+    fn update_other_objects(&mut self, change: Change) {
+        let is_list_of_pods = matches!(change, Change::Pods(Update::All(_)));
+        let has_changed = self.compiler.update(change);
+        if has_changed {
+            self.schedule_save(Changed::Pods);
         }
         if is_list_of_pods {
             // The pages of this list and the former list are freed, and have left megabytes of unused memory
             // in the heap.
             weave_kernel::sys::release_free_memory();
         }
-        if is_first_policy {
-            // No pod was announced while the cluster had no policy.
-            self.announce(&self.pods.current());
-        }
+    }
 
-        if self.startup.has_all_lists() {
-            // Empty lists change nothing, but the next run must know that there are no policies.
-            if !knew_policies {
-                self.saved.mark_changed(Changed::Policies);
+    /// Lets resolved addresses expire, and keeps the reader of DNS packets running while the rules need it.
+    fn maintain_domains(&mut self, now: Instant) {
+        if self.domains.is_expiry_due(now) {
+            self.domains.allow_reader_retry();
+            let has_expired = self.domains.expire(now);
+            if has_expired {
+                // The search also finds the expired resolutions that no connection needs.
+                self.cut_job.request(now);
             }
-            self.inputs.notes.set(ProblemKind::MissingPolicies, None);
+        }
+        if self.startup.has_pods() {
+            let ruleset = self.compiler.compile();
+            self.domains.assume_applied(ruleset);
+            self.domains.update_reader(ruleset);
         }
     }
 
@@ -324,14 +358,7 @@ impl PolicyEngine {
         if self.verify_job.is_due(now) {
             self.verify(now);
         }
-        let has_expired = self.domains.expire(now);
-        if has_expired {
-            // The search also finds the expired resolutions that no connection needs.
-            self.cut_job.request(now);
-        }
-        if self.startup.has_pods() {
-            self.domains.update_reader(self.compiler.compile());
-        }
+        self.maintain_domains(now);
 
         if self.startup.may_enforce() {
             self.apply(now);
@@ -346,9 +373,7 @@ impl PolicyEngine {
             self.publish();
             self.update_warnings(now);
         }
-        if self.saved.due().is_some_and(|due| due <= now) {
-            self.saved.write(|| self.compiler.small_snapshot());
-        }
+        self.saved.write_if_due(now, || self.compiler.small_snapshot());
     }
 }
 

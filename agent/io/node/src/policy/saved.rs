@@ -1,13 +1,12 @@
 //! Keeps the last known policies on the disk, so that they are in force after a reboot without the API
 //! server.
 
+use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weave_os::sync::lock;
 use weave_policy::{ClusterState, Snapshot};
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DataFile, ENFORCED_POLICIES, json};
@@ -39,24 +38,22 @@ pub(super) enum Changed {
 /// The file, and whether it is up to date.
 #[derive(Debug)]
 pub(super) struct SavedState {
-    file: Arc<SavedFile>,
+    file: DataFile,
     /// When the next write is due. `None` if nothing has changed.
     due: Option<Instant>,
     last_write: Instant,
+    /// The length of the last written state in bytes.
+    len: u64,
+    writer: Writer,
 }
 
-/// The part that the writing thread shares.
+/// The state of the last write.
 #[derive(Debug)]
-struct SavedFile {
-    file: DataFile,
-    /// The state to write, until a thread takes it.
-    newest: Mutex<Option<Snapshot>>,
-    /// Locked during a write.
-    writing: Mutex<()>,
-    /// The length of the last written state in bytes.
-    len: AtomicU64,
-    /// Whether the last write has failed.
-    has_failed: AtomicBool,
+enum Writer {
+    Idle,
+    /// Another thread writes. It then sends the file's length, or the error.
+    Running(mpsc::Receiver<io::Result<u64>>),
+    Failed,
 }
 
 impl SavedState {
@@ -64,20 +61,14 @@ impl SavedState {
     pub(super) fn open(data_dir: &Path, notes: &Notes) -> (Self, Option<ClusterState>) {
         let file = ENFORCED_POLICIES.at(data_dir).reporting_to(notes);
         let cluster = file.load(json);
-        let file = SavedFile {
-            file,
-            newest: Mutex::default(),
-            writing: Mutex::default(),
-            len: AtomicU64::new(0),
-            has_failed: AtomicBool::new(false),
-        };
-        (Self { file: Arc::new(file), due: None, last_write: Instant::now() }, cluster)
+        (Self { file, due: None, last_write: Instant::now(), len: 0, writer: Writer::Idle }, cluster)
     }
 
     /// Schedules a write after a change. Policies are written sooner than pods, because they change rarely.
     pub(super) fn mark_changed(&mut self, changed: Changed) {
+        self.poll_writer();
         // This pause after a write limits the average rate to `BYTES_PER_SECOND`.
-        let pause = Duration::from_secs(self.file.len.load(Ordering::Relaxed) / BYTES_PER_SECOND);
+        let pause = Duration::from_secs(self.len / BYTES_PER_SECOND);
         let next = match changed {
             Changed::Policies => {
                 (self.last_write + pause / POLICY_SPEEDUP).max(Instant::now() + POLICY_DELAY)
@@ -87,9 +78,9 @@ impl SavedState {
         self.due = Some(self.due.map_or(next, |due| due.min(next)));
     }
 
-    /// Returns when [`Self::write`] should be called.
+    /// Returns when [`Self::write_if_due`] should be called.
     pub(super) fn due(&self) -> Option<Instant> {
-        if self.due.is_none() && self.file.has_failed.load(Ordering::Relaxed) {
+        if self.due.is_none() && matches!(self.writer, Writer::Failed) {
             return Some(self.last_write + RETRY_INTERVAL);
         }
         self.due
@@ -98,49 +89,65 @@ impl SavedState {
     /// Writes the state in another thread, as new pods wait for the caller. Ten thousand pods take 50 ms,
     /// and a slow disk takes longer. While a write is in progress, the next one is postponed, because each
     /// write holds a copy of the state.
-    pub(super) fn write(&mut self, snapshot: impl FnOnce() -> Snapshot) {
-        if self.is_writing() {
+    ///
+    /// Must also be called periodically, to notice a failed write.
+    pub(super) fn write_if_due(&mut self, now: Instant, snapshot: impl FnOnce() -> Snapshot) {
+        self.poll_writer();
+        if self.due().is_none_or(|due| now < due) {
+            return;
+        }
+        if let Writer::Running(_) = self.writer {
             self.due = Some(Instant::now() + BUSY_INTERVAL);
             return;
         }
         self.due = None;
         self.last_write = Instant::now();
-        *lock(&self.file.newest) = Some(snapshot());
-        let file = Arc::clone(&self.file);
-        // `finish` waits for this thread by the lock `writing`.
-        drop(tokio::task::spawn_blocking(move || file.write_newest()));
+
+        let cluster = snapshot();
+        let file = self.file.clone();
+        let (sender, result) = mpsc::channel();
+        self.writer = Writer::Running(result);
+        tokio::task::spawn_blocking(move || {
+            // Sending fails only if the engine has ended.
+            let _ = sender.send(file.write_json(&cluster));
+        });
     }
 
-    /// Returns whether a thread writes, or is about to. Each has a reference to the file until it ends.
-    fn is_writing(&self) -> bool {
-        Arc::strong_count(&self.file) > 1
+    /// Takes the result of the running write, if that has ended.
+    fn poll_writer(&mut self) {
+        let Writer::Running(result) = &self.writer else { return };
+        match result.try_recv() {
+            Ok(written) => self.on_written(written),
+            Err(TryRecvError::Empty) => {}
+            Err(error @ TryRecvError::Disconnected) => self.on_written(Err(io::Error::other(error))),
+        }
     }
 
     /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without
     /// the API server.
     pub(super) fn finish(&mut self, snapshot: impl FnOnce() -> Snapshot) {
-        // Complete the last `write` first, or wait for its thread. Only then does `due` know if it failed.
-        self.file.write_newest();
+        // Wait for the running write. Only then does `due` know if it failed.
+        if let Writer::Running(result) = &self.writer {
+            let written = result.recv().unwrap_or_else(|error| Err(io::Error::other(error)));
+            self.on_written(written);
+        }
         if self.due().is_some() {
-            *lock(&self.file.newest) = Some(snapshot());
-            self.file.write_newest();
+            self.due = None;
+            let written = self.file.write_json(&snapshot());
+            self.on_written(written);
         }
     }
-}
 
-impl SavedFile {
-    fn write_newest(&self) {
-        let _writing = lock(&self.writing);
-        let Some(cluster) = lock(&self.newest).take() else { return };
-        match self.file.write_json(&cluster) {
+    fn on_written(&mut self, written: io::Result<u64>) {
+        match written {
             Ok(len) => {
-                self.has_failed.store(false, Ordering::Relaxed);
-                self.len.store(len, Ordering::Relaxed);
+                self.writer = Writer::Idle;
+                self.len = len;
             }
             Err(error) => {
                 // `DataFile` shows the error in the status, so the log needs no warning.
                 tracing::debug!(%error, "cannot save the network policies");
-                self.has_failed.store(true, Ordering::Relaxed);
+                self.writer = Writer::Failed;
             }
         }
     }
@@ -155,7 +162,7 @@ mod tests {
     #[test]
     fn state_is_the_same_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (saved, found) = SavedState::open(dir.path(), &Notes::default());
+        let (mut saved, found) = SavedState::open(dir.path(), &Notes::default());
         assert_eq!(found, None);
         let object = serde_json::from_str(
             r#"{"metadata": {"namespace": "x", "name": "p"}, "spec": {"podSelector": {}, "ingress": [
@@ -164,8 +171,8 @@ mod tests {
         let (policy, _) = Policy::from_network_policy(&object.unwrap());
         let cluster =
             ClusterState { policies: [(policy.object_name(), policy)].into(), ..cluster_with_pod("a") };
-        *lock(&saved.file.newest) = Some((&cluster).into());
-        saved.file.write_newest();
+        saved.mark_changed(Changed::Policies);
+        saved.finish(|| (&cluster).into());
         assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, Some(cluster));
         std::fs::write(dir.path().join(ENFORCED_POLICIES.name), "{").unwrap();
         assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, None);
@@ -174,22 +181,22 @@ mod tests {
     #[test]
     fn failed_write_is_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let (saved, _) = SavedState::open(&dir.path().join("missing"), &Notes::default());
+        let (mut saved, _) = SavedState::open(&dir.path().join("missing"), &Notes::default());
         assert_eq!(saved.due(), None);
-        *lock(&saved.file.newest) = Some((&cluster_with_pod("a")).into());
-        saved.file.write_newest();
-        assert!(saved.due().is_some());
+        saved.mark_changed(Changed::Pods);
+        saved.finish(|| (&cluster_with_pod("a")).into());
+        assert_eq!(saved.due(), Some(saved.last_write + RETRY_INTERVAL));
     }
 
     #[test]
     fn slow_disk_delays_no_caller_and_the_newest_state_is_written() {
         let dir = tempfile::tempdir().unwrap();
         let (mut saved, _) = SavedState::open(dir.path(), &Notes::default());
-        let file = Arc::clone(&saved.file);
-        let slow_write = lock(&file.writing);
-        *lock(&file.newest) = Some((&cluster_with_pod("a")).into());
-        saved.write(|| panic!("a second copy of the state is made"));
-        drop(slow_write);
+        let (slow_write, result) = mpsc::channel();
+        saved.writer = Writer::Running(result);
+        saved.mark_changed(Changed::Pods);
+        saved.write_if_due(Instant::now(), || panic!("a second copy of the state is made"));
+        slow_write.send(Ok(0)).unwrap();
         saved.finish(|| (&cluster_with_pod("c")).into());
         assert_eq!(SavedState::open(dir.path(), &Notes::default()).1, Some(cluster_with_pod("c")));
     }
