@@ -18,7 +18,7 @@ pub use self::files::{WeaveNetPaths, is_stock_network, programs};
 use self::iptables::Table;
 use self::iptables_variant::IptablesVariant;
 use self::kernel::Device;
-pub use self::kernel::{bridge_index, detached_ports, has_second_bridge, remove_bridge};
+pub use self::kernel::{bridge_index, count_detached_ports, has_second_bridge, remove_bridge};
 pub use self::router::{Running, ensure_stopped};
 
 /// How often removing the ipsets is tried. A set can be removed only after the sets that contain it.

@@ -178,8 +178,7 @@ pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
         cidr,
         reason: UnusableReason::PodsNotListed(error.into()),
     })?;
-    let addresses =
-        Vec::from_iter(pods.iter().filter_map(|pod| pod.external_port()).map(|port| port.address));
+    let addresses = Vec::from_iter(pods.iter().map(|pod| pod.address));
     // Some pods may have their addresses from another IPAM plugin.
     if let Some(address) = addresses.first()
         && !addresses.iter().any(|&address| cidr.contains(address))

@@ -29,7 +29,7 @@ const BRIDGE: &str = weave_proto::names::USUAL.bridge;
 /// The port of the bridge that leads to the router.
 const ROUTER_DEVICE: &str = "vethwe-bridge";
 /// Prefix of the ports of pods. This agent uses it, too.
-const POD_PORTS: &str = "vethwepl";
+const POD_PORT_PREFIX: &str = "vethwepl";
 /// The datapath next to the bridge. Without a bridge, the datapath has the name [`BRIDGE`].
 const DATAPATH: &str = "datapath";
 /// The kind of the device of a datapath.
@@ -89,9 +89,9 @@ pub fn remove_bridge() -> io::Result<bool> {
 }
 
 /// Returns the number of Weave Net's pods that have lost their bridge.
-pub fn detached_ports() -> io::Result<usize> {
+pub fn count_detached_ports() -> io::Result<usize> {
     let is_detached = |(name, device): &(String, ObservedDevice)| {
-        name.starts_with(POD_PORTS) && device.master.is_none() && device.group != PORT_GROUP
+        name.starts_with(POD_PORT_PREFIX) && device.master.is_none() && device.group != PORT_GROUP
     };
     Ok(all_devices()?.into_iter().filter(is_detached).count())
 }

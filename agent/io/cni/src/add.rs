@@ -19,7 +19,7 @@ use weave_proto::local::cni::{Add, AddResult, Address, AttachmentKey, CniError, 
 
 use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
-use super::del::DetachRequest;
+use super::del::{DetachRequest, Keep};
 use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
 use super::forwarding::{Forwarding, wait_for_forwarding};
 use super::plan::{self, PodPlan};
@@ -230,7 +230,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: &mut CreatedObjects,
     ) -> Result<PodPort, CniError> {
         let key = &plan.add.key;
-        if let Some(description) = self.description_of(plan.add)? {
+        if let Some(description) = self.description_of(plan.add).await? {
             created.may_have_file = true;
             self.store_description(key, description).await?;
         }
@@ -245,7 +245,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let port = port.at(given.address);
         created.may_have_file = true;
-        let description = self.files.get(key).and_then(|attachment| attachment.description);
+        let description = self.read_attachment(key).await.and_then(|attachment| attachment.description);
         let kind = AttachmentKind::ExternalPod { network: plan.add.network.clone(), port: port.clone() };
         let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
         self.write_attachment(Attachment { description, ..attachment }).await?;
@@ -319,7 +319,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Removes a pod that was attached, if the shim disconnected before it had the answer.
     pub(super) async fn roll_back(&self, add: &Add, pod: Option<Arc<PodNetns>>) {
-        let request = DetachRequest { key: &add.key, begun: &add.begun, host_interface: None };
+        let request =
+            DetachRequest { key: &add.key, keep: Keep::NewerThan(add.begun.clone()), host_interface: None };
         if let Err(error) = self.detach(request, pod).await {
             tracing::warn!(container = %add.key, %error, "cannot remove a pod whose ADD was cancelled");
         }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, PodPort};
 
 pub use self::files::{AttachmentFiles, FileError};
-use super::docker_names::{self, container_name, endpoint_id, is_endpoint};
+use super::docker_names::{self, container_name, has_endpoint_id, is_endpoint};
 
 /// What a file says about an attachment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -193,7 +193,7 @@ pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAdd
 /// Returns the address of an endpoint of Docker that has joined its container.
 fn endpoint_address(attachment: &Attachment, pods: &[PodPort]) -> Option<IpAddr> {
     let joined = attachment.joined()?;
-    pods.iter().find(|pod| endpoint_id(pod) == joined.id).map(|pod| pod.address)
+    pods.iter().find(|pod| has_endpoint_id(pod, &joined.id)).map(|pod| pod.address)
 }
 
 #[cfg(test)]

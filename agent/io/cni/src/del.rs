@@ -16,18 +16,26 @@ use weave_os::sync::lock;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Del, ErrorCode, PodPort};
 use weave_proto::{Ipv6Range, Names};
 
-use super::descriptions::is_of_podman;
+use super::descriptions::is_podman_container;
 use super::device::{FoundDevice, MAX_NAME_ATTEMPTS, find_device, remove_device};
 use super::docker_names::{container_name, is_endpoint};
 use super::pod::PodNetns;
 use super::server::ShimConnection;
 use super::{AddressAllocator, Cni, PortManager, routes};
 
-#[derive(Debug, Clone, Copy)]
+/// Which veth pairs belong to an ADD after the request, so that their attachments must stay.
+#[derive(Debug, Clone)]
+pub(super) enum Keep {
+    /// Those whose ADD started after this time.
+    NewerThan(BootTime),
+    /// All that have weave's alias. The caller has just found none.
+    AnyVeth,
+}
+
+#[derive(Debug)]
 pub(super) struct DetachRequest<'a> {
     pub(super) key: &'a AttachmentKey,
-    /// When the request started. An attachment whose veth pair was created later stays.
-    pub(super) begun: &'a BootTime,
+    pub(super) keep: Keep,
     /// The name of the veth pair on the node, if the runtime knows it.
     pub(super) host_interface: Option<&'a str>,
 }
@@ -54,8 +62,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let _lock = self.locks.lock(&del.key).await;
         // A shim that has disconnected has saved this DEL as a file, and `pending_dels` performs it.
         shim.check_connected()?;
-        self.detach_locked(DetachRequest { key: &del.key, begun: &del.begun, host_interface: None }, pod)
-            .await
+        let keep = Keep::NewerThan(del.begun.clone());
+        self.detach_locked(DetachRequest { key: &del.key, keep, host_interface: None }, pod).await
     }
 
     /// Removes an attachment at the agent's own initiative.
@@ -69,8 +77,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Removes an attachment, whenever it was created. The caller holds its lock.
-    pub(super) async fn detach_now(&self, key: &AttachmentKey) -> Result<(), CniError> {
-        self.detach_locked(DetachRequest { key, begun: &self.now(), host_interface: None }, None).await
+    pub(super) async fn detach_now_locked(&self, key: &AttachmentKey) -> Result<(), CniError> {
+        let keep = Keep::NewerThan(self.now());
+        self.detach_locked(DetachRequest { key, keep, host_interface: None }, None).await
     }
 
     /// Removes an attachment, unless it is newer than the request. The caller holds its lock.
@@ -81,8 +90,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<(), CniError> {
         let key = request.key;
         let allocation = self.addresses.lookup(key.clone()).await?;
-        let port = allocation.as_ref().and_then(|allocation| allocation.port.clone());
-        let port = port.or_else(|| self.files.get(key)?.external_port());
+        let port = match allocation.as_ref().and_then(|allocation| allocation.port.clone()) {
+            Some(port) => Some(port),
+            None => self.external_port(key).await,
+        };
 
         let search = VethSearch::new(request, port.as_ref(), &self.boot, self.paths.names);
         let ipv6 = self.ipv6();
@@ -142,13 +153,13 @@ fn holder(Allocation { key, port, .. }: &Allocation) -> Option<&str> {
     if is_endpoint(key) {
         return container_name(port);
     }
-    if is_of_podman(key, port.pod.as_deref()) { Some(&key.container) } else { None }
+    if is_podman_container(key, port.pod.as_deref()) { Some(&key.container) } else { None }
 }
 
 /// What is known about the veth pair to remove.
 struct VethSearch {
     key: AttachmentKey,
-    begun: BootTime,
+    keep: Keep,
     /// The current boot id.
     boot: String,
     /// Names that the veth pair may have on the node.
@@ -171,7 +182,7 @@ impl VethSearch {
         }
 
         let address = port.map(|port| port.address);
-        Self { key, begun: request.begun.clone(), boot: boot.to_owned(), names, address }
+        Self { key, keep: request.keep, boot: boot.to_owned(), names, address }
     }
 
     /// Removes the veth pair and the routing rules of its address.
@@ -223,6 +234,10 @@ impl VethSearch {
     }
 
     fn is_newer(&self, device: &FoundDevice) -> bool {
-        device.alias.as_ref().is_some_and(|alias| alias.is_newer_than(&self.begun, &self.boot))
+        let Some(alias) = &device.alias else { return false };
+        match &self.keep {
+            Keep::NewerThan(time) => alias.is_newer_than(time, &self.boot),
+            Keep::AnyVeth => true,
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
 
 use super::attachments::{Attachment, AttachmentKind, FileError};
-use super::docker_names::is_endpoint;
+use super::docker_names::{endpoint_id, is_endpoint};
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// The number of hexadecimal digits in the ID of a container of podman.
@@ -48,17 +48,14 @@ impl AttachedContainer {
 
     /// Returns the ID of the container's endpoint. `None` if Docker has not attached it, or if the ID is lost.
     pub fn docker_endpoint_id(&self) -> Option<&str> {
-        if self.runtime() != Runtime::Docker || self.is_recovered() {
-            return None;
-        }
-        Some(super::docker_names::endpoint_id(&self.port))
+        endpoint_id(&self.key, &self.port)
     }
 
     /// Returns what has attached the container.
     pub fn runtime(&self) -> Runtime {
         if is_endpoint(&self.key) {
             Runtime::Docker
-        } else if is_of_podman(&self.key, self.port.pod.as_deref()) {
+        } else if is_podman_container(&self.key, self.port.pod.as_deref()) {
             Runtime::Podman
         } else {
             Runtime::Other
@@ -68,7 +65,7 @@ impl AttachedContainer {
 
 /// Returns whether podman has attached a container. A request does not name its runtime. But of the runtimes
 /// with IDs of [`PODMAN_ID_LEN`] hexadecimal digits, only podman passes no name of a `pod`.
-pub(super) fn is_of_podman(key: &AttachmentKey, pod: Option<&str>) -> bool {
+pub(super) fn is_podman_container(key: &AttachmentKey, pod: Option<&str>) -> bool {
     key.container.len() == PODMAN_ID_LEN
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
         && pod.is_none()
@@ -91,8 +88,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
 
-        let files = self.files.clone();
-        let all = self.blocking(move || files.list()).await;
+        let all = self.list_attachments().await;
         let lost: Vec<_> =
             all.iter().filter(|file| file.has_lost_interface(&all)).map(|file| file.key.clone()).collect();
         let mut descriptions = BTreeMap::new();
@@ -136,11 +132,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Returns the description that an ADD must store. `None` if there is nothing to store.
-    pub(super) fn description_of(&self, add: &Add) -> Result<Option<ContainerDescription>, FileError> {
+    pub(super) async fn description_of(&self, add: &Add) -> Result<Option<ContainerDescription>, FileError> {
         // A further address of a container has the labels of its others. Without them, it would escape their
         // policies.
         if is_attached_interface(&add.key.interface) {
-            for sibling in self.files.try_list()? {
+            for sibling in self.try_list_attachments().await? {
                 if sibling.key.container == add.key.container && sibling.description.is_some() {
                     return Ok(sibling.description);
                 }
@@ -151,7 +147,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         // pod's name is stored with its address, and podman is asked later.
         let pod = add.pod.as_deref();
         let has_name_registry = self.names.is_some();
-        let needs_name = has_name_registry && pod.is_none() && !is_of_podman(&add.key, pod);
+        let needs_name = has_name_registry && pod.is_none() && !is_podman_container(&add.key, pod);
         if !needs_name && add.labels.is_empty() {
             return Ok(None);
         }
@@ -165,7 +161,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         description: ContainerDescription,
     ) -> Result<(), FileError> {
         let only_description = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
-        let attachment = self.files.get(key).unwrap_or_else(only_description);
+        let attachment = self.read_attachment(key).await.unwrap_or_else(only_description);
         self.write_attachment(Attachment { description: Some(description), ..attachment }).await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! An *attachment* is one interface of one container, which Docker calls an *endpoint*. Both kinds share one
 //! stored format, which has only the fields of CNI. These functions map Docker's values to those fields.
+//! Released versions read and write that format, so the mapping must stay.
 
 use weave_ipam::PortPlan;
 use weave_proto::local::cni::{AttachmentKey, PodPort, mac_to_text};
@@ -31,9 +32,15 @@ pub(super) fn endpoint_port(id: &str, host_interface: String, mac: [u8; 6]) -> P
     PortPlan { host_interface, mac, netns: id.to_owned(), pod: None }
 }
 
-/// Returns the ID in a port that [`endpoint_port`] has made.
-pub(super) fn endpoint_id(port: &PodPort) -> &str {
-    &port.netns
+/// Returns the ID that [`endpoint_port`] has stored. `None` if the attachment is not Docker's, or if it was
+/// recovered from the kernel, which does not have the ID.
+pub(super) fn endpoint_id<'a>(key: &AttachmentKey, port: &'a PodPort) -> Option<&'a str> {
+    if is_endpoint(key) && !port.netns.is_empty() { Some(&port.netns) } else { None }
+}
+
+/// Returns whether this is the port of the endpoint `id`.
+pub(super) fn has_endpoint_id(port: &PodPort, id: &str) -> bool {
+    port.netns == id
 }
 
 /// Returns what the port of a container has in place of a pod's name.

@@ -10,6 +10,7 @@ use weave_proto::local::cni::{AttachmentKey, CniError};
 use weave_reporting::notes::ProblemKind;
 
 use super::attachments::FileError;
+use super::del::Keep;
 use super::docker_names::is_endpoint;
 use super::gc::{DOCKER_START_NANOSECONDS, StoredPod};
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
@@ -72,28 +73,28 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 Some(_) => {}
             }
         }
-        let moved_back = self.without_sharing_endpoints(on_node);
+        let moved_back = self.without_sharing_endpoints(on_node).await;
 
         // A newer interface is on the node because Docker has not moved it into its container yet.
         let mut created_before = self.now();
         created_before.nanoseconds = created_before.nanoseconds.saturating_sub(DOCKER_START_NANOSECONDS);
         let freed = self.detach_without_veth(without_veth).await;
         let detached = match moved_back {
-            Ok(keys) => self.detach_all(keys, &created_before).await,
+            Ok(keys) => self.detach_all(keys, Keep::NewerThan(created_before)).await,
             Err(error) => Err(error.into()),
         };
         freed.and(detached)
     }
 
     /// Leaves out the endpoints that use the interface of another one. Their own is always on the node.
-    fn without_sharing_endpoints(
+    async fn without_sharing_endpoints(
         &self,
         mut keys: Vec<AttachmentKey>,
     ) -> Result<Vec<AttachmentKey>, FileError> {
         if keys.is_empty() {
             return Ok(keys);
         }
-        let all = self.files.try_list()?;
+        let all = self.try_list_attachments().await?;
         for file in &all {
             if file.shared_interface(&all).is_some() {
                 keys.retain(|key| *key != file.key);

@@ -21,7 +21,7 @@ use weave_proto::local::cni::{
 use super::attachments::{Attachment, AttachmentKind, Endpoint, FileError, JoinedEndpoint};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::docker_names::{
-    NETWORK, container_name, endpoint_id, endpoint_port, is_endpoint, key_of, pod_name,
+    NETWORK, container_name, endpoint_id, endpoint_port, has_endpoint_id, is_endpoint, key_of, pod_name,
 };
 use super::locks::KeyGuard;
 use super::pod::{CreateError, VethPlan, create_veth};
@@ -55,7 +55,7 @@ fn temporary_name(names: &Names, host_interface: &str) -> String {
     host_interface.replacen(names.host_interface_prefix, TEMPORARY_PREFIX, 1)
 }
 
-/// Returns an error for Docker, which shows only its text. So the code does not matter.
+/// Returns an error for Docker, which shows only its text. It does not count as a fault of the node.
 fn failed(reason: impl std::fmt::Display) -> CniError {
     CniError::new(ErrorCode::Internal, reason.to_string())
 }
@@ -114,7 +114,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 let mac = mac_to_text(mac);
                 return Err(failed(format!("another container of this node has the MAC address {mac}")));
             }
-            self.detach_now(&key).await?;
+            self.detach_now_locked(&key).await?;
         }
 
         // With the file, the address is freed after a reboot, also if no interface follows.
@@ -135,7 +135,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Removes what a failed request has created. Only logs its own failure, so that Docker shows the first
     /// error. The regular search for ended containers retries. The caller holds the attachment's lock.
     async fn undo_endpoint(&self, key: &AttachmentKey) {
-        if let Err(error) = self.detach_now(key).await {
+        if let Err(error) = self.detach_now_locked(key).await {
             tracing::warn!(container = %key, %error, "cannot remove an incomplete endpoint");
         }
     }
@@ -190,7 +190,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         match allocation.port {
             // Docker repeats a request if the agent has restarted meanwhile.
-            Some(port) if endpoint_id(&port) == id => self.ports.attach(port, None).await.map_err(failed),
+            Some(port) if has_endpoint_id(&port, id) => self.ports.attach(port, None).await.map_err(failed),
             Some(_) => Err(failed(format!("another container has {address}"))),
             None => match self.create_port(&key, id, mac, &bridge).await {
                 Ok(()) => {
@@ -252,9 +252,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = endpoint.port.as_ref().ok_or_else(unknown)?;
         let key = &endpoint.key;
 
-        let own = self.files.get(key).unwrap_or_else(|| self.endpoint_attachment(key));
+        let own = self.read_attachment(key).await.unwrap_or_else(|| self.endpoint_attachment(key));
         let has_ipv6 = own.is_ipv6_endpoint();
-        let shared = self.interface_to_share(key, sandbox)?;
+        let shared = self.interface_to_share(key, sandbox).await?;
         if shared.as_ref().is_some_and(|shared| shared.is_ipv6_endpoint() != has_ipv6) {
             return Err(failed(
                 "a container's networks of weave share one interface: give IPv6 to all of them, or to none",
@@ -272,20 +272,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let name = temporary_name(self.paths.names, &port.host_interface);
             Ok(Some(EndpointInterface { name, has_ipv6 }))
         } else {
-            self.start_translation(key, port).await?;
+            self.start_translation(key, id, port).await?;
             Ok(None)
         }
     }
 
     /// Returns the other endpoint whose interface is in the same network namespace. Without a namespace,
     /// nothing shows that two endpoints belong to one container.
-    fn interface_to_share(
+    async fn interface_to_share(
         &self,
         key: &AttachmentKey,
         sandbox: Option<&str>,
     ) -> Result<Option<Attachment>, FileError> {
         let Some(sandbox) = sandbox else { return Ok(None) };
-        let all = self.files.try_list()?;
+        let all = self.try_list_attachments().await?;
         Ok(all.into_iter().find(|other| other.key != *key && other.is_interface_of(sandbox)))
     }
 
@@ -294,10 +294,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// The node knows Docker's ports by their names, and updates its
     /// [translations](crate::attachments::translations) when a port changes. Docker reports the container's
     /// name only after the start, so the port has the endpoint's short ID until then.
-    async fn start_translation(&self, key: &AttachmentKey, port: &PodPort) -> Result<(), CniError> {
+    async fn start_translation(&self, key: &AttachmentKey, id: &str, port: &PodPort) -> Result<(), CniError> {
         let name = match &port.pod {
             Some(name) => name.clone(),
-            None => pod_name(&format!("{:.SHORT_ID_LEN$}", endpoint_id(port))),
+            None => pod_name(&format!("{id:.SHORT_ID_LEN$}")),
         };
         self.store_port_name(key, port, name).await?;
         self.ports.update_containers().await.map_err(failed)
@@ -320,7 +320,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if the name or the labels
-    /// are not known yet.
+    /// are not known yet. Endpoints whose ID is lost share the empty ID.
     ///
     /// # Errors
     /// Returns an error if the agent is stopping.
@@ -330,9 +330,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             if let Some(port) = port
                 && is_endpoint(&key)
             {
-                let is_described = self.files.get(&key).is_some_and(|file| file.description.is_some());
+                let is_described =
+                    self.read_attachment(&key).await.is_some_and(|file| file.description.is_some());
                 let name = if is_described { container_name(&port) } else { None };
-                names.insert(endpoint_id(&port).to_owned(), name.map(ToOwned::to_owned));
+                let id = endpoint_id(&key, &port).unwrap_or_default();
+                names.insert(id.to_owned(), name.map(ToOwned::to_owned));
             }
         }
         Ok(names)
@@ -387,7 +389,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {
         let Some(endpoint) = self.lock_endpoint(matches).await? else { return Ok(()) };
-        self.detach_now(&endpoint.key).await
+        self.detach_now_locked(&endpoint.key).await
     }
 
     async fn lock_endpoint_by_id(&self, id: &str) -> Result<Option<LockedEndpoint>, CniError> {
@@ -412,5 +414,5 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 }
 
 fn has_id(allocation: &Allocation, id: &str) -> bool {
-    allocation.port.as_ref().is_some_and(|port| endpoint_id(port) == id)
+    allocation.port.as_ref().is_some_and(|port| has_endpoint_id(port, id))
 }

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 
 use super::attachments::Attachment;
-use super::del::DetachRequest;
+use super::del::{DetachRequest, Keep};
 use super::device::{FoundDevice, devices_with_alias};
 use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager};
@@ -52,7 +52,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let freed = self.detach_without_veth(without_veth).await;
         stale.extend(self.unlisted_veths(gc).await?);
-        let detached = self.detach_all(stale, &gc.begun).await;
+        let detached = self.detach_all(stale, Keep::NewerThan(gc.begun.clone())).await;
         freed.and(detached)
     }
 
@@ -61,7 +61,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     pub(super) async fn prune(&self, gc: &Gc) -> Result<(), CniError> {
         let valid: BTreeSet<_> = gc.valid.iter().cloned().collect();
         let mut stale = Vec::new();
-        for file in self.files.try_list()? {
+        for file in self.try_list_attachments().await? {
             let is_own_address = !file.is_external_pod() && file.network() == Some(gc.network.as_str());
             // The list cannot have an address that was assigned after the runtime made it.
             let may_be_in_use = valid.contains(&file.key) || file.begun.is_after(&gc.begun);
@@ -69,7 +69,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 stale.push(file.key);
             }
         }
-        self.detach_all(stale, &gc.begun).await
+        self.detach_all(stale, Keep::NewerThan(gc.begun.clone())).await
     }
 
     /// Frees the addresses of pods whose veth pairs are gone, and those that `weave-ipam` assigned before a
@@ -82,7 +82,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 return;
             }
         };
-        for attachment in self.files.list() {
+        for attachment in self.list_attachments().await {
             if !attachment.is_external_pod() && attachment.begun.boot != self.boot {
                 stale.insert(attachment.key);
             }
@@ -92,7 +92,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         let count = stale.len();
-        match self.detach_all(stale, &self.now()).await {
+        match self.detach_all(stale, Keep::NewerThan(self.now())).await {
             Ok(()) => tracing::info!(count, "ipalloc: freed addresses that no container uses"),
             Err(error) => {
                 tracing::warn!(count, %error, "ipalloc: cannot free all addresses that no container uses")
@@ -114,7 +114,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
         let now = self.now();
-        for attachment in self.files.list() {
+        for attachment in self.list_attachments().await {
             if attachment.is_external_pod() || is_old_endpoint(&attachment, &now) {
                 keys.insert(attachment.key);
             }
@@ -156,21 +156,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         keys: impl IntoIterator<Item = AttachmentKey>,
     ) -> Result<(), CniError> {
-        // Detaching skips veth pairs that are newer than the given time. With the time of the boot, it skips
-        // every one.
-        self.detach_all(keys, &BootTime { boot: self.boot.clone(), nanoseconds: 0 }).await
+        self.detach_all(keys, Keep::AnyVeth).await
     }
 
-    /// Removes attachments, except those whose veth pair is newer than `begun`. Returns the first error.
+    /// Removes attachments, except those that `keep` selects. Returns the first error.
     pub(super) async fn detach_all(
         &self,
         keys: impl IntoIterator<Item = AttachmentKey>,
-        begun: &BootTime,
+        keep: Keep,
     ) -> Result<(), CniError> {
         let keys: Vec<_> = keys.into_iter().collect();
         let mut errors = Vec::new();
         for chunk in keys.chunks(MAX_PARALLEL) {
-            let requests = chunk.iter().map(|key| DetachRequest { key, begun, host_interface: None });
+            let requests =
+                chunk.iter().map(|key| DetachRequest { key, keep: keep.clone(), host_interface: None });
             let results = join_all(requests.map(|request| self.detach(request, None))).await;
             errors.extend(results.into_iter().filter_map(Result::err));
         }

@@ -46,7 +46,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         let earlier = match self.addresses.lookup(key.clone()).await? {
-            Some(_) => Earlier::Address { file: self.files.get(key).map(Box::new) },
+            Some(_) => Earlier::Address { file: self.read_attachment(key).await.map(Box::new) },
             None => Earlier::NoAddress,
         };
         let kind = AttachmentKind::AddressOnly { network: allocate.network.clone() };
@@ -104,7 +104,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if self.stored_port(key).await?.is_some() {
             return Ok(());
         }
-        self.detach_now(key).await
+        self.detach_now_locked(key).await
     }
 }
 

@@ -192,7 +192,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns the port that is stored for an attachment: with its address, or in its file.
     async fn stored_port(&self, key: &AttachmentKey) -> Result<Option<PodPort>, AddressError> {
         let allocation = self.addresses.lookup(key.clone()).await?;
-        Ok(allocation.and_then(|allocation| allocation.port).or_else(|| self.files.get(key)?.external_port()))
+        Ok(match allocation.and_then(|allocation| allocation.port) {
+            Some(port) => Some(port),
+            None => self.external_port(key).await,
+        })
+    }
+
+    /// Returns the port in an attachment's file, if another IPAM plugin has assigned its address.
+    async fn external_port(&self, key: &AttachmentKey) -> Option<PodPort> {
+        self.read_attachment(key).await?.external_port()
     }
 
     /// Runs `work` in a thread for blocking calls, with a new netlink socket of the node's namespace.
@@ -201,6 +209,25 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         work: impl FnOnce(&Netlink) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         self.blocking(move || work(&Netlink::open_route()?)).await
+    }
+
+    /// Calls [`AttachmentFiles::get`] without blocking other tasks.
+    async fn read_attachment(&self, key: &AttachmentKey) -> Option<Attachment> {
+        let files = self.files.clone();
+        let key = key.clone();
+        self.blocking(move || files.get(&key)).await
+    }
+
+    /// Calls [`AttachmentFiles::list`] without blocking other tasks.
+    async fn list_attachments(&self) -> Vec<Attachment> {
+        let files = self.files.clone();
+        self.blocking(move || files.list()).await
+    }
+
+    /// Calls [`AttachmentFiles::try_list`] without blocking other tasks.
+    async fn try_list_attachments(&self) -> Result<Vec<Attachment>, FileError> {
+        let files = self.files.clone();
+        self.blocking(move || files.try_list()).await
     }
 
     /// Writes the file of an attachment. Other tasks continue while the disk works.

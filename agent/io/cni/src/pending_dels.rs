@@ -12,7 +12,7 @@ use rustix::fs::inotify;
 use tokio::io::unix::AsyncFd;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PENDING_DELS, PendingDel};
 
-use super::del::DetachRequest;
+use super::del::{DetachRequest, Keep};
 use super::directory::complete_files;
 use super::{AddressAllocator, Cni, PortManager};
 
@@ -50,8 +50,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.release_locked(key).await?;
         } else {
             let host_interface = pending.host_interface.as_deref();
-            self.detach_locked(DetachRequest { key, begun: &pending.del.begun, host_interface }, None)
-                .await?;
+            let keep = Keep::NewerThan(pending.del.begun);
+            self.detach_locked(DetachRequest { key, keep, host_interface }, None).await?;
         }
         tracing::info!(container = %key, "performed a DEL from the time when the agent was down");
 

@@ -11,38 +11,60 @@ use std::net::IpAddr;
 use weave_kernel::names::VXLAN;
 use weave_kernel::{KernelError, Netlink};
 use weave_proto::PeerName;
-use weave_proto::local::cni::{BootTime, PodPort};
+use weave_proto::local::cni::{AttachmentKey, BootTime, PodPort};
 
 use super::attachments::{Attachment, AttachmentKind};
 use super::device::{FoundDevice, devices_with_alias, find_device, permanent_neighbours};
 
-/// Returns an attachment for each pod whose container and address the kernel has.
-///
-/// Each has the kind of a pod with another IPAM plugin's address. Only that kind carries its own port, and
-/// so needs no entry in the allocator's store.
-pub fn running_pods() -> Result<Vec<Attachment>, KernelError> {
+/// What the kernel knows about a pod.
+#[derive(Debug)]
+pub struct RunningPod {
+    /// The container and its interface.
+    pub key: AttachmentKey,
+    /// The pod's IPv4 address.
+    pub address: IpAddr,
+    host_interface: String,
+    network: String,
+}
+
+impl RunningPod {
+    /// Returns the port to store. In the released format, an unknown namespace has an empty path.
+    pub fn port(&self) -> PodPort {
+        PodPort {
+            host_interface: self.host_interface.clone(),
+            mac: self.key.pod_mac(),
+            address: self.address,
+            netns: String::new(),
+            pod: None,
+        }
+    }
+
+    /// Returns the attachment to store if another IPAM plugin has assigned the address. The released format
+    /// requires a start time, so it gets one that belongs to no boot.
+    pub fn into_external_attachment(self) -> Attachment {
+        let port = self.port();
+        let begun = BootTime { boot: String::new(), nanoseconds: 0 };
+        Attachment::new(self.key, begun, AttachmentKind::ExternalPod { network: self.network, port })
+    }
+}
+
+/// Returns each pod whose container and address the kernel has.
+pub fn running_pods() -> Result<Vec<RunningPod>, KernelError> {
     let host = Netlink::open_route()?;
     let neighbours = permanent_neighbours(&host)?.into_iter();
     // A host end has one entry, for IPv4. The IPv6 neighbours of pods are on the bridge.
     let addresses: BTreeMap<u32, IpAddr> = neighbours.map(|entry| (entry.device, entry.address)).collect();
     let devices = devices_with_alias(&host)?;
-    Ok(devices.into_iter().filter_map(|device| recover_attachment(device, &addresses)).collect())
+    Ok(devices.into_iter().filter_map(|device| pod_behind(device, &addresses)).collect())
 }
 
-/// Returns the attachment of a host end. `addresses` has the pods' addresses by the indexes of their host
+/// Returns the pod behind a host end. `addresses` has the pods' addresses by the indexes of their host
 /// ends. `None` if the pod has no address there, or if its names were too long for the alias.
-fn recover_attachment(device: FoundDevice, addresses: &BTreeMap<u32, IpAddr>) -> Option<Attachment> {
+fn pod_behind(device: FoundDevice, addresses: &BTreeMap<u32, IpAddr>) -> Option<RunningPod> {
     let alias = device.alias?;
     let address = *addresses.get(&device.index)?;
     let key = alias.key()?;
-
-    // The kernel has neither the path of the namespace nor the pod's name. A start time without a boot ID
-    // belongs to no boot.
-    let mac = key.pod_mac();
-    let port = PodPort { host_interface: device.name, mac, address, netns: String::new(), pod: None };
-    let network = alias.network().to_owned();
-    let begun = BootTime { boot: String::new(), nanoseconds: 0 };
-    Some(Attachment::new(key, begun, AttachmentKind::ExternalPod { network, port }))
+    Some(RunningPod { key, address, host_interface: device.name, network: alias.network().to_owned() })
 }
 
 /// Returns the peer that created this node's VXLAN device: its name is the device's MAC address. `None`

@@ -44,19 +44,18 @@ pub fn restore(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded)
     let known: BTreeSet<_> = stored.cloned().chain(in_files.map(|attachment| attachment.key)).collect();
 
     let mut found = running_pods().context("cannot look for running pods")?;
-    found.retain(|attachment| !known.contains(&attachment.key));
+    found.retain(|pod| !known.contains(&pod.key));
 
     let mut lost = Vec::new();
-    for attachment in found {
-        let Some(port) = attachment.external_port() else { continue };
-        let key = attachment.key.clone();
-        let address = port.address;
+    for pod in found {
+        let key = pod.key.clone();
+        let address = pod.address;
         tracing::warn!(container = %key, %address, "running pod is missing in the agent's state; was the data directory deleted?");
         if range.contains(address) {
-            lost.push(Allocation { key, address, port: Some(port), generation: RESTORED_GENERATION });
+            lost.push(Allocation { key, address, port: Some(pod.port()), generation: RESTORED_GENERATION });
         } else {
             // Another IPAM plugin gave the address, and still knows that it is in use.
-            files.put(&attachment)?;
+            files.put(&pod.into_external_attachment())?;
         }
     }
     if lost.is_empty() {

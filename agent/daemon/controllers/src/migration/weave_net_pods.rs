@@ -11,7 +11,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Shows the warning until these pods are gone. No new ones can appear.
 pub async fn watch(notes: Notes) {
     loop {
-        let counted = tokio::task::spawn_blocking(weave_net::detached_ports).await;
+        let counted = tokio::task::spawn_blocking(weave_net::count_detached_ports).await;
         let warning = match counted.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
             Ok(0) => return notes.set(ProblemKind::WeaveNetPods, None),
             Ok(count) => format!(
