@@ -50,12 +50,12 @@ impl Driver {
         // it.
         let egress = route.and_then(|route| self.egress(peer, route.path)).unwrap_or(Egress::Udp);
         let mtu = route.and_then(|route| route.mtu).or(direct_mtu).unwrap_or(FALLBACK_MAX_PACKET);
-        let record_len = mtu as usize + egress.overhead();
+        let datagram_len = mtu as usize + egress.overhead();
 
         let send_with = self.send_via(peer, egress, now);
         let ranges = route.map(|route| Arc::clone(&route.ranges)).unwrap_or_default();
         let hop = relay_path.and_then(|path| self.next_hop(peer, path));
-        PeerConfig { peer, ranges, send_with, is_on_demand, hop, record_len }
+        PeerConfig { peer, ranges, send_with, is_on_demand, hop, datagram_len }
     }
 
     /// Returns the session for packets to a peer. `None` if they cannot be sent now. Those to an on-demand

@@ -33,6 +33,15 @@ pub(super) struct PendingProbe {
     sent: Instant,
 }
 
+impl PendingProbe {
+    /// Returns whether a reply has the peer, the length and the encryption of this probe.
+    fn matches_reply(&self, peer: PeerName, reply: ProbePacket, method: Method) -> bool {
+        self.probe.peer == peer
+            && self.probe.packet_len == reply.len
+            && self.probe.path.method.is_encrypted() == method.is_encrypted()
+    }
+}
+
 impl Driver {
     /// Handles a probe packet from a record of a session.
     pub(super) fn on_session_probe(
@@ -152,21 +161,26 @@ impl Driver {
         }
     }
 
-    /// Reports a reply to the router, if its peer, length and encryption are those of a pending probe, and
-    /// the path does not damage packets. Also informs the tests of offloads.
+    /// Finds the request that a reply answers: a probe of the router, or one of a test of offloads.
     fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, method: Method) {
         let now = Instant::now();
         let tested = TestedPath { peer, method };
-        let Some(&PendingProbe { probe, .. }) = self.pending_probes.get(&packet.nonce) else {
+        let Some(pending) = self.pending_probes.get(&packet.nonce) else {
             // The tests of offloads have their own nonces.
-            return self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
-        };
-        let has_same_encryption = probe.path.method.is_encrypted() == method.is_encrypted();
-        if probe.peer != peer || probe.packet_len != packet.len || !has_same_encryption {
+            self.offload_tests.handle_reply(tested, packet.nonce, packet.len, now);
             return;
+        };
+        if pending.matches_reply(peer, packet, method) {
+            let probe = pending.probe;
+            self.pending_probes.remove(&packet.nonce);
+            self.report_reply(probe, packet, tested, now);
         }
-        self.pending_probes.remove(&packet.nonce);
+    }
 
+    /// Reports the reply to `probe` to the tests of offloads, and to the router unless the path damages
+    /// packets.
+    fn report_reply(&mut self, probe: Probe, packet: ProbePacket, tested: TestedPath, now: Instant) {
+        let TestedPath { peer, method } = tested;
         if probe.path == Path::direct(method) && self.can_test_offloads(tested, packet) {
             let damages_packets = self.offload_tests.failed().contains(&tested);
             let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);

@@ -71,7 +71,7 @@ impl Driver {
         protocol: Protocol,
     ) -> Option<TunnelConnection> {
         let Ok(tunnel) = &self.tunnel else { return None };
-        let (quic, task) = tunnel.engine.attach_quic(peer, connection, protocol)?;
+        let (quic, task) = tunnel.engine.attach_quic(peer, connection, protocol);
         Some(TunnelConnection { quic, _task: task })
     }
 

@@ -103,13 +103,6 @@ counters! {
     congestion_drops,
 }
 
-impl Counters {
-    /// Returns the number of records that a transport has refused.
-    pub(super) fn unsent(&self) -> u64 {
-        self.too_long_sent.get() + self.send_failures.get() + self.quic_queue_full.get()
-    }
-}
-
 /// What the engine has counted for one session.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SessionCounts {

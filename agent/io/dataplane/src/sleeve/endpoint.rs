@@ -15,7 +15,7 @@ use weave_sleeve::relay::RELAYED_OVERHEAD;
 
 use super::counters::Counters;
 use super::quic_connection::QuicConnection;
-use super::socket::{Destination, Socket};
+use super::socket::{Destination, SendOutcome, Socket};
 
 /// The transport for records to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,13 +96,16 @@ impl Endpoint {
 
     /// Sends batches in order.
     #[inline]
-    pub(super) fn send(&self, socket: &Socket, batches: &[Batch<'_>], count: &Counters) {
+    pub(super) fn send(&self, socket: &Socket, batches: &[Batch<'_>], count: &Counters) -> SendOutcome {
         match self {
             Self::Udp(remote) => socket.send(remote, batches, count),
             Self::Quic(quic) => {
+                let mut overall = SendOutcome::Accepted;
                 for batch in batches {
-                    quic.send(socket.queue, batch, count);
+                    let outcome = quic.send(socket.queue, batch, count);
+                    overall = overall.and(outcome);
                 }
+                overall
             }
         }
     }
@@ -110,15 +113,29 @@ impl Endpoint {
 
 /// Sends the batches of an encapsulator to one endpoint.
 pub(super) struct EndpointWriter<'a> {
-    pub(super) socket: &'a Socket,
-    pub(super) endpoint: &'a Endpoint,
-    pub(super) count: &'a Counters,
+    socket: &'a Socket,
+    endpoint: &'a Endpoint,
+    count: &'a Counters,
+    outcome: SendOutcome,
+}
+
+impl<'a> EndpointWriter<'a> {
+    #[inline]
+    pub(super) const fn new(socket: &'a Socket, endpoint: &'a Endpoint, count: &'a Counters) -> Self {
+        Self { socket, endpoint, count, outcome: SendOutcome::Accepted }
+    }
+
+    /// Returns the outcome of all batches so far.
+    pub(super) const fn outcome(&self) -> SendOutcome {
+        self.outcome
+    }
 }
 
 impl Transmit for EndpointWriter<'_> {
     #[inline]
     fn transmit(&mut self, batches: &[Batch<'_>]) {
-        self.endpoint.send(self.socket, batches, self.count);
+        let outcome = self.endpoint.send(self.socket, batches, self.count);
+        self.outcome = self.outcome.and(outcome);
     }
 }
 

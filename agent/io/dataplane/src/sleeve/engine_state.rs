@@ -23,7 +23,7 @@ use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
 use super::counters::{PeerCounters, SessionCounts};
 use super::endpoint::{Egress, Endpoint, EndpointWriter, JoinedRecords, NextHop, SendVia};
 use super::session_state::{InitialPorts, SessionState};
-use super::socket::{Destination, Socket};
+use super::socket::{Destination, SendOutcome, Socket};
 use super::table::{PeerSlot, ReceiveSession, RelayRoute, SendRoute, Table};
 
 /// How to reach a peer.
@@ -43,7 +43,7 @@ pub struct PeerConfig {
     pub hop: Option<NextHop>,
     /// Maximum length of a datagram that `send_with` can carry, in bytes. It includes the relay header, if
     /// there is one.
-    pub record_len: usize,
+    pub datagram_len: usize,
 }
 
 pub(super) struct EngineState {
@@ -214,16 +214,12 @@ impl EngineState {
             return false;
         };
 
-        // The transport returns no result. It only counts the records that it could not send. A packet
-        // thread can raise the same counters meanwhile, and the probe then counts as lost.
-        let count = &*session.status.count;
-        let unsent_before = count.unsent();
-        let mut out = EndpointWriter { socket, endpoint: &endpoint, count };
+        let mut out = EndpointWriter::new(socket, &endpoint, &session.status.count);
         // A probe that cannot be encrypted counts as lost. The router repeats it.
         if self.encapsulator.push_probe(content, len, &params, &mut out).is_err() {
             return false;
         }
-        let is_sent = count.unsent() == unsent_before;
+        let is_sent = out.outcome() == SendOutcome::Accepted;
 
         if let Some(session) = self.sessions.get_mut(&index) {
             session.on_probe_sealed();
@@ -310,7 +306,7 @@ impl EngineState {
             None => Vec::new(),
         };
         let status = Arc::clone(&session.status);
-        let datagram_len = peer.record_len;
+        let datagram_len = peer.datagram_len;
         Some(Arc::new(SendRoute { endpoint, datagram_len, relay_headers, send_keys, status }))
     }
 

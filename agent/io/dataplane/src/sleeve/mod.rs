@@ -104,7 +104,7 @@ pub enum EngineError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// An event file or a thread could not be created.
+    /// The device has no queue, or an event file or a thread could not be created.
     #[error("start the sleeve threads: {0}")]
     Start(#[source] io::Error),
 }
@@ -112,8 +112,10 @@ pub enum EngineError {
 /// The running engine. Dropping it stops the threads and waits for them. The device persists.
 pub struct Engine {
     shared: Arc<Shared>,
-    /// One per queue of the device. The driver sends with the first, and `Tun::open` opens at least one.
+    /// One per queue of the device.
     workers: Vec<Worker>,
+    /// The driver and the QUIC connections use the files of the first queue.
+    first_worker: Worker,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -121,7 +123,7 @@ impl Engine {
     /// Starts the engine of the node `name`, with one thread per queue of the device.
     ///
     /// # Errors
-    /// Returns an error if the address cannot be bound or a thread cannot be created.
+    /// Returns an error if the device has no queue, the address cannot be bound, or a thread cannot start.
     pub fn start(
         name: PeerName,
         tun: Tun,
@@ -149,15 +151,20 @@ impl Engine {
             allocated: Default::default(),
         });
 
-        let mut engine = Self { shared, workers: Vec::new(), threads: Vec::new() };
+        let mut workers = Vec::new();
         for (queue, (file, socket)) in tun.queues.into_iter().zip(sockets).enumerate() {
             let tun = Arc::new(file);
             let socket = Arc::new(socket);
-            let shared = Arc::clone(&engine.shared);
-            let worker = Worker { queue, tun, socket, shared };
-            engine.workers.push(worker.clone());
+            workers.push(Worker { queue, tun, socket, shared: Arc::clone(&shared) });
+        }
+        let Some(first_worker) = workers.first().cloned() else {
+            return Err(EngineError::Start(io::Error::other("the device has no queue")));
+        };
 
-            let builder = std::thread::Builder::new().name(format!("{THREAD_PREFIX}{queue}"));
+        // If a thread cannot start, dropping the engine stops the earlier ones.
+        let mut engine = Self { shared, workers: workers.clone(), first_worker, threads: Vec::new() };
+        for worker in workers {
+            let builder = std::thread::Builder::new().name(format!("{THREAD_PREFIX}{}", worker.queue));
             let thread = builder.spawn(move || worker::run(&worker)).map_err(EngineError::Start)?;
             engine.threads.push(thread);
         }
@@ -206,7 +213,7 @@ impl Engine {
         let mut state = self.shared.state();
         state.set_peers(peers);
         let Some(table) = state.take_table() else { return };
-        let Some(worker) = self.workers.first() else { return };
+        let worker = &self.first_worker;
 
         // Send the waiting packets before the threads get the table, so that newer packets do not overtake
         // them.
@@ -222,10 +229,7 @@ impl Engine {
     /// Opens a session with the secret that both peers have `exported` from their TLS connection. Its records
     /// are decrypted from now on. [`Engine::set_peers`] selects it for sending.
     pub fn open_session(&self, settings: SessionSettings, exported: &[u8], now: Instant) {
-        let remote = match self.workers.first() {
-            Some(worker) => worker.socket.mapped(settings.remote.to_socket_addr()).into(),
-            None => settings.remote,
-        };
+        let remote = self.first_worker.socket.mapped(settings.remote.to_socket_addr()).into();
         self.shared.change(|state| state.open_session(SessionSettings { remote, ..settings }, exported, now));
     }
 
@@ -244,13 +248,13 @@ impl Engine {
     /// Sends a probe with `content` in a session, in a datagram that is padded to `len` bytes. Returns false
     /// if it was not sent, for example without the session or the transport, or beyond the known path MTU.
     pub fn probe(&self, session: u32, egress: &Egress, content: &[u8], len: usize) -> bool {
-        let Some(Worker { socket, .. }) = self.workers.first() else { return false };
+        let socket = &self.first_worker.socket;
         self.shared.state().probe(ProbeRequest { session, egress, content, len }, socket)
     }
 
     /// Sends probes of `len` bytes each by UDP, as one batch. So they use GSO as the packets of a stream do.
     pub(crate) fn probe_in_batch(&self, session: u32, contents: &[impl AsRef<[u8]>], len: usize) {
-        let Some(Worker { socket, .. }) = self.workers.first() else { return };
+        let socket = &self.first_worker.socket;
         self.shared.state().probe_in_batch(session, contents, len, socket);
     }
 
@@ -262,17 +266,17 @@ impl Engine {
     }
 
     /// Uses a QUIC connection with `peer` as a transport. The returned task receives records until it is
-    /// dropped or the connection ends. Needs a tokio runtime. Returns `None` only if the device has no queue.
+    /// dropped or the connection ends. Needs a tokio runtime.
     pub fn attach_quic(
         &self,
         peer: PeerName,
         connection: quinn::Connection,
         protocol: weave_peer::Protocol,
-    ) -> Option<(QuicConnection, Task)> {
-        let receiver = RecordReceiver::new(self.workers.first()?);
+    ) -> (QuicConnection, Task) {
+        let receiver = RecordReceiver::new(&self.first_worker);
         let quic = QuicConnection::new(peer, connection, protocol);
         let running = quic::run(quic.clone(), protocol, Arc::clone(&self.shared), receiver);
-        Some((quic, task::spawn("QUIC transport", running)))
+        (quic, task::spawn("QUIC transport", running))
     }
 
     /// Returns the counters of a session. `None` if it is not open.

@@ -205,7 +205,7 @@ fn prepare_send<'a>(
     let key = keys.get(at)?;
     let confirmed = route.status.opened_epoch.load(Ordering::Relaxed);
     let relay_header = route.relay_headers.get(at).map_or(&[][..], |relay_header| relay_header);
-    let out = EndpointWriter { socket, endpoint: &route.endpoint, count: &route.status.count };
+    let out = EndpointWriter::new(socket, &route.endpoint, &route.status.count);
     let datagram_len = route.endpoint.max_datagram(route.datagram_len);
     Some((SendParams { key, confirmed, datagram_len, relay_header }, out))
 }

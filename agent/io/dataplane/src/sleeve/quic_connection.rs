@@ -18,6 +18,7 @@ use weave_sleeve::encapsulate::Batch;
 
 use super::backlog::{Backlog, QueueFull, QueuedBatch};
 use super::counters::Counters;
+use super::socket::SendOutcome;
 
 /// A QUIC connection with a peer that carries records. It is equal only to its clones.
 #[derive(Clone)]
@@ -65,20 +66,23 @@ impl QuicConnection {
     }
 
     /// Adds a batch to the backlog of a queue, or counts why it is dropped. A queued batch counts as sent.
-    pub(super) fn send(&self, queue: u8, batch: &Batch<'_>, count: &Counters) {
+    pub(super) fn send(&self, queue: u8, batch: &Batch<'_>, count: &Counters) -> SendOutcome {
         let Batch { datagrams, segment, .. } = *batch;
         let records = datagrams.len().div_ceil(segment) as u64;
         if segment.min(datagrams.len()) > self.max_datagram() {
-            return count.too_long_sent.add(records);
+            count.too_long_sent.add(records);
+            return SendOutcome::Dropped;
         }
         let copy = QueuedBatch { datagrams: Bytes::copy_from_slice(datagrams), segment };
         let pushed = self.backlog().push(queue, copy);
         if let Err(QueueFull) = pushed {
-            return count.quic_queue_full.add(records);
+            count.quic_queue_full.add(records);
+            return SendOutcome::Dropped;
         }
         self.0.has_backlog.notify_one();
         count.batches_sent.increment();
         count.bytes_sent.add(datagrams.len() as u64);
+        SendOutcome::Accepted
     }
 
     /// Passes the backlog to quinn as fast as that sends. Never returns.

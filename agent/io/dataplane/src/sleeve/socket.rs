@@ -41,6 +41,25 @@ pub(super) struct Destination {
     pub(super) address: SocketAddr,
 }
 
+/// Whether a transport has taken all datagrams of a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendOutcome {
+    Accepted,
+    /// At least one was dropped and counted.
+    Dropped,
+}
+
+impl SendOutcome {
+    /// Returns the outcome of two calls together.
+    #[inline]
+    pub(super) const fn and(self, other: Self) -> Self {
+        match self {
+            Self::Accepted => other,
+            Self::Dropped => Self::Dropped,
+        }
+    }
+}
+
 /// One queue's socket on each port.
 #[derive(Debug)]
 pub(super) struct Socket {
@@ -146,21 +165,23 @@ impl Socket {
     /// Sends batches in order, with as few system calls as possible. If the kernel cannot segment a batch,
     /// its datagrams are sent one by one.
     #[inline]
-    pub(super) fn send(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) {
+    pub(super) fn send(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) -> SendOutcome {
+        let mut overall = SendOutcome::Accepted;
         let mut rest = batches;
         while !rest.is_empty() {
-            let handled = self.send_some(to, rest, count);
+            let (handled, outcome) = self.send_some(to, rest, count);
+            overall = overall.and(outcome);
             rest = &rest[handled..];
         }
+        overall
     }
 
-    /// Sends or drops at least the first of the batches. Returns how many it has handled.
+    /// Sends or drops at least the first of the batches. Returns how many it has handled, and their outcome.
     #[inline]
-    fn send_some(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) -> usize {
-        let Some(first) = batches.first() else { return 0 };
+    fn send_some(&self, to: &Destination, batches: &[Batch<'_>], count: &Counters) -> (usize, SendOutcome) {
+        let Some(first) = batches.first() else { return (0, SendOutcome::Accepted) };
         if !self.uses_gso.load(Ordering::Relaxed) {
-            self.send_unsegmented(to, first, count);
-            return 1;
+            return (1, self.send_unsegmented(to, first, count));
         }
 
         let error = match self.send_blocking(to, batches) {
@@ -169,46 +190,52 @@ impl Socket {
                 let bytes = batches[..sent].iter().map(|batch| batch.datagrams.len() as u64).sum();
                 count.batches_sent.add(sent as u64);
                 count.bytes_sent.add(bytes);
-                return sent;
+                return (sent, SendOutcome::Accepted);
             }
             Err(error) => error,
         };
 
         let needs_gso = first.datagrams.len() > first.segment;
         if needs_gso && is_gso_error(&error) {
-            self.retry_without_gso(to, first, &error, count);
-        } else {
-            let lost = first.datagrams.len().div_ceil(first.segment);
-            failure_counter(&error, count).add(lost as u64);
+            return (1, self.retry_without_gso(to, first, &error, count));
         }
-        1
+        let lost = first.datagrams.len().div_ceil(first.segment);
+        failure_counter(&error, count).add(lost as u64);
+        (1, SendOutcome::Dropped)
     }
 
     /// Sends the datagrams of a refused batch one by one. If that works, GSO is turned off, unless the batch
     /// was refused only for the length of its segments.
-    fn retry_without_gso(&self, to: &Destination, batch: &Batch<'_>, error: &io::Error, count: &Counters) {
+    fn retry_without_gso(
+        &self,
+        to: &Destination,
+        batch: &Batch<'_>,
+        error: &io::Error,
+        count: &Counters,
+    ) -> SendOutcome {
         // Before Linux 6.14, EINVAL also means that the segments exceed the path MTU. Then the single
         // datagrams fail, too, and GSO still works for other peers.
-        let all_sent = self.send_unsegmented(to, batch, count);
-        if all_sent && error.raw_os_error() != Some(libc::EMSGSIZE) {
+        let outcome = self.send_unsegmented(to, batch, count);
+        if outcome == SendOutcome::Accepted && error.raw_os_error() != Some(libc::EMSGSIZE) {
             self.uses_gso.store(false, Ordering::Relaxed);
         }
+        outcome
     }
 
-    /// Sends the datagrams of a batch one by one. Returns true if the kernel has accepted all.
-    fn send_unsegmented(&self, to: &Destination, batch: &Batch<'_>, count: &Counters) -> bool {
-        let mut all_sent = true;
+    /// Sends the datagrams of a batch one by one.
+    fn send_unsegmented(&self, to: &Destination, batch: &Batch<'_>, count: &Counters) -> SendOutcome {
+        let mut outcome = SendOutcome::Accepted;
         count.unsegmented_batches.increment();
         for datagram in batch.datagrams.chunks(batch.segment) {
             match self.send_blocking(to, &[Batch { datagrams: datagram, ..*batch }]) {
                 Ok(_) => count.bytes_sent.add(datagram.len() as u64),
                 Err(error) => {
                     failure_counter(&error, count).increment();
-                    all_sent = false;
+                    outcome = SendOutcome::Dropped;
                 }
             }
         }
-        all_sent
+        outcome
     }
 
     /// Sends as many batches as the kernel accepts in one call. Waits while the send buffer is full. Tries

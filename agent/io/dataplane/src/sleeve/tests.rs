@@ -52,10 +52,10 @@ fn config(side: Side, remote_index: u32, record_len: usize) -> SessionConfig {
     }
 }
 
-fn peer_of(side: Side, session: u32, record_len: usize) -> PeerConfig {
+fn peer_of(side: Side, session: u32, datagram_len: usize) -> PeerConfig {
     let ranges = [Cidr::host(inner(side.other()).into())].into();
     let send_with = Some(SendVia { session, egress: Egress::Udp });
-    PeerConfig { peer: name(side.other()), ranges, send_with, is_on_demand: false, hop: None, record_len }
+    PeerConfig { peer: name(side.other()), ranges, send_with, is_on_demand: false, hop: None, datagram_len }
 }
 
 impl End {

@@ -50,7 +50,7 @@ impl QuicEnd {
         match runtime.block_on(in_time).unwrap() {
             Some(DataConnectionEvent::Up { connection, protocol, .. }) => {
                 let _inside = runtime.enter();
-                self.end.engine.attach_quic(peer, connection, protocol).unwrap()
+                self.end.engine.attach_quic(peer, connection, protocol)
             }
             other => panic!("{other:?}"),
         }

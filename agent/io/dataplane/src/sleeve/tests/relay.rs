@@ -55,7 +55,7 @@ fn neighbour(of: Side, side: Side) -> PeerConfig {
         ranges,
         send_with,
         hop: Some(NextHop::Udp { session }),
-        record_len: RECORD_LEN,
+        datagram_len: RECORD_LEN,
     }
 }
 
