@@ -54,7 +54,7 @@ use self::listener::{OpenPort, ProbePorts};
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::TestPacket;
 use self::source::Source;
-use self::target::{Target, ipv6_range, owned_by, peer_address, target};
+use self::target::{Target, address_if_owned_by, ipv6_range, peer_address, target};
 use self::wire::WireWatch;
 
 pub use self::target::own_address;
@@ -115,7 +115,7 @@ impl Checker {
         };
         let OpenPort { port, token } = self.ports.open(address, client)?;
 
-        if let Some(to) = send_to.and_then(|to| owned_by(&status, peer, to.into())) {
+        if let Some(to) = send_to.and_then(|to| address_if_owned_by(&status, peer, to.into())) {
             send_arrival_probe(&status, address, to);
         }
         Ok(ProbePort { port, token: token.into(), mtu: status.node.mtu })

@@ -47,11 +47,11 @@ pub(super) fn target(status: &Status, peer: PeerName) -> Target {
 /// counts only if the ring says that the peer owns it.
 pub(super) fn peer_address(status: &Status, peer: PeerName) -> Option<Ipv4Addr> {
     let known = status.router.peers.iter().find(|known| known.name == peer)?;
-    owned_by(status, peer, known.overlay?)
+    address_if_owned_by(status, peer, known.overlay?)
 }
 
 /// Returns the address if it belongs to that other peer.
-pub(super) fn owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr> {
+pub(super) fn address_if_owned_by(status: &Status, peer: PeerName, address: IpAddr) -> Option<Ipv4Addr> {
     let ipam = status.ipam.as_ref()?;
     let belongs_to_peer = ipam.range.contains(address)
         && ipam.entries.iter().any(|entry| entry.owner == peer && entry.span.contains(address));

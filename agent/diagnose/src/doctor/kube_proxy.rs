@@ -18,12 +18,13 @@ use weave_status::StatusReceiver;
 
 use self::configz::{PORT, request_blocking};
 use self::settings::{LocalMode, ProxySettings};
-use super::{Finding, Node, Severity, or_ok};
+use super::{Finding, Node, or_ok};
 
 pub use self::configz::running_configuration;
 pub use self::settings::cluster_cidrs;
 
 const CHECK: &str = "kube-proxy";
+const MASQUERADE_ALL_REMEDY: &str = "remove masqueradeAll from kube-proxy's configuration";
 /// How often the agent reads the configuration. kube-proxy restarts with another one without notice.
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -59,7 +60,7 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
 
         // `masqueradeAll` and `detectLocalMode` may be deliberate, and do little harm without policies.
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
-        let warning = if has_policies { policy_warning(&configuration, range) } else { None };
+        let warning = if has_policies { policy_warning(&configuration, &[range]) } else { None };
         notes.set(ProblemKind::KubeProxy, warning);
 
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -85,25 +86,40 @@ fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
 }
 
 /// Returns a warning if `masqueradeAll` or `detectLocalMode` hides the addresses of pods from Services.
-fn policy_warning(configuration: &Value, range: Cidr) -> Option<String> {
-    let findings = judge(configuration, &[range]);
-    let problem = findings.into_iter().find(|finding| finding.severity == Severity::Problem)?;
-    let remedy = problem.remedy?;
+fn policy_warning(configuration: &Value, ranges: &[Cidr]) -> Option<String> {
+    let settings = ProxySettings::new(configuration);
+    let remedy = if settings.masquerades_all {
+        MASQUERADE_ALL_REMEDY.to_owned()
+    } else if settings.local_mode == LocalMode::NodeCidr {
+        node_cidr_remedy(ranges)
+    } else {
+        return None;
+    };
     Some(format!(
         "network policies deny allowed connections to Services, because kube-proxy hides the addresses of pods: {remedy}"
     ))
 }
 
+fn node_cidr_remedy(ranges: &[Cidr]) -> String {
+    format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {}", cidr_list(ranges))
+}
+
+fn cidr_list(ranges: &[Cidr]) -> String {
+    ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",")
+}
+
 /// Returns the findings about a configuration, for pods with addresses in these ranges.
+///
+/// This warns of any clusterCIDR that does not suit them. [`pod_cidr_error`] reports only one that hides clients.
 pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     let ProxySettings { masquerades_all, uses_ipvs, local_mode, cluster_cidrs: cidrs } =
         ProxySettings::new(configuration);
-    let pod_cidrs = ranges.iter().map(Cidr::to_string).collect::<Vec<_>>().join(",");
+    let pod_cidrs = cidr_list(ranges);
     let mut found = Vec::new();
     if masquerades_all {
         let text =
             "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
-        found.push(Finding::problem(CHECK, text, "remove masqueradeAll from kube-proxy's configuration"));
+        found.push(Finding::problem(CHECK, text, MASQUERADE_ALL_REMEDY));
     }
     if uses_ipvs {
         let text = format!("{IPVS_PROBLEM} of network policies");
@@ -111,7 +127,7 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     }
     if local_mode == LocalMode::NodeCidr {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";
-        let remedy = format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {pod_cidrs}");
+        let remedy = node_cidr_remedy(ranges);
         found.push(Finding::problem(CHECK, text, remedy));
     }
 
@@ -151,7 +167,7 @@ mod tests {
         ] {
             let parsed = serde_json::from_str(configuration).unwrap();
             let range = "10.32.0.0/12".parse().unwrap();
-            let found = pod_cidr_error(&parsed, range).or_else(|| policy_warning(&parsed, range));
+            let found = pod_cidr_error(&parsed, range).or_else(|| policy_warning(&parsed, &[range]));
             assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
             assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
         }
