@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Result, bail};
 use weave_controllers::membership::locked;
 use weave_controllers::membership::trust::TrustPlan;
-use weave_dataplane::driver::DriverSettings;
+use weave_dataplane::driver::{DriverSettings, TunnelError};
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::{Mode, RestoreError};
 use weave_node::spec::{HostOptions, SourcePorts};
@@ -187,7 +187,7 @@ pub(super) fn static_status(
     secrets: &Secrets,
     trust: &TrustPlan,
     tcp_error: Option<&TcpPortError>,
-    tunnel_error: Option<&str>,
+    tunnel_error: Option<&TunnelError>,
 ) -> StaticStatus {
     let mut warnings = secrets.warnings();
     if let Some(warning) = &trust.warning {

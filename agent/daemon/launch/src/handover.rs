@@ -27,7 +27,7 @@ use weave_settings::PathSettings;
 use weave_settings::sources::Invocation;
 use weave_state_files::run_dir;
 
-pub(crate) use self::sockets::note_http_ports;
+pub(crate) use self::sockets::save_http_ports;
 use self::sockets::{check_http_ports, wait_for_sockets};
 use self::status::{Status, StatusResponse};
 use crate::plan;

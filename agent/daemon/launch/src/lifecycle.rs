@@ -185,7 +185,11 @@ async fn finish(
             Err(error) if matches!(ended, Ok(Exit::StandBy)) => {
                 tracing::warn!(error = format!("{error:#}"), "standing by after a failed shutdown");
             }
-            Err(error) => return Err(error),
+            // The store's error is the cause, even if `ended` has that of a task which ended first.
+            Err(error) => {
+                restart::release_clients(&paths.run_dir);
+                return Err(error);
+            }
         }
     }
 

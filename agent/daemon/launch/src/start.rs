@@ -19,7 +19,7 @@ use crate::agent::Agent;
 use crate::exit::Exit;
 use crate::handover::{self, Turn};
 use crate::plan::{self, StartPlan};
-use crate::wiring::{self, Prepared, RuleSources};
+use crate::wiring::{self, PolicySources, Prepared};
 use crate::{join_cluster, tcp_port};
 
 /// Returns the running agent, or the reason to end before any task runs.
@@ -72,14 +72,14 @@ pub(crate) async fn start(
 
     // In a cluster, the servers have run since the agent began to join.
     let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.http)? };
-    handover::note_http_ports(settings);
+    handover::save_http_ports(settings);
 
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;
     let former_peer =
         lost_pods::restore(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
 
     *fallback = start.take_fallback();
-    let policies = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };
+    let mesh_bundle = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };
     let prepared = Prepared {
         tcp_listener: tcp_port::listen(settings),
         store: store.into(),
@@ -93,7 +93,9 @@ pub(crate) async fn start(
         founds_mesh: trust.founds() || membership.origin == ListOrigin::Founded,
         must_join: membership.must_join,
         trust,
-        rules: RuleSources { folder, policies, start, published, tunnel_error: None },
+        policy_sources: PolicySources { folder, mesh_bundle },
+        start,
+        published,
     };
     let agent = wiring::start(settings, prepared, map_source).await?;
     Ok(ControlFlow::Continue(agent))

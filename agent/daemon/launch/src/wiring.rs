@@ -30,15 +30,17 @@ use weave_controllers::flow_log::{FlowLogHandle, LogAccess};
 use weave_controllers::identity::Identities;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::trust::TrustPlan;
+use weave_controllers::mesh_settings::published::PublishedSettings;
+use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::network::hidden::HiddenSetting;
+use weave_dataplane::driver::TunnelError;
 use weave_diagnose::weave_net;
-use weave_dns::{NameRegistry, ServiceRegistry};
+use weave_dns::NameRegistry;
 use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use weave_event_loop::{EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
 use weave_peer::Secrets;
-use weave_policy::Change;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;
@@ -54,10 +56,13 @@ use weave_status::last_seen::LastSeen;
 use weave_store::{Loaded, Store};
 
 use self::event_loop::Core;
+use self::kubernetes::ClusterParts;
+use self::membership::FollowerParts;
 use self::mesh::{Credentials, MeshChannels, Tunnels};
 use self::node::NodeParts;
-pub(super) use self::policy_dir::RuleSources;
-use self::policy_engine::PodChannels;
+pub(super) use self::policy_dir::PolicySources;
+use self::policy_engine::{EngineAccess, PodChannels};
+use self::sockets::ContainerParts;
 use super::agent::Agent;
 use super::derived;
 use super::join_cluster::ClusterMembership;
@@ -96,39 +101,45 @@ pub(super) struct Prepared {
     pub(super) founds_mesh: bool,
     /// Whether the agent ends if a locked mesh refuses it.
     pub(super) must_join: bool,
-    pub(super) rules: RuleSources,
+    pub(super) policy_sources: PolicySources,
+    pub(super) start: StartSettings,
+    pub(super) published: PublishedSettings,
 }
 
 /// Starts all tasks.
 pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: MapSource) -> Result<Agent> {
-    let Prepared { store, loaded, secrets, cluster, former_peer, trust, mut rules, .. } = prepared;
+    let Prepared { store, loaded, secrets, cluster, former_peer, trust, start, mut published, .. } = prepared;
     let identity = loaded.identity.clone();
     let name = identity.name();
     tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
 
     let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
     let tcp_error = prepared.tcp_listener.as_ref().err();
-    let tunnel_error = tunnels.opened.as_ref().err().map(ToString::to_string);
+    let tunnel_error = tunnels.opened.as_ref().err().cloned();
     let static_status =
         derived::static_status(settings, &secrets, &trust, tcp_error, tunnel_error.as_deref());
     let has_tun = tunnels.opened.is_ok();
-    rules.tunnel_error = tunnel_error;
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
 
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
-    let router = derived::router(settings, &trust, loaded, founding, has_tun)?;
+    let mut router = derived::router(settings, &trust, loaded, founding, has_tun)?;
     for warning in router.warnings() {
         tracing::warn!("{warning}");
     }
 
-    let (mut wiring, channels) = Wiring::new(&mut rules, router, &identity, static_status, prepared.node);
-    wiring.report_obstacles(settings, &trust, rules.tunnel_error.as_deref());
+    let notes = Notes::default();
+    published.publish(&start.resolved, &notes);
+    identity::prepare_router(&mut router, settings, static_status.tcp_port, &notes);
+
+    let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes };
+    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, shared);
+    wiring.report_obstacles(settings, &trust, tunnel_error.as_deref());
     if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
         wiring.membership.send_replace(Membership::Unregistered);
     }
 
     let credentials = Credentials { identity, secrets, secret_file: trust.secret_file };
-    let inviter = wiring.inviter(settings, &credentials, rules.published.expects_encryption());
+    let inviter = wiring.inviter(settings, &credentials, published.expects_encryption());
     let members = wiring.member_commands(settings, &credentials.identity, &inviter, &store);
     wiring.spawn_membership(&members, prepared.must_join);
     let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
@@ -137,24 +148,30 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
 
     remove_weave_net_bridge(settings)?;
-    // These two set `wiring.policies` and `wiring.flow_log`, which the later tasks clone.
-    wiring.spawn_policy_engine(settings, channels.pods)?;
-    wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations());
+    let EngineAccess { policies, changes: policy_changes } =
+        wiring.spawn_policy_engine(settings, channels.pods)?;
+    let flow_log = wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations(), &policies);
+    let traffic = TrafficHandles { policies, flow_log };
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
-    wiring.spawn_event_loop(store, peers, settings.mesh.port.get(), channels.core);
-    wiring.spawn_node_sync(settings, node_parts)?;
+    wiring.spawn_event_loop(store, peers, channels.core, &traffic.flow_log);
+    wiring.spawn_node_sync(settings, node_parts, &traffic)?;
 
     let directory = wiring.spawn_directory(settings)?;
     wiring.spawn_host_dns(settings, &directory);
     if settings.kubernetes.kubernetes {
-        wiring.serve_pods(settings)?;
+        wiring.serve_pods(settings, &traffic)?;
     } else {
         // The port has opened, so later starts warn if its option is missing.
         if wiring.tcp_port.is_some() {
-            rules.published.confirm_tcp_port(&rules.start.resolved, &wiring.notes);
+            published.confirm_tcp_port(&start.resolved, &wiring.notes);
         }
-        wiring.serve_containers(settings, rules)?;
+        let parts = ContainerParts {
+            policy_sources: prepared.policy_sources,
+            follower: FollowerParts { start, published, tunnel_error },
+            dns_services: directory.dns.as_ref().map(|dns| dns.services.clone()),
+        };
+        wiring.serve_containers(settings, parts, &traffic)?;
     }
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
@@ -165,14 +182,19 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     // Both servers can report that the node is ready, so they start when the sockets for runtimes exist.
     // In Kubernetes, the HTTP servers run already. They report "not ready" until `spawn_cluster` below.
-    wiring.spawn_http(prepared.http_servers, &map_source);
-    wiring.spawn_control_socket(settings, prepared.control, members, directory);
+    wiring.spawn_http(prepared.http_servers, &map_source, &traffic.policies);
+    let adapter = wiring.control_adapter(settings, members, directory, &traffic.policies);
+    wiring.spawn_control_socket(prepared.control, adapter);
 
     if let Some(cluster) = cluster {
         // In Kubernetes, a new peer knows only the initial allocation of addresses, which may be outdated. So
         // the cluster's tasks decide when the former peer can be removed.
-        wiring.spawn_cluster(settings, cluster, former_peer);
-        wiring.watch_kube_proxy(settings.network.range);
+        wiring.spawn_cluster(
+            settings,
+            ClusterParts { joined: cluster, former_peer, policy_changes },
+            &traffic,
+        );
+        wiring.watch_kube_proxy(settings.network.range, traffic.policies);
     } else if let Some(former_peer) = former_peer {
         let takeover =
             lost_pods::take_over_addresses(former_peer, wiring.event_loop.clone(), wiring.status.clone());
@@ -218,17 +240,22 @@ struct Wiring {
     applied: AppliedHandle,
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
-    /// `None` unless the DNS server has been started.
-    dns_services: Option<ServiceRegistry>,
     identities: Identities,
     log_access: LogAccess,
-    /// Without an engine until `spawn_policy_engine` has started one.
-    policies: PolicyHandle,
-    /// `None` unless the agent enforces network policies.
-    policy_changes: Option<mpsc::Sender<Change>>,
-    /// Off until `spawn_flow_log` has started the log.
-    flow_log: FlowLogHandle,
     membership: watch::Sender<Membership>,
+}
+
+/// The handles of [`Wiring`] that exist before it.
+struct SharedHandles {
+    settings: watch::Receiver<Resolved>,
+    node: NodeNetwork,
+    notes: Notes,
+}
+
+/// The handles of the tasks that filter and record the connections of pods.
+struct TrafficHandles {
+    policies: PolicyHandle,
+    flow_log: FlowLogHandle,
 }
 
 /// The senders and receivers that only one task has, grouped by the function that starts that task.
@@ -242,18 +269,15 @@ struct Channels {
 impl Wiring {
     /// Creates all channels, and the event loop around the router.
     fn new(
-        rules: &mut RuleSources,
-        mut router: Router,
+        settings: &Settings,
+        router: Router,
         identity: &Identity,
         static_status: StaticStatus,
-        node: NodeNetwork,
+        shared: SharedHandles,
     ) -> (Self, Channels) {
-        let settings = &rules.start.resolved.settings;
+        let SharedHandles { settings: published_settings, node, notes } = shared;
         let tcp_port = static_status.tcp_port;
         let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
-        let notes = Notes::default();
-        rules.published.publish(&rules.start.resolved, &notes);
-        identity::prepare_router(&mut router, settings, tcp_port, &notes);
 
         let dns_names = if settings.kubernetes.kubernetes {
             None
@@ -292,7 +316,7 @@ impl Wiring {
         let wiring = Self {
             shutdown: agent.shutdown.subscribe(),
             agent,
-            settings: rules.published.subscribe(),
+            settings: published_settings,
             tcp_port,
             hidden: HiddenSetting::load(&data_dir),
             applied: AppliedHandle::new(notes.clone()),
@@ -307,16 +331,21 @@ impl Wiring {
             directory: event_loop.directory(),
             label_changes: event_loop.label_changes(),
             dns_names,
-            dns_services: None,
             log_access: LogAccess::new(identity.clone(), members.subscribe()),
             identities,
-            policies: PolicyHandle::default(),
-            policy_changes: None,
-            flow_log: FlowLogHandle::default(),
             membership: watch::Sender::new(Membership::Confirmed),
         };
         let channels = Channels {
-            core: Core { event_loop, effects, hello, members, snapshots, commands: commands.clone(), rejoin },
+            core: Core {
+                event_loop,
+                effects,
+                hello,
+                members,
+                snapshots,
+                commands: commands.clone(),
+                rejoin,
+                default_port: settings.mesh.port.get(),
+            },
             mesh: MeshChannels { hello: hello_reader, loop_events: events, reports, commands, command_queue },
             pods: PodChannels { announced, new_pods },
             node_status,
@@ -325,7 +354,7 @@ impl Wiring {
     }
 
     /// Shows the settings that cannot have their effect on this node.
-    fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&str>) {
+    fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&TunnelError>) {
         self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
         if let Some(error) = tunnel_error
             && derived::carries_packets(settings)

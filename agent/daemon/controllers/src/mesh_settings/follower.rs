@@ -3,11 +3,13 @@
 //! [`ListFollower`] passes new policies to the engine. For new settings it restarts the agent, once it has
 //! checked that the next one can start. New containers wait until both are done.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
+use weave_dataplane::driver::TunnelError;
 use weave_event_loop::MembersReceiver;
 use weave_members::MembersView;
 use weave_os::random::random_bytes;
@@ -48,11 +50,11 @@ pub struct ListFollower {
     pub published: PublishedSettings,
     pub check: StartCheck,
     /// Why the node has no encrypted tunnels.
-    pub tunnel_error: Option<String>,
+    pub tunnel_error: Option<Arc<TunnelError>>,
     pub members: MembersReceiver,
     pub policies: MeshPolicies,
     /// `None` if the policy engine does not run.
-    pub engine: Option<ContainerUpdates>,
+    pub policy_updates: Option<ContainerUpdates>,
     pub applied: AppliedHandle,
     pub notes: Notes,
 }
@@ -219,9 +221,9 @@ impl ListFollower {
         self.update_warnings(&errors);
 
         let mut progress = Progress::Applied;
-        if has_policies && let Some(engine) = &self.engine {
+        if has_policies && let Some(updates) = &self.policy_updates {
             // The engine has its own warnings, so its error is only in the published result.
-            let updated = engine.update().await;
+            let updated = updates.update().await;
             if let Err(error) = updated {
                 errors.push(error.to_string());
                 progress = Progress::Retry;
@@ -234,7 +236,7 @@ impl ListFollower {
 
     /// Returns why new containers must wait, although the list is applied.
     fn hold_reason(&self, list: &MemberList, view: &MembersView, has_policies: bool) -> Option<&'static str> {
-        if has_policies && (self.engine.is_none() || self.policies.is_missing()) {
+        if has_policies && (self.policy_updates.is_none() || self.policies.is_missing()) {
             Some("the agent cannot enforce the policies of the mesh")
         } else if view.is_comparing && list.locked.value {
             Some("the agent asks its peers for the settings of the mesh")
@@ -250,7 +252,7 @@ impl ListFollower {
             Some(own) if own.stamp < list.policies.stamp => Joined::BeforeChange,
             Some(_) | None => Joined::AfterChange,
         };
-        if self.engine.is_none() {
+        if self.policy_updates.is_none() {
             return self.applied.hold(Some(WAITING));
         }
         let interim = self.policies.handle_missing_bundle(joined);

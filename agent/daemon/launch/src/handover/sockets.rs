@@ -27,7 +27,7 @@ fn http_addresses(settings: &Settings) -> Vec<SocketAddr> {
 }
 
 /// Writes this agent's HTTP ports to a file, so that a successor knows which ones will become free.
-pub(crate) fn note_http_ports(settings: &Settings) {
+pub(crate) fn save_http_ports(settings: &Settings) {
     if settings.paths.handover {
         let ports = Vec::from_iter(http_addresses(settings).iter().map(|address| address.port().to_string()));
         let path = settings.paths.run_dir.join(HTTP_PORTS);

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_api::queries::{Responder, TracedDestination};
+use weave_controllers::flow_log::FlowLogHandle;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
@@ -21,7 +22,7 @@ use super::tasks::EarlyEnd;
 use crate::agent::AtShutdown;
 use crate::exit::Exit;
 
-/// The event loop, and the channels of its executor.
+/// The event loop, and what its executor needs.
 pub(super) struct Core {
     pub(super) event_loop: EventLoop,
     pub(super) effects: mpsc::Receiver<Batch>,
@@ -30,16 +31,24 @@ pub(super) struct Core {
     pub(super) snapshots: watch::Sender<Option<NodeSnapshot>>,
     pub(super) commands: mpsc::UnboundedSender<DriverCommand>,
     pub(super) rejoin: mpsc::Sender<()>,
+    /// The port to dial if the address of a peer names none.
+    pub(super) default_port: u16,
 }
 
 impl Wiring {
-    /// Starts the three tasks. `port` is dialed if the address of a peer names no port.
-    pub(super) fn spawn_event_loop(&mut self, store: Arc<Store>, peers: PeerNet, port: u16, core: Core) {
+    /// Starts the three tasks.
+    pub(super) fn spawn_event_loop(
+        &mut self,
+        store: Arc<Store>,
+        peers: PeerNet,
+        core: Core,
+        flow_log: &FlowLogHandle,
+    ) {
         self.spawn_endless("the event loop", EarlyEnd::ExecutorGone, core.event_loop.run());
 
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
-        let responder = self.responder(peers.mesh_trust());
+        let responder = self.responder(peers.mesh_trust(), flow_log);
         self.spawn_endless("the answers to other peers", EarlyEnd::ExecutorGone, responder.run(asked));
 
         let executor = Executor {
@@ -50,7 +59,7 @@ impl Wiring {
             snapshots: core.snapshots,
             tunnel: core.commands,
             queries,
-            port,
+            port: core.default_port,
             rejoin: core.rejoin,
             inputs: self.inputs.clone(),
             notes: self.notes.clone(),
@@ -64,7 +73,7 @@ impl Wiring {
         });
     }
 
-    fn responder(&self, trust: MeshTrust) -> Responder {
+    fn responder(&self, trust: MeshTrust, flow_log: &FlowLogHandle) -> Responder {
         let event_loop = self.event_loop.clone();
         let ask: AskPeer = Box::new(move |peer, query, timeout| {
             let event_loop = event_loop.clone();
@@ -80,7 +89,7 @@ impl Wiring {
             trust,
             access: self.log_access.clone(),
             tracer: Tracer::new(self.status.clone(), self.node.clone()),
-            flow_log: self.flow_log.clone(),
+            flow_log: flow_log.clone(),
             identities: self.identities.clone(),
             traced: TracedDestination::default(),
         }

@@ -3,6 +3,7 @@
 use tokio::sync::watch;
 use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 use weave_ipam::Allocation;
+use weave_node::policy::PolicyHandle;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 use weave_state_files::data_dir;
@@ -13,14 +14,16 @@ use super::tasks::EarlyEnd;
 impl Wiring {
     /// Starts the flow log if it is on, and otherwise removes the saved one.
     ///
-    /// Call this after [`Self::spawn_policy_engine`]: the log asks the engine why a connection was denied.
+    /// The log asks `policies` why a connection was denied.
     pub(super) fn spawn_flow_log(
         &mut self,
         settings: &Settings,
         allocations: watch::Receiver<Vec<Allocation>>,
-    ) {
+        policies: &PolicyHandle,
+    ) -> FlowLogHandle {
         if !settings.node.flow_log {
-            return self.remove_flow_log();
+            self.remove_flow_log();
+            return FlowLogHandle::default();
         }
 
         let data_dir = self.paths.data_dir.clone();
@@ -34,14 +37,14 @@ impl Wiring {
         )
         .with_merged_replicas(settings.network.policy_dir.is_some());
 
-        let namer =
-            Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), self.policies.clone());
+        let namer = Namer::new(local.clone(), self.event_loop.clone(), self.status.clone(), policies.clone());
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());
-        self.flow_log = FlowLogHandle::new(&logger, local.clone());
+        let handle = FlowLogHandle::new(&logger, local.clone());
 
         self.spawn_endless("the holders of addresses", EarlyEnd::EventLoopGone, local.follow());
         // At shutdown, the task saves the log.
         self.spawn_with_cleanup("the flow log", EarlyEnd::Unexpected, logger.run(self.shutdown.clone()));
+        handle
     }
 
     /// Removes the flow log of an earlier run. A later run would otherwise continue it, and show the time

@@ -11,7 +11,7 @@ use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::identity::docker::DockerWatch;
 use weave_controllers::identity::podman::PodmanWatch;
 use weave_controllers::identity::{Identities, IdentityTracker, UpdateRequests, detached, keep_listings};
-use weave_dns::NameRegistry;
+use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
 use weave_reporting::notes::Notes;
@@ -64,12 +64,13 @@ impl Wiring {
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
+        dns_services: Option<ServiceRegistry>,
     ) {
         let tracker = IdentityTracker {
             identities: self.identities.clone(),
             cni,
             dns_names: self.dns_names.clone(),
-            dns_services: self.dns_services.clone(),
+            dns_services,
             event_loop: self.event_loop.clone(),
             requests,
             snapshots: self.snapshots.clone(),
@@ -95,6 +96,7 @@ impl Wiring {
         settings: &Settings,
         cni: &Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         policy_hash: watch::Receiver<Option<u64>>,
+        dns_services: Option<ServiceRegistry>,
     ) -> Result<()> {
         let run_dir = &settings.paths.run_dir;
         let joined = Arc::new(Notify::new());
@@ -110,7 +112,7 @@ impl Wiring {
         let docker = DockerWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
-            dns_services: self.dns_services.clone(),
+            dns_services,
             socket: settings.dns.docker_api.0.clone(),
             joined,
             policy_hash: policy_hash.clone(),

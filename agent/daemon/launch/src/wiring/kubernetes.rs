@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::{self, KubeletConflist};
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
 use weave_kube::{AgentContext, RemovedForGood};
+use weave_node::policy::PolicyHandle;
 use weave_os::task::TaskGroup;
 use weave_peer::MeshTrust;
+use weave_policy::Change;
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
@@ -18,8 +20,8 @@ use weave_settings::table::IPV6_PREFIX;
 use weave_state_files::data_dir::SECRET_HISTORY;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
-use super::Wiring;
 use super::tasks::EarlyEnd;
+use super::{TrafficHandles, Wiring};
 use crate::exit::Exit;
 use crate::join_cluster::ClusterMembership;
 
@@ -27,18 +29,25 @@ use crate::join_cluster::ClusterMembership;
 /// network.
 const NETWORKS_INTERVAL: Duration = Duration::from_secs(5);
 
+/// What the client of the API server needs from the earlier steps of the start.
+pub(super) struct ClusterParts {
+    pub(super) joined: ClusterMembership,
+    /// The peer that this node was before it lost its store, if pods still have addresses of that peer.
+    pub(super) former_peer: Option<PeerName>,
+    /// `None` unless the agent enforces network policies.
+    pub(super) policy_changes: Option<mpsc::Sender<Change>>,
+}
+
 impl Wiring {
     /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`
     /// started earlier. Only then can they report that the node is ready, so the CNI socket must exist.
-    ///
-    /// `former_peer` is the peer that this node was before it lost its store, if pods still have addresses of
-    /// that peer.
     pub(super) fn spawn_cluster(
         &mut self,
         settings: &Settings,
-        joined: ClusterMembership,
-        former_peer: Option<PeerName>,
+        parts: ClusterParts,
+        traffic: &TrafficHandles,
     ) {
+        let ClusterParts { joined, former_peer, policy_changes } = parts;
         // If this peer is removed, the client reports that to the cluster, and only then restarts the agent.
         self.agent.ignore_rejoin_requests();
 
@@ -61,9 +70,9 @@ impl Wiring {
             former_peer,
             notes: self.notes.clone(),
             membership: self.membership.clone(),
-            policy_changes: self.policy_changes.clone(),
-            policies: self.policies.clone(),
-            own_pods: if self.flow_log.is_on() { Some(self.identities.own_pods().clone()) } else { None },
+            policy_changes,
+            policies: traffic.policies.clone(),
+            own_pods: if traffic.flow_log.is_on() { Some(self.identities.own_pods().clone()) } else { None },
         };
         self.spawn_with_exit("the Kubernetes client", async move {
             let RemovedForGood = cluster.run(context).await;
@@ -82,9 +91,8 @@ impl Wiring {
     }
 
     /// Starts the task that warns of settings of kube-proxy which hide the addresses of pods.
-    pub(super) fn watch_kube_proxy(&mut self, range: Cidr) {
-        let task =
-            doctor::kube_proxy::watch(self.policies.clone(), range, self.status.clone(), self.notes.clone());
+    pub(super) fn watch_kube_proxy(&mut self, range: Cidr, policies: PolicyHandle) {
+        let task = doctor::kube_proxy::watch(policies, range, self.status.clone(), self.notes.clone());
         self.spawn_endless("the watch of kube-proxy", EarlyEnd::Unexpected, task);
     }
 

@@ -4,10 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
+use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
 use weave_controllers::mesh_settings::follower::ListFollower;
+use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::restart::Restart;
+use weave_controllers::mesh_settings::start::StartSettings;
+use weave_controllers::policy_dir::MeshPolicies;
+use weave_dataplane::driver::TunnelError;
 use weave_settings::Settings;
 use weave_state_files::data_dir::LOCKED;
 use weave_state_files::identity::Identity;
@@ -18,6 +23,14 @@ use crate::exit::Exit;
 
 /// The time in which the agent answers `weave admin restore`, before it restarts.
 const RESTORE_DELAY: Duration = Duration::from_millis(300);
+
+/// What [`ListFollower`] needs to compare the settings of the mesh with those in effect.
+pub(super) struct FollowerParts {
+    pub(super) start: StartSettings,
+    pub(super) published: PublishedSettings,
+    /// Why the node has no encrypted tunnels.
+    pub(super) tunnel_error: Option<Arc<TunnelError>>,
+}
 
 impl Wiring {
     /// Starts the tasks that follow the member list, and that restart the agent for a restore. With
@@ -54,7 +67,25 @@ impl Wiring {
     }
 
     /// Starts the task that applies the settings of the mesh, and restarts the agent if they need that.
-    pub(super) fn spawn_list_follower(&mut self, follower: ListFollower) {
+    pub(super) fn spawn_list_follower(
+        &mut self,
+        parts: FollowerParts,
+        policies: MeshPolicies,
+        policy_updates: Option<ContainerUpdates>,
+    ) {
+        let FollowerParts { start, published, tunnel_error } = parts;
+        let follower = ListFollower {
+            me: self.status.borrow().name,
+            start,
+            published,
+            check: crate::plan::check_restart,
+            tunnel_error,
+            members: self.members.clone(),
+            policies,
+            policy_updates,
+            applied: self.applied.clone(),
+            notes: self.notes.clone(),
+        };
         let following = follower.start();
         self.spawn_with_exit("the settings of the mesh", async move { following.await.map(Exit::Restart) });
     }

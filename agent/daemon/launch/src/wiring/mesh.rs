@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use tokio::sync::{mpsc, watch};
@@ -45,7 +46,7 @@ pub(super) struct MeshChannels {
 /// The tunnels in user space, before their driver runs.
 pub(super) struct Tunnels {
     /// The device and the sockets, or the reason why there are none.
-    pub(super) opened: Result<Tunnel, TunnelError>,
+    pub(super) opened: Result<Tunnel, Arc<TunnelError>>,
     driver_settings: DriverSettings,
     /// `None` unless QUIC connections may carry packets.
     quic: Option<QuicChannel>,
@@ -82,7 +83,7 @@ impl Tunnels {
         };
         let uses_quic = opened.is_ok() && settings.allows(Method::Quic);
         let quic = if uses_quic { Some(QuicChannel::new()) } else { None };
-        Self { opened, driver_settings, quic }
+        Self { opened: opened.map_err(Arc::new), driver_settings, quic }
     }
 }
 

@@ -15,8 +15,8 @@ use weave_settings::{Accelerate, Settings};
 use weave_status::processor;
 use weave_store::Presence;
 
-use super::Wiring;
 use super::tasks::EarlyEnd;
+use super::{TrafficHandles, Wiring};
 use crate::derived;
 
 /// What [`NodeSync`] needs from the parts that have started before it.
@@ -60,7 +60,12 @@ impl Wiring {
     ///
     /// # Errors
     /// Returns an error if the flow cache cannot start, or if the kernel's present state cannot be read.
-    pub(super) fn spawn_node_sync(&mut self, settings: &Settings, parts: NodeParts) -> Result<()> {
+    pub(super) fn spawn_node_sync(
+        &mut self,
+        settings: &Settings,
+        parts: NodeParts,
+        traffic: &TrafficHandles,
+    ) -> Result<()> {
         let flow_cache = self.start_flow_cache(settings, parts.steering)?;
         self.watch_resources(settings);
 
@@ -81,8 +86,8 @@ impl Wiring {
         let handles = NodeHandles {
             node: self.node.clone(),
             flow_cache,
-            flow_log: self.flow_log.clone(),
-            policies: self.policies.clone(),
+            flow_log: traffic.flow_log.clone(),
+            policies: traffic.policies.clone(),
             presence: parts.presence,
             hidden: self.hidden.subscribe(),
             identities: self.identities.clone(),

@@ -5,7 +5,8 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use tokio::sync::mpsc;
 use weave_node::policy::table::PolicyTable;
-use weave_node::policy::{self, PolicyEngine};
+use weave_node::policy::{self, PolicyEngine, PolicyHandle};
+use weave_policy::Change;
 use weave_proto::peer::PodAddress;
 use weave_settings::Settings;
 use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
@@ -36,26 +37,39 @@ impl PodChannels {
     }
 }
 
+/// How other tasks reach the engine. The default is that of a node without one.
+#[derive(Default)]
+pub(super) struct EngineAccess {
+    pub(super) policies: PolicyHandle,
+    pub(super) changes: Option<mpsc::Sender<Change>>,
+}
+
 impl Wiring {
     /// Starts the engine for the policies of a cluster or of a folder. Without either, removes those of an
     /// earlier run.
-    pub(super) fn spawn_policy_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+    pub(super) fn spawn_policy_engine(
+        &mut self,
+        settings: &Settings,
+        pods: PodChannels,
+    ) -> Result<EngineAccess> {
         let is_in_cluster = settings.kubernetes.kubernetes;
         // `EXPECT_NPC` is Weave Net's switch for its network policy controller.
         if is_in_cluster && settings.kubernetes.expect_npc {
             self.spawn_engine(settings, pods)
         } else if is_in_cluster {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
-            PolicyTable::open().and_then(|mut table| table.remove()).context(NO_ACCESS)
+            PolicyTable::open().and_then(|mut table| table.remove()).context(NO_ACCESS)?;
+            Ok(EngineAccess::default())
         } else if settings.has_container_policies() {
             // The directory of labels has all containers, so the engine needs no announcements of pods.
             self.spawn_engine(settings, PodChannels::closed())
         } else {
-            remove_earlier_policies(&self.paths.data_dir)
+            remove_earlier_policies(&self.paths.data_dir)?;
+            Ok(EngineAccess::default())
         }
     }
 
-    fn spawn_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<()> {
+    fn spawn_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<EngineAccess> {
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let PodChannels { announced, new_pods } = pods;
         let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
@@ -66,15 +80,13 @@ impl Wiring {
             engine.cover_multicast(settings.network.range).context(NO_ACCESS)?;
         }
 
-        self.policies = handle;
-        self.policy_changes = Some(sender);
         // At shutdown, the task saves the last known policies.
         self.spawn_with_cleanup(
             "the enforcement of network policies",
             EarlyEnd::Unexpected,
             engine.run(self.shutdown.clone()),
         );
-        Ok(())
+        Ok(EngineAccess { policies: handle, changes: Some(sender) })
     }
 }
 

@@ -56,7 +56,6 @@ impl Wiring {
         self.spawn_endless("the names of nodes", EarlyEnd::EventLoopGone, following);
 
         let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
-        self.dns_services = Some(services.clone());
         let inputs = ServerInputs {
             directory: self.directory.clone(),
             identities: self.identities.table(),

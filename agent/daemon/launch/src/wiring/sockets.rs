@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use tokio::sync::watch;
 use weave_api::control::ControlSocket;
 use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{HttpServer, MapSource};
@@ -13,21 +14,37 @@ use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::flow_log::MeshFlows;
 use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
+use weave_dns::ServiceRegistry;
+use weave_node::policy::PolicyHandle;
 use weave_settings::Settings;
 
-use super::policy_dir::PolicyChannel;
+use super::membership::FollowerParts;
+use super::policy_dir::{PolicyDirParts, PolicySources};
 use super::tasks::EarlyEnd;
-use super::{RuleSources, Wiring};
+use super::{TrafficHandles, Wiring};
 use crate::derived;
+
+/// What the tasks for containers outside Kubernetes need from the earlier steps of the start.
+pub(super) struct ContainerParts {
+    pub(super) policy_sources: PolicySources,
+    pub(super) follower: FollowerParts,
+    /// `None` without a DNS server.
+    pub(super) dns_services: Option<ServiceRegistry>,
+}
 
 impl Wiring {
     /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
-    pub(super) fn spawn_http(&mut self, servers: Vec<HttpServer>, map_source: &MapSource) {
+    pub(super) fn spawn_http(
+        &mut self,
+        servers: Vec<HttpServer>,
+        map_source: &MapSource,
+        policies: &PolicyHandle,
+    ) {
         map_source.provide_flows(MeshFlows::new(
             self.event_loop.clone(),
             self.status.clone(),
             self.log_access.clone(),
-            self.policies.clone(),
+            policies.clone(),
         ));
         for server in servers {
             let serving = server.serve(self.status.clone(), map_source.clone());
@@ -35,15 +52,15 @@ impl Wiring {
         }
     }
 
-    /// Starts the socket for the command line.
-    pub(super) fn spawn_control_socket(
-        &mut self,
+    /// Returns the handler of the command line's requests.
+    pub(super) fn control_adapter(
+        &self,
         settings: &Settings,
-        control: ControlSocket,
         members: MemberCommands,
         directory: DirectoryAdapter,
-    ) {
-        let adapter = ControlAdapter {
+        policies: &PolicyHandle,
+    ) -> ControlAdapter {
+        ControlAdapter {
             directory,
             range: settings.network.range,
             access: self.log_access.clone(),
@@ -51,13 +68,17 @@ impl Wiring {
             notes: self.notes.clone(),
             addresses: self.allocator_adapter(),
             event_loop: self.event_loop.clone(),
-            policies: self.policies.clone(),
+            policies: policies.clone(),
             inviter: members.inviter.clone(),
             members,
             kubernetes: settings.kubernetes.clone(),
             hidden: self.hidden.clone(),
             status: self.status.clone(),
-        };
+        }
+    }
+
+    /// Starts the socket for the command line.
+    pub(super) fn spawn_control_socket(&mut self, control: ControlSocket, adapter: ControlAdapter) {
         let status = self.status.clone();
         self.spawn_endless("the operators' socket", EarlyEnd::Unexpected, async move {
             control.serve(status, adapter).await
@@ -65,31 +86,50 @@ impl Wiring {
     }
 
     /// Starts the socket for the CNI plugin in Kubernetes, where the cluster supplies identities and policies.
-    pub(super) fn serve_pods(&mut self, settings: &Settings) -> Result<()> {
-        let cni = self.new_cni(self.node_adapter(settings));
+    pub(super) fn serve_pods(&mut self, settings: &Settings, traffic: &TrafficHandles) -> Result<()> {
+        let cni = self.new_cni(self.node_adapter(settings, traffic));
         self.spawn_cni_socket(cni)
     }
 
     /// Starts the sockets for Docker and for the CNI plugin outside Kubernetes, and the tasks that give
-    /// containers their identities and policies.
-    pub(super) fn serve_containers(&mut self, settings: &Settings, rules: RuleSources) -> Result<()> {
-        let mut node = self.node_adapter(settings);
+    /// containers their identities and policies. Also starts the task that follows the settings of the mesh.
+    pub(super) fn serve_containers(
+        &mut self,
+        settings: &Settings,
+        parts: ContainerParts,
+        traffic: &TrafficHandles,
+    ) -> Result<()> {
+        let ContainerParts { policy_sources, follower, dns_services } = parts;
+        let mut node = self.node_adapter(settings, traffic);
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
 
-        let policy_channel = if settings.has_container_policies() {
+        let (policy_updates, policy_requests) = if settings.has_container_policies() {
             let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
             node.policy_scope = PolicyScope::Containers(updates.clone());
-            Some(PolicyChannel { updates, requests })
+            (Some(updates), Some(requests))
         } else {
-            None
+            (None, None)
         };
         let cni = self.new_cni(node);
 
-        let policy_hash = self.spawn_policy_dir(settings, rules, Arc::clone(&cni), policy_channel);
-        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
-        self.spawn_runtimes(settings, &cni, policy_hash)?;
+        let mesh_policies = self.open_mesh_policies(&policy_sources);
+        let (hash_sender, policy_hash) = watch::channel(None);
+        if let Some(requests) = policy_requests {
+            let parts = PolicyDirParts {
+                folder: policy_sources.folder,
+                cni: Arc::clone(&cni),
+                engine: traffic.policies.clone(),
+                requests,
+                policy_hash: hash_sender,
+            };
+            self.spawn_policy_dir(settings, parts, &mesh_policies);
+        }
+        self.spawn_list_follower(follower, mesh_policies, policy_updates);
+
+        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone(), dns_services.clone());
+        self.spawn_runtimes(settings, &cni, policy_hash, dns_services)?;
         self.spawn_cni_socket(cni)
     }
 
@@ -102,15 +142,15 @@ impl Wiring {
     }
 
     /// Returns an adapter that does not report new containers to the tasks for identities and policies.
-    fn node_adapter(&self, settings: &Settings) -> NodeAdapter {
+    fn node_adapter(&self, settings: &Settings, traffic: &TrafficHandles) -> NodeAdapter {
         NodeAdapter {
             identity_updates: None,
             policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),
-            flow_log: self.flow_log.clone(),
+            flow_log: traffic.flow_log.clone(),
             names: settings.names,
             node: self.node.clone(),
-            policies: self.policies.clone(),
+            policies: traffic.policies.clone(),
             range: settings.network.range,
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast: settings.network.multicast,

@@ -115,7 +115,7 @@ pub struct PeerServices {
 pub struct Driver {
     settings: DriverSettings,
     /// The error says why encrypted tunnels are disabled.
-    tunnel: Result<Tunnel, TunnelError>,
+    tunnel: Result<Tunnel, Arc<TunnelError>>,
     link_address: SocketAddr,
     keys: LinkKeys,
     commands: mpsc::UnboundedReceiver<DriverCommand>,
@@ -167,13 +167,14 @@ impl Driver {
     /// other methods.
     pub fn new(
         settings: DriverSettings,
-        tunnel: Result<Tunnel, TunnelError>,
+        tunnel: Result<Tunnel, Arc<TunnelError>>,
         services: PeerServices,
         commands: mpsc::UnboundedReceiver<DriverCommand>,
         events: mpsc::UnboundedSender<DriverEvent>,
     ) -> Self {
         let PeerServices { link_address, keys, trust, quic } = services;
-        let tunnel = tunnel.and_then(|tunnel| tunnel.with_link_port(&settings, link_address));
+        let tunnel =
+            tunnel.and_then(|tunnel| tunnel.with_link_port(&settings, link_address).map_err(Arc::new));
         let probers = VxlanProbers::new(settings.name);
         let mesh_handshakes = MeshHandshakes::new(settings.name, trust);
         let first_nonce = u64::from_ne_bytes(weave_os::random::random_bytes());
@@ -399,9 +400,10 @@ impl Driver {
         let steering = self.tunnel.as_mut().ok().and_then(|tunnel| tunnel.steering.take());
 
         // Drop the old engine first, because it uses the UDP port.
-        self.tunnel = Err(TunnelError::DeviceRemoved);
+        self.tunnel = Err(Arc::new(TunnelError::DeviceRemoved));
         self.tunnel = Tunnel::start_with(&self.settings, steering)
-            .and_then(|tunnel| tunnel.with_link_port(&self.settings, self.link_address));
+            .and_then(|tunnel| tunnel.with_link_port(&self.settings, self.link_address))
+            .map_err(Arc::new);
         if let Err(error) = &self.tunnel {
             tracing::error!(reason = error.to_string(), "encrypted tunnels are disabled");
         }
