@@ -184,7 +184,10 @@ impl Compiler {
         }
 
         let pods = &self.cluster.pods;
-        let is_added = self.addresses.announce(address, pod, |name| pods.contains_key(name));
+        for dropped in self.addresses.make_room(|name| pods.contains_key(name)) {
+            self.update_address(dropped);
+        }
+        let is_added = self.addresses.announce(address, pod);
         if is_added {
             self.update_address(address);
         }
@@ -254,8 +257,13 @@ impl Compiler {
 
     fn set_pods(&mut self, pods: Pods) -> bool {
         let old = std::mem::replace(&mut self.cluster.pods, pods);
+        let announced = Vec::from_iter(self.addresses.announced());
         self.addresses.reconcile_announcements(&old, &self.cluster.pods);
         if old == self.cluster.pods {
+            // Even an unchanged list ends the announcements that contradict it.
+            for address in announced {
+                self.update_address(address);
+            }
             return false;
         }
 

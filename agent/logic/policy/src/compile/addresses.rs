@@ -114,17 +114,21 @@ impl Addresses {
         known.into_iter().filter(|address| old.get(address) != new.get(address)).collect()
     }
 
-    /// Adds an announced address. At the limit, first drops those of pods that do not exist. Returns false if
-    /// there is no room.
-    pub(super) fn announce(
-        &mut self,
-        address: Ipv4Addr,
-        pod: ObjectName,
-        exists: impl Fn(&ObjectName) -> bool,
-    ) -> bool {
-        if self.announced.len() >= MAX_ANNOUNCED {
-            self.announced.retain(|_, name| exists(name));
+    /// At the limit of announcements, drops those of pods that do not exist. Returns their addresses.
+    pub(super) fn make_room(&mut self, exists: impl Fn(&ObjectName) -> bool) -> Vec<Ipv4Addr> {
+        if self.announced.len() < MAX_ANNOUNCED {
+            return Vec::new();
         }
+        let unknown = self.announced.iter().filter(|(_, name)| !exists(name));
+        let dropped: Vec<_> = unknown.map(|(&address, _)| address).collect();
+        for address in &dropped {
+            self.announced.remove(address);
+        }
+        dropped
+    }
+
+    /// Adds an announced address. Returns false if there is no room.
+    pub(super) fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) -> bool {
         let has_room = self.announced.len() < MAX_ANNOUNCED || self.announced.contains_key(&address);
         if has_room {
             self.announced.insert(address, pod);

@@ -284,6 +284,23 @@ fn address_of_a_pod_that_is_still_reported_belongs_to_the_new_pod() {
 }
 
 #[test]
+fn announcement_that_an_unchanged_list_ends_allows_nothing() {
+    let mut cluster = nine_pods();
+    restrict(&mut cluster, "{ingress: [{from: [{podSelector: {matchLabels: {pod: b}}}]}]}");
+    let mut compiler = compile(&cluster, |index| index == 0);
+    let packet = Packet {
+        source: "10.1.0.3".parse().unwrap(),
+        destination: "10.1.0.1".parse().unwrap(),
+        protocol: Protocol::Tcp,
+        port: 80,
+    };
+    compiler.announce("10.1.0.3".parse().unwrap(), ObjectName::new("x", "b"));
+    assert!(compiler.compile().allows(&packet));
+    compiler.update(Change::Pods(Update::All(cluster.pods)));
+    assert!(!compiler.compile().allows(&packet));
+}
+
+#[test]
 fn announcements_of_a_faulty_peer_are_limited() {
     let mut cluster = nine_pods();
     pod_mut(&mut cluster, "x/a").addresses.clear();
