@@ -4,6 +4,7 @@ use serde::Serialize;
 use weave_proto::PeerName;
 
 use super::rollout::Rollout;
+use crate::closed_pipe::DiscardIfClosed;
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::{JsonArgs, Terminal};
 
@@ -126,7 +127,7 @@ pub(crate) fn report(
 
     // `terminal.err` can be borrowed only once, so `out` gets its own handle of standard error.
     let outcome = command(&mut Terminal {
-        out: &mut std::io::stderr(),
+        out: &mut DiscardIfClosed(&mut std::io::stderr()),
         err: &mut *terminal.err,
         is_err_terminal: terminal.is_err_terminal,
         is_interactive: false,
