@@ -70,7 +70,7 @@ pub(super) fn install_network(
         }
     }
 
-    if let Some(hidden) = conflist::hidden_by(names, conf_dir) {
+    if let Some(hidden) = conflist::preferred_network(names, conf_dir) {
         writeln!(terminal.err, "note: {hidden}")?;
     }
     Ok(())

@@ -66,7 +66,7 @@ pub(super) fn cni(node: &Node) -> Vec<Finding> {
     }
 
     // The text of the next findings already contains the remedy.
-    if let Some(hidden) = conflist::hidden_by(node.names, conf_dir) {
+    if let Some(hidden) = conflist::preferred_network(node.names, conf_dir) {
         found.push(Finding::bare_problem(CHECK, hidden.to_string()));
     }
     if !has_only_docker(&node.root) {

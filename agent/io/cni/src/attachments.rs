@@ -55,9 +55,9 @@ pub(crate) struct Endpoint {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinedEndpoint {
     pub(crate) id: String,
-    /// The path of the container's network namespace. Released versions store an empty text if Docker names
-    /// none.
-    pub(crate) sandbox: String,
+    /// The path of the container's network namespace. `None` if Docker names none.
+    #[serde(with = "none_as_empty")]
+    pub(crate) sandbox: Option<String>,
     /// False if the container had an interface of weave already.
     pub(crate) has_interface: bool,
 }
@@ -105,13 +105,16 @@ impl Attachment {
 
     /// Returns whether this endpoint has its own interface in the network namespace at the path `sandbox`.
     pub(crate) fn is_interface_of(&self, sandbox: &str) -> bool {
-        self.joined().is_some_and(|joined| joined.has_interface && joined.sandbox == sandbox)
+        self.joined().is_some_and(|joined| joined.has_interface && joined.sandbox.as_deref() == Some(sandbox))
     }
 
     /// Returns the attachment whose interface this endpoint uses, if it has none itself.
     pub(crate) fn shared_interface<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         let joined = self.joined().filter(|joined| !joined.has_interface)?;
-        all.iter().find(|other| other.is_interface_of(&joined.sandbox))
+        // Joining leaves an endpoint without an interface only if Docker has named its namespace.
+        let has_the_interface =
+            |other: &JoinedEndpoint| other.has_interface && other.sandbox == joined.sandbox;
+        all.iter().find(|other| other.joined().is_some_and(has_the_interface))
     }
 
     /// Returns whether this endpoint has used the interface of another one, which is gone.
@@ -124,7 +127,7 @@ impl Attachment {
 #[derive(Serialize, Deserialize)]
 struct StoredAttachment {
     key: AttachmentKey,
-    /// Empty for an attachment without a network.
+    /// Empty for [`AttachmentKind::DescriptionOnly`], because released versions require a string.
     network: String,
     begun: BootTime,
     port: Option<PodPort>,
@@ -136,9 +139,28 @@ struct StoredAttachment {
     joined: Option<JoinedEndpoint>,
 }
 
+/// Stores `None` as `""`, because released versions require a string.
+mod none_as_empty {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(super) fn serialize<S: Serializer>(text: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(text.as_deref().unwrap_or_default())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<String>, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Ok(if text.is_empty() { None } else { Some(text) })
+    }
+}
+
 impl From<StoredAttachment> for Attachment {
     fn from(stored: StoredAttachment) -> Self {
         let StoredAttachment { key, network, begun, port, has_ipv6, description, joined } = stored;
+        // Only an external pod has its port in the file. A description has no network and has joined nothing.
+        // The two other kinds differ by their keys.
         let kind = match port {
             Some(port) => AttachmentKind::ExternalPod { network, port },
             None if network.is_empty() && joined.is_none() => AttachmentKind::DescriptionOnly,
@@ -216,5 +238,7 @@ mod tests {
         let joined = r#","has_ipv6":true,"joined":{"id":"e","sandbox":"s","has_interface":true}"#;
         let endpoint = read("a@docker", "weave-docker", joined);
         assert!(endpoint.is_ipv6_endpoint() && endpoint.is_interface_of("s"));
+        let without_sandbox = r#","joined":{"id":"e","sandbox":"","has_interface":true}"#;
+        assert_eq!(read("a@docker", "weave-docker", without_sandbox).joined().unwrap().sandbox, None);
     }
 }

@@ -10,7 +10,7 @@
 //! | `sbr`, `vrf` | the pod's routes in another table | replies that leave by another interface |
 //! | any | more addresses, routes and interfaces | missing ones |
 
-use std::fmt::Debug;
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -223,25 +223,44 @@ fn check_routes(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> 
     Ok(())
 }
 
-fn expect_equal<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Result<(), CniError> {
+/// The value of a property that ADD sets. `None` if the kernel has no such device or address.
+#[derive(Clone, Copy, PartialEq)]
+enum Property {
+    IsUp(bool),
+    DeviceIndex(Option<u32>),
+    Mac(Option<[u8; 6]>),
+}
+
+impl fmt::Display for Property {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::IsUp(is_up) => write!(f, "{is_up}"),
+            Self::DeviceIndex(Some(index)) => write!(f, "{index}"),
+            // The kernel's notation for no device.
+            Self::DeviceIndex(None) => f.write_str("0"),
+            Self::Mac(Some(mac)) => write!(f, "\"{}\"", mac_to_text(mac)),
+            Self::Mac(None) => f.write_str("\"\""),
+        }
+    }
+}
+
+fn expect_equal(what: &str, found: Property, expected: Property) -> Result<(), CniError> {
     if found == expected {
         return Ok(());
     }
-    Err(difference(&format!("{what}: ADD set {expected:?}, now it is {found:?}")))
+    Err(difference(&format!("{what}: ADD set {expected}, now it is {found}")))
 }
 
 fn expect_up(what: &str, device: &FoundDevice) -> Result<(), CniError> {
-    expect_equal(&format!("{what} is up"), device.is_up, true)
+    expect_equal(&format!("{what} is up"), Property::IsUp(device.is_up), Property::IsUp(true))
 }
 
-/// Compares the indexes of devices. The error shows a missing device as 0, as the kernel does.
 fn expect_index(what: &str, found: Option<u32>, expected: u32) -> Result<(), CniError> {
-    expect_equal(what, found.unwrap_or(0), expected)
+    expect_equal(what, Property::DeviceIndex(found), Property::DeviceIndex(Some(expected)))
 }
 
-/// Compares MAC addresses. The error shows a missing one as `""`.
 fn expect_mac(what: &str, found: Option<[u8; 6]>, expected: [u8; 6]) -> Result<(), CniError> {
-    expect_equal(what, found.map(mac_to_text).unwrap_or_default(), mac_to_text(expected))
+    expect_equal(what, Property::Mac(found), Property::Mac(Some(expected)))
 }
 
 fn difference(msg: &str) -> CniError {

@@ -25,7 +25,7 @@ use weave_proto::Names;
 use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 
 use super::Paths;
-pub use networks::{EARLY_FILE, FILE, PreferredNetwork, hidden_by, networks, path, uses_shim};
+pub use networks::{EARLY_FILE, FILE, PreferredNetwork, networks, path, preferred_network, uses_shim};
 use networks::{plugins_of, read};
 pub use plugins::{
     ChainedPlugin, MissingPlugin, StandardPlugin, broken_links, find_standard_plugins,

@@ -262,9 +262,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         let has_interface = shared.is_none();
-        // The file's format has an empty text for a missing namespace.
-        let sandbox = sandbox.unwrap_or_default().to_owned();
-        let joined = JoinedEndpoint { id: id.to_owned(), sandbox, has_interface };
+        let joined = JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.map(str::to_owned), has_interface };
         let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6, joined: Some(joined) });
         self.write_attachment(Attachment { kind, ..own }).await?;
 

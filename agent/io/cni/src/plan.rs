@@ -1,5 +1,5 @@
 //! Derives a pod's MTU, gateway and routes from the network configuration and the node's bridge. The
-//! parameter `given` is the address that another IPAM plugin has assigned, if the configuration names one.
+//! parameter `delegated` is the address from another IPAM plugin, if the configuration names one.
 //!
 //! A pod's interface has its address as a /32 or /128. One route leads to the gateway, which is the node's
 //! address on the bridge, and the default route leads through it. The configuration can name other routes
@@ -63,7 +63,7 @@ pub(super) fn check_result(settings: &Settings, addresses: &[Address]) -> Result
         return Ok(());
     }
     let msg = format!("cannot use the requested address {wanted}: the container can have no IPv6");
-    refuse(msg, "enable IPv6 in its network namespace, with an MTU of at least 1280")
+    refuse(msg, &format!("enable IPv6 in its network namespace, with an MTU of at least {IPV6_MIN_MTU}"))
 }
 
 /// Returns the MTU of a pod's veth pair: that of the network, or a smaller one from the configuration.
@@ -72,8 +72,8 @@ pub(super) fn mtu(settings: &Settings, bridge: &BridgeInfo) -> u32 {
 }
 
 /// Returns a pod's gateway: that of the other IPAM plugin, if it names one, or the node's own address.
-pub(super) fn gateway(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<IpAddr> {
-    given.and_then(|given| given.gateway).or(bridge.address)
+pub(super) fn gateway(delegated: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<IpAddr> {
+    delegated.and_then(|delegated| delegated.gateway).or(bridge.address)
 }
 
 /// Returns the routes of a pod through `gateway`.
@@ -82,22 +82,33 @@ pub(super) fn gateway(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> 
 /// Returns an error if the configuration names another gateway. Pods can only use their node as the gateway.
 pub(super) fn routes(
     settings: &Settings,
-    given: Option<&DelegatedAddress>,
+    delegated: Option<&DelegatedAddress>,
     gateway: IpAddr,
     bridge: &BridgeInfo,
+) -> Result<Vec<Route>, CniError> {
+    routes_via(gateway, settings, subnet(delegated, bridge), bridge.address)
+}
+
+/// Returns the routes in the family of `gateway`. The configuration may also name the gateway by
+/// `node_address`.
+fn routes_via(
+    gateway: IpAddr,
+    settings: &Settings,
+    subnet: Option<Cidr>,
+    node_address: Option<IpAddr>,
 ) -> Result<Vec<Route>, CniError> {
     let Some(wanted) = &settings.routes else {
         return Ok(vec![Route { dst: default_destination(gateway), gw: Some(gateway) }]);
     };
 
     let mut routes = Vec::new();
-    if let Some(dst) = subnet(given, bridge) {
+    if let Some(dst) = subnet {
         routes.push(Route { dst, gw: Some(gateway) });
     }
     for route in wanted.iter().filter(|route| route.dst.first().is_ipv4() == gateway.is_ipv4()) {
         if let Some(other) = route.gw
             && other != gateway
-            && Some(other) != bridge.address
+            && Some(other) != node_address
         {
             let msg = format!(
                 "the route to {} has the gateway {other}, but a pod's gateway is {gateway}",
@@ -118,31 +129,35 @@ pub(super) fn routes(
 /// plugin has chosen the pod's address, or the configuration's MTU is too small.
 pub(super) fn ipv6_routes(
     settings: &Settings,
-    given: Option<&DelegatedAddress>,
+    delegated: Option<&DelegatedAddress>,
     bridge: &BridgeInfo,
 ) -> Result<Option<Vec<Route>>, CniError> {
     let Some(range) = bridge.ipv6 else { return Ok(None) };
-    if given.is_some() || mtu(settings, bridge) < IPV6_MIN_MTU {
+    if delegated.is_some() || mtu(settings, bridge) < IPV6_MIN_MTU {
         return Ok(None);
     }
-    // The rules are those of IPv4, applied to the bridge's IPv6 range and address.
-    let address = bridge.address.and_then(|address| range.address(address)).map(IpAddr::V6);
-    let ipv6_bridge = BridgeInfo { range: range.cidr(), address, ..bridge.clone() };
-    routes(settings, None, IPV6_GATEWAY.into(), &ipv6_bridge).map(Some)
+    let node_address = bridge.address.and_then(|address| range.address(address)).map(IpAddr::V6);
+    routes_via(IPV6_GATEWAY.into(), settings, Some(range.cidr()).filter(has_other_addresses), node_address)
+        .map(Some)
 }
 
 /// Returns the range of the pod's network: that of the mesh, or that of the other IPAM plugin. `None` if it
 /// has only the pod's own address, which needs no route.
-pub(super) fn subnet(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Cidr> {
-    let subnet = given.map_or(Some(bridge.range), |given| Cidr::containing(given.address, given.prefix));
-    subnet.filter(|subnet| subnet.len() > 1)
+pub(super) fn subnet(delegated: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Cidr> {
+    let subnet = delegated
+        .map_or(Some(bridge.range), |delegated| Cidr::containing(delegated.address, delegated.prefix));
+    subnet.filter(has_other_addresses)
+}
+
+fn has_other_addresses(subnet: &Cidr) -> bool {
+    subnet.len() > 1
 }
 
 /// Returns the broadcast address of a pod's interface. The allocator gives the range's last address to no
 /// pod.
-pub(super) fn broadcast(given: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Ipv4Addr> {
+pub(super) fn broadcast(delegated: Option<&DelegatedAddress>, bridge: &BridgeInfo) -> Option<Ipv4Addr> {
     let IpAddr::V4(last) = bridge.range.last() else { return None };
-    if bridge.has_multicast && given.is_none() { Some(last) } else { None }
+    if bridge.has_multicast && delegated.is_none() { Some(last) } else { None }
 }
 
 /// Returns the routes for the main table of a pod that already has other networks with the routes `others`.

@@ -62,8 +62,8 @@ impl Domain {
 
     /// Returns the part of a name before this domain. It is empty for the domain itself. `None` for names
     /// outside.
-    pub fn strip<'a>(&self, name: &'a str) -> Option<&'a str> {
-        let rest = name.strip_suffix(self.0.as_str())?;
+    pub fn strip<'a>(&self, lowercase_name: &'a str) -> Option<&'a str> {
+        let rest = lowercase_name.strip_suffix(self.0.as_str())?;
         if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
     }
 }

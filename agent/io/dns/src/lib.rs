@@ -29,7 +29,7 @@ mod zone;
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, InvalidDomain, NameError};
 pub use host::{EntryChange, HostDns, ROUTING_MARKER, set_resolv_conf_entry};
-pub use namespaces::shared_service;
+pub use namespaces::name_in_several_namespaces;
 pub use node_names::{NodeNames, node_name, node_names};
 pub use registry::NameRegistry;
 pub use scope::{ClientNetworks, HOST_NAME_SUFFIX};

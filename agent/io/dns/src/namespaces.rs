@@ -45,7 +45,7 @@ fn namespace_from_names(address: IpAddr, entries: &Entries) -> Option<String> {
 }
 
 /// Returns a name that containers of several namespaces have, if there is one.
-pub fn shared_service(directory: &Directory, identities: &IdentityTable) -> Option<String> {
+pub fn name_in_several_namespaces(directory: &Directory, identities: &IdentityTable) -> Option<String> {
     let mut first_namespaces = BTreeMap::new();
     for entries in directory.values().map(|peer| &peer.listing.entries) {
         for entry in &entries.names {

@@ -169,7 +169,7 @@ impl Devices {
 
     /// Returns the qdiscs that a device has now. Lists them only after a change, or for a new device.
     pub(crate) fn qdiscs_of(&mut self, device: &Device) -> Result<Qdiscs> {
-        let has_changed = self.qdisc_changes.discard();
+        let has_changed = self.qdisc_changes.take_changed();
         if has_changed {
             self.qdiscs.clear();
         }

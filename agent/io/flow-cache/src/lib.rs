@@ -140,7 +140,7 @@ impl FlowCache {
     }
 
     /// Returns a warning if encrypted tunnels lack their program.
-    pub fn warning(&self) -> Option<String> {
+    pub fn steering_warning(&self) -> Option<String> {
         self.changes.borrow().steering_warning.clone()
     }
 
@@ -151,7 +151,7 @@ impl FlowCache {
     }
 
     /// Adds the cached packets to those that the firewall has counted. Forgets the peers that are not listed.
-    pub fn add_received(&self, peers: &mut BTreeMap<PeerName, PeerTraffic>) {
+    pub fn add_received_and_prune(&self, peers: &mut BTreeMap<PeerName, PeerTraffic>) {
         self.published.send_if_modified(|published| {
             published.received.retain(|peer, cached| {
                 let Some(sum) = peers.get_mut(peer) else { return false };

@@ -18,7 +18,7 @@ impl Notifications {
     }
 
     /// Discards the waiting notifications. Returns whether there were any, or the kernel has dropped some.
-    pub(crate) fn discard(&self) -> bool {
+    pub(crate) fn take_changed(&self) -> bool {
         let mut has_changed = false;
         while matches!(recv(&self.0, &mut [0; 1], RecvFlags::DONTWAIT), Ok(_) | Err(Errno::NOBUFS)) {
             has_changed = true;

@@ -126,7 +126,7 @@ impl Shortcut {
     pub(crate) fn suspend(&self, programs: &mut Programs) -> Result<()> {
         let suspended = programs.update_node(Node::close_shortcut);
         if let Some(changes) = self.ipsec_changes() {
-            changes.discard();
+            changes.take_changed();
         }
         suspended
     }

@@ -269,7 +269,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let is_failing = self.identities.failing.borrow().contains(&Runtime::Podman);
         let service = if is_failing {
             let directory = self.directory.borrow().clone();
-            weave_dns::shared_service(&directory, &self.identities.table.borrow())
+            weave_dns::name_in_several_namespaces(&directory, &self.identities.table.borrow())
         } else {
             None
         };

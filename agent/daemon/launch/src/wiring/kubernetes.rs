@@ -102,7 +102,7 @@ impl Wiring {
         let notes = self.notes.clone();
         self.spawn("the watch for other networks", async move {
             loop {
-                let warning = conflist::hidden_by(names, &dir).map(|hidden| hidden.to_string());
+                let warning = conflist::preferred_network(names, &dir).map(|hidden| hidden.to_string());
                 notes.set(ProblemKind::OtherNetwork, warning);
                 weave_os::tick::sleep(NETWORKS_INTERVAL).await;
             }

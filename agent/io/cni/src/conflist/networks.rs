@@ -59,7 +59,7 @@ pub struct PreferredNetwork {
 
 /// Returns the configuration that the container runtime uses instead of weave's. `None` if it uses weave's,
 /// or if `conf_dir` does not have weave's.
-pub fn hidden_by(names: &Names, conf_dir: &Path) -> Option<PreferredNetwork> {
+pub fn preferred_network(names: &Names, conf_dir: &Path) -> Option<PreferredNetwork> {
     let files = networks(conf_dir);
     let ours = path(names, conf_dir);
     let preferred = files.first()?.clone();

@@ -264,7 +264,7 @@ fn multus_hides_weave_only_if_it_delegates_to_another_network() {
         ] {
             let first = dir.path().join("00-multus.conf");
             std::fs::write(&first, multus.to_string()).unwrap();
-            assert_eq!(hidden_by(&USUAL, dir.path()).is_some(), is_hidden, "{multus}");
+            assert_eq!(preferred_network(&USUAL, dir.path()).is_some(), is_hidden, "{multus}");
             assert!(!uses_shim(&USUAL, &first), "{multus}");
         }
     }

@@ -114,7 +114,7 @@ fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> 
         ("congestion", count.congestion_drops),
         ("no session", count.no_route),
         ("not sendable", count.unsendable),
-        ("too long", count.too_long_sent),
+        ("too long", count.too_long_to_send),
         ("key used up", count.exhausted),
         ("send failed", count.send_failures),
         ("quic queue full", count.quic_queue_full),

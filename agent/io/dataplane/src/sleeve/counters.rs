@@ -62,7 +62,7 @@ counters! {
     /// Batches that were sent record by record, because the kernel or the device could not segment them.
     unsegmented_batches,
     /// Records that exceed the path MTU.
-    too_long_sent,
+    too_long_to_send,
     /// Buffers received, each with one or more datagrams of one sender.
     batches_received,
     /// Authentic records received.

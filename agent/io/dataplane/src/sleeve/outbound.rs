@@ -67,14 +67,15 @@ impl Outbound {
 
     /// Reads up to `limit` packets from the device, and sends them.
     pub(super) fn turn(&mut self, limit: usize) -> Turn {
+        // The buffer moves out, because sending a packet in it borrows all of `self`.
         let mut buffer = std::mem::take(&mut self.buffer);
-        let turn = self.read(&mut buffer, limit);
+        let turn = self.read_and_push(&mut buffer, limit);
         self.buffer = buffer;
         self.flush();
         turn
     }
 
-    fn read(&mut self, buffer: &mut [u8], limit: usize) -> Turn {
+    fn read_and_push(&mut self, buffer: &mut [u8], limit: usize) -> Turn {
         for _ in 0..limit {
             match self.tun.read(buffer) {
                 Ok(len) => {

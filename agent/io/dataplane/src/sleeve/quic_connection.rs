@@ -70,7 +70,7 @@ impl QuicConnection {
         let Batch { datagrams, segment, .. } = *batch;
         let records = datagrams.len().div_ceil(segment) as u64;
         if segment.min(datagrams.len()) > self.max_datagram() {
-            count.too_long_sent.add(records);
+            count.too_long_to_send.add(records);
             return SendOutcome::Dropped;
         }
         let copy = QueuedBatch { datagrams: Bytes::copy_from_slice(datagrams), segment };
@@ -96,7 +96,7 @@ impl QuicConnection {
                 let datagram = datagrams.split_to(segment.min(datagrams.len()));
                 match self.connection().send_datagram_wait(datagram).await {
                     Ok(()) => {}
-                    Err(SendDatagramError::TooLarge) => count.too_long_sent.increment(),
+                    Err(SendDatagramError::TooLarge) => count.too_long_to_send.increment(),
                     // The receiving half reports these: as a lost connection, or as a maximum length of 0.
                     Err(
                         SendDatagramError::ConnectionLost(_)

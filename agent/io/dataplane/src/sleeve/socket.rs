@@ -309,7 +309,7 @@ fn is_gso_error(error: &io::Error) -> bool {
 
 /// Returns the counter of the records that are lost by this error.
 fn failure_counter<'c>(error: &io::Error, count: &'c Counters) -> &'c Counter {
-    if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_sent } else { &count.send_failures }
+    if error.raw_os_error() == Some(libc::EMSGSIZE) { &count.too_long_to_send } else { &count.send_failures }
 }
 
 #[cfg(test)]

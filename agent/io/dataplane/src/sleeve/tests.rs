@@ -193,7 +193,7 @@ fn lower_path_mtu_is_noticed_and_respected() {
     assert!(crosses(&from, &to, &[1; 1300]));
     lab.run(Side::A, "ip link set veth0 mtu 1300");
     from.send_to(&[2; 1300], (inner(Side::B), 7000)).unwrap();
-    eventually("the longer record is refused", || a.engine.counters().too_long_sent > 0);
+    eventually("the longer record is refused", || a.engine.counters().too_long_to_send > 0);
     assert!(crosses(&from, &to, &[3; 100]), "shorter records arrive");
     a.engine.set_peers(vec![peer_of(Side::A, 1, 1272)]);
     b.engine.set_peers(vec![peer_of(Side::B, 1, 1272)]);

@@ -50,7 +50,8 @@ impl Applied {
     /// Returns `None` if the time of the change is unknown. The settings are then applied again.
     fn read(device_index: u32, server: IpAddr) -> Option<Self> {
         // Each change replaces a file in this directory, which only systemd-resolved may read.
-        let saved_at = inspect(&Path::new(DIRECTORY).join("netif"), |path| fs::metadata(path)?.modified())?;
+        let saved_at =
+            read_or_log(&Path::new(DIRECTORY).join("netif"), |path| fs::metadata(path)?.modified())?;
         Some(Self { device_index, server, saved_at })
     }
 }
@@ -146,11 +147,11 @@ pub(super) fn loop_warning(server_resolv_conf: &Path, own: IpAddr) -> Option<Str
 }
 
 fn read_file(path: &Path) -> Option<Vec<u8>> {
-    inspect(path, |path| fs::read(path))
+    read_or_log(path, |path| fs::read(path))
 }
 
 /// Reads a file that many nodes lack. Returns `None` if it is missing, and after logging any other error.
-fn inspect<T>(path: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
+fn read_or_log<T>(path: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
     match read(path) {
         Ok(value) => Some(value),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -34,7 +34,7 @@ impl NodeSync {
         if is_due {
             let mut result = self.handles.node.vxlan_traffic().await;
             if let Ok(received) = &mut result {
-                self.handles.flow_cache.add_received(received);
+                self.handles.flow_cache.add_received_and_prune(received);
                 counters.intervals_since_received = 0;
             }
             counters.received.update(result);
@@ -95,7 +95,7 @@ impl NodeSync {
     fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
         let mut warnings = health.foreign_firewall.clone();
         warnings.extend(health.foreign_routes.iter().cloned());
-        warnings.extend(self.handles.flow_cache.warning());
+        warnings.extend(self.handles.flow_cache.steering_warning());
         if let Err(store_is_gone) = self.handles.presence.check() {
             warnings.push(store_is_gone.to_string());
         }

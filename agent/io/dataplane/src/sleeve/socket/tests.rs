@@ -16,7 +16,11 @@ fn einval_disables_gso_only_if_single_datagrams_succeed() {
             &[batch],
             &count,
         );
-        assert_eq!((count.too_long_sent.get(), socket.uses_gso()), (too_long, keeps_gso), "{segment} bytes");
+        assert_eq!(
+            (count.too_long_to_send.get(), socket.uses_gso()),
+            (too_long, keeps_gso),
+            "{segment} bytes"
+        );
     }
 }
 
