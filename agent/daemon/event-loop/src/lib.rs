@@ -133,7 +133,7 @@ impl EventLoop {
         let mut inputs = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
             // Flush before waiting: a new router has outputs before its first input.
-            if self.send_batch(Vec::new()).await.is_err() {
+            if self.end_turn(Vec::new()).await.is_err() {
                 return;
             }
 
@@ -167,7 +167,7 @@ impl EventLoop {
             }
             self.drop_cancelled(now);
 
-            if self.send_batch(confirmations).await.is_err() {
+            if self.end_turn(confirmations).await.is_err() {
                 return;
             }
             recorder().turns.observe(now.elapsed().as_secs_f64());

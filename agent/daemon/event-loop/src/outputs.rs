@@ -17,14 +17,14 @@ use crate::{EventLoop, log};
 pub(crate) struct ExecutorGone;
 
 impl EventLoop {
-    /// Passes the router's outputs to the executor, and then the confirmations of `changes`. Updates the
+    /// Passes the router's outputs to the executor, and then the `confirmations` of changes. Updates the
     /// status if it is due.
-    pub(crate) async fn send_batch(&mut self, changes: Vec<CommitSender>) -> Result<(), ExecutorGone> {
+    pub(crate) async fn end_turn(&mut self, confirmations: Vec<CommitSender>) -> Result<(), ExecutorGone> {
         let mut batch = Batch::default();
         while let Some(output) = self.router.poll_output() {
             self.dispatch(output, &mut batch);
         }
-        batch.effects.extend(changes.into_iter().map(Effect::Ack));
+        batch.effects.extend(confirmations.into_iter().map(Effect::Ack));
 
         // Allocations are stored, so they can only have changed if the store changes.
         if !batch.store_ops.is_empty() {

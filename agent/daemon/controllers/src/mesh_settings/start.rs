@@ -1,7 +1,10 @@
 //! Resolves the settings with which the agent starts, from its command line, its files and its store.
 //!
 //! The shared settings of a locked mesh can make an agent fail. So each start also knows the *last good*
-//! values, to which it can return. This module only reads.
+//! values, to which it can return. A restart in place passes them on from the previous run. After a cold
+//! start no values are known to work, so the mesh's protective values stand in for them.
+//!
+//! This module only reads.
 
 use std::sync::Arc;
 
@@ -59,41 +62,18 @@ impl StartSettings {
             ListOrigin::Existing => mesh_values(&own.settings, loaded),
         };
 
-        let sources = Sources { own, token, is_outside, mesh: mesh.clone() };
-        let resolved = resolve(&sources)?;
-        let mut start = Self { resolved, sources, running: Values::new(), recovery: Recovery::Unavailable };
-        let Some(mesh) = mesh else { return Ok(start) };
+        let sources = Sources { own, token, is_outside, mesh };
+        let wanted = resolve(&sources)?;
 
-        start.running = mesh.values.clone();
+        // Recovery is for the values of a member list, which the admin node sets for all members. Before a
+        // list is stored, the values are the founder's own options, or those that an invited node assumes.
         let has_stored_list = !loaded.members.lists.lists.is_empty();
-        if has_stored_list {
-            start.prepare_recovery(mesh, restart)?;
-        }
-        Ok(start)
-    }
-
-    /// Switches to the last good values if the previous run has failed with those of `mesh`. Otherwise keeps
-    /// them as a fallback.
-    fn prepare_recovery(&mut self, mesh: MeshValues, restart: Option<Restart>) -> Result<()> {
-        let Restart { last_good, failure } = match restart {
-            Some(restart) => restart,
-            None => Restart { last_good: protective_values(&mesh.values), failure: None },
+        let Choice { resolved, running, recovery } = match &sources.mesh {
+            Some(mesh) if has_stored_list => Choice::with_recovery(wanted, &sources, mesh, restart)?,
+            Some(mesh) => Choice::without_recovery(wanted, mesh.values.clone()),
+            None => Choice::without_recovery(wanted, Values::new()),
         };
-        // Sources are ordered by precedence. The last good values must not override more than the values that
-        // they replace, and those of an unlocked mesh have a low precedence.
-        let source = mesh.source.min(Source::LastGood);
-        let with_last_good = self.with_mesh(MeshValues { source, values: last_good.clone(), ..mesh })?;
-
-        if let Some(failure) = failure
-            && failure.values == mesh.values
-        {
-            self.resolved = with_last_good;
-            self.running = last_good;
-            self.recovery = Recovery::Active(failure);
-        } else if self.resolved.needs_restart_for(&with_last_good) {
-            self.recovery = Recovery::Prepared(Fallback { tried: mesh.values, last_good });
-        }
-        Ok(())
+        Ok(Self { resolved, sources, running, recovery })
     }
 
     /// Takes the values to return to if this start fails. `None` if a restart with them would change nothing.
@@ -124,8 +104,62 @@ impl StartSettings {
 
     /// Returns the settings that this node would have with other values of the mesh.
     pub(super) fn with_mesh(&self, mesh: MeshValues) -> Result<Resolved> {
-        Ok(resolve(&Sources { mesh: Some(mesh), ..self.sources.clone() })?)
+        resolve_with_mesh(&self.sources, mesh)
     }
+}
+
+/// The outcome of choosing between the mesh's values and the last good ones, for [`StartSettings`].
+struct Choice {
+    resolved: Resolved,
+    running: Values,
+    recovery: Recovery,
+}
+
+impl Choice {
+    const fn without_recovery(resolved: Resolved, running: Values) -> Self {
+        Self { resolved, running, recovery: Recovery::Unavailable }
+    }
+
+    /// Chooses the last good values if the previous run has failed with those of `mesh`. Otherwise chooses
+    /// the `wanted` settings, with a fallback if a restart with it would change them.
+    fn with_recovery(
+        wanted: Resolved,
+        sources: &Sources,
+        mesh: &MeshValues,
+        restart: Option<Restart>,
+    ) -> Result<Self> {
+        let (fallback_values, failure) = match restart {
+            Some(Restart { last_good, failure }) => (last_good, failure),
+            // A cold start has no tried values. Its fallback drops every value that it safely can.
+            None => (protective_values(&mesh.values), None),
+        };
+        // Sources are ordered by precedence. The fallback must not override more than the values that it
+        // replaces, and those of an unlocked mesh have a low precedence.
+        let source = mesh.source.min(Source::LastGood);
+        let fallback =
+            resolve_with_mesh(sources, MeshValues { source, values: fallback_values.clone(), ..*mesh })?;
+
+        if let Some(failure) = failure
+            && failure.values == mesh.values
+        {
+            return Ok(Self {
+                resolved: fallback,
+                running: fallback_values,
+                recovery: Recovery::Active(failure),
+            });
+        }
+
+        let recovery = if wanted.needs_restart_for(&fallback) {
+            Recovery::Prepared(Fallback { tried: mesh.values.clone(), last_good: fallback_values })
+        } else {
+            Recovery::Unavailable
+        };
+        Ok(Self { resolved: wanted, running: mesh.values.clone(), recovery })
+    }
+}
+
+fn resolve_with_mesh(sources: &Sources, mesh: MeshValues) -> Result<Resolved> {
+    Ok(resolve(&Sources { mesh: Some(mesh), ..sources.clone() })?)
 }
 
 /// Returns the values that protect the node, such as `encrypt`. A fallback must not drop them.

@@ -203,6 +203,10 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
             add_containers(&mut objects, &local.borrow_and_update(), &identities);
+            // Without policies, no packet needs to wait for labels.
+            if objects.cluster.policies.is_empty() {
+                objects.pending.clear();
+            }
 
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
@@ -254,9 +258,5 @@ fn add_containers(objects: &mut Objects, local: &LocalContainers, identities: &I
     }
     for (peer, container) in identities.remote() {
         objects.add_pod(peer, container);
-    }
-    // Without policies, no packet needs to wait for labels.
-    if objects.cluster.policies.is_empty() {
-        objects.pending.clear();
     }
 }

@@ -51,30 +51,32 @@ pub(super) fn stamp(folder: &Path, writers: &mut Writers) -> Result<Stamp, Stamp
             continue;
         }
 
-        let file = match fs::metadata(&path) {
-            Ok(file) => file,
+        let metadata = match fs::metadata(&path) {
+            Ok(metadata) => metadata,
             Err(error) => {
                 error.kind().hash(&mut hasher);
                 continue;
             }
         };
-        (file.ino(), file.mode(), file.uid()).hash(&mut hasher);
+        (metadata.ino(), metadata.mode(), metadata.uid()).hash(&mut hasher);
 
         // Links can form a cycle.
-        let is_new = visited.insert((file.dev(), file.ino()));
-        if file.is_dir() && is_new {
+        let is_new = visited.insert((metadata.dev(), metadata.ino()));
+        if metadata.is_dir() && is_new {
             writers.watch(&path);
             match sorted_entries(&path) {
                 Ok(entries) => waiting.extend(entries),
                 Err(error) => error.kind().hash(&mut hasher),
             }
-        } else if file.is_file() && (is_top || has_manifest_extension(&path)) {
-            match writers.watch_file(&path, &file) {
+        } else if metadata.is_file() && (is_top || has_manifest_extension(&path)) {
+            match writers.watch_file(&path, &metadata) {
                 // Its size and time are left out, so that a long write does not hold back the other files.
                 FileState::BeingWritten => {
                     being_written.insert(path);
                 }
-                FileState::Idle => (file.len(), file.ctime(), file.ctime_nsec()).hash(&mut hasher),
+                FileState::Idle => {
+                    (metadata.len(), metadata.ctime(), metadata.ctime_nsec()).hash(&mut hasher)
+                }
             }
         } else if is_top {
             return Err(StampError::WrongFileType(folder.to_owned()));
