@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroize as _;
 
 use super::status::{InvitationStatus, MembershipStatus};
 use crate::peer::members::PolicyBundle;
@@ -148,9 +149,15 @@ pub struct LockCandidate {
     pub supported: bool,
 }
 
-/// A text with a private key. Its `Debug` form does not show it.
+/// A text with a private key. Its `Debug` form does not show it, and dropping it erases it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretText(pub String);
+
+impl Drop for SecretText {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
 
 impl fmt::Debug for SecretText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

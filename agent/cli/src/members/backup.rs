@@ -41,7 +41,7 @@ pub(super) fn read(file: &Path) -> CommandResult<String> {
 
 /// Requests a backup from the agent, and writes it to `file`. `-` is standard output.
 pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
-    let MembersAnswer::Key(SecretText(backup)) = agent.members(MembersRequest::Backup {})? else {
+    let MembersAnswer::Key(SecretText(backup)) = &agent.members(MembersRequest::Backup {})? else {
         return Err(agent.malformed("it sent no key").into());
     };
     if is_standard_stream(file) {
@@ -50,7 +50,7 @@ pub(super) fn save(agent: &AgentClient, file: &Path, terminal: &mut Terminal<'_>
     }
 
     let shown = file.display();
-    match compare(file, &backup)? {
+    match compare(file, backup)? {
         Existing::Nothing | Existing::EarlierBackup => {}
         Existing::SameBackup => return Ok(Outcome::unchanged()),
         Existing::OtherFile => {
