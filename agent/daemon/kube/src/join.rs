@@ -92,6 +92,14 @@ impl Cluster {
     }
 }
 
+/// Whether the own Node exists, and names this peer as a member.
+enum Registration {
+    Present,
+    Missing,
+    /// The request has failed or timed out.
+    Unknown,
+}
+
 struct Joiner<'a> {
     cluster: &'a Cluster,
     ranges: RangeSteps<'a>,
@@ -166,7 +174,14 @@ impl Joiner<'_> {
 
     /// Takes the steps of an agent that has a ring and a secret.
     async fn rejoin(&self, secret_file: Option<PathBuf>) -> Result<JoinResult, JoinError> {
-        let is_unregistered = !self.cluster.follows_ready_agent && self.is_unregistered().await;
+        let is_unregistered = !self.cluster.follows_ready_agent
+            && match self.fetch_registration().await {
+                Registration::Missing => true,
+                Registration::Present => false,
+                // The agent must start without the API server. The module `membership` checks again when the
+                // Nodes are listed.
+                Registration::Unknown => false,
+            };
         let mut pod_cidr = None;
         if is_unregistered {
             self.cluster.needs_nodes.notify_one();
@@ -179,19 +194,17 @@ impl Joiner<'_> {
         Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() })
     }
 
-    /// Returns true if the API server reports that the own Node is missing or does not name this peer as a
-    /// member. False after a failure: the agent must start without the API server, and [`super::membership`]
-    /// checks again when the Nodes are listed.
-    async fn is_unregistered(&self) -> bool {
+    async fn fetch_registration(&self) -> Registration {
         match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
-            Ok(Ok(found)) => found.is_none_or(|node| !node.names_member(self.cluster.name)),
+            Ok(Ok(Some(node))) if node.names_member(self.cluster.name) => Registration::Present,
+            Ok(Ok(_)) => Registration::Missing,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot check the registration of this peer");
-                false
+                Registration::Unknown
             }
             Err(_elapsed) => {
                 tracing::debug!("the check of this peer's registration timed out");
-                false
+                Registration::Unknown
             }
         }
     }

@@ -54,10 +54,12 @@ pub(super) async fn watch_nodes(
         () = needs_nodes.notified() => {}
     }
 
-    // The watcher also calls `later_delay` before its first list. The count is then 0, which adds no delay.
     let known = cache.subscribe();
-    let node_count = move || known.borrow().objects.as_ref().map_or(0, BTreeMap::len);
-    let later_delay = |added| sleep(added + scale_delay(delay, node_count()));
+    let later_delay = |slow_list_backoff| match known.borrow().objects.as_ref().map(BTreeMap::len) {
+        Some(nodes) => sleep(slow_list_backoff + scale_delay(delay, nodes)),
+        // The first list has had its delay above.
+        None => sleep(slow_list_backoff),
+    };
     run_delayed_watcher(Api::<v1::Node>::all(client), Config::default(), cache, later_delay).await;
 }
 

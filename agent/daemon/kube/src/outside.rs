@@ -149,7 +149,7 @@ impl RosterSync<'_> {
             RosterStep::Keep => {}
             RosterStep::Behind => problems.push(behind_warning()),
             RosterStep::Write(roster) => {
-                if let Err(reason) = self.save(config_map, &roster, node_count).await {
+                if let Err(reason) = self.save_after_jitter(config_map, &roster, node_count).await {
                     problems.push(unsaved_warning(&reason));
                 }
             }
@@ -162,7 +162,7 @@ impl RosterSync<'_> {
     }
 
     /// Writes the roster into the object after a random delay, unless another agent is faster.
-    async fn save(
+    async fn save_after_jitter(
         &mut self,
         config_map: RosterObject,
         roster: &Roster,

@@ -29,6 +29,12 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter wait for other Nodes causes no warning. The agent of a new Node needs some seconds to connect.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 
+/// A peer that owns addresses.
+#[derive(PartialEq, Eq)]
+struct Owner {
+    is_reachable: bool,
+}
+
 /// The inputs of the decision that come from other tasks.
 struct ReclaimInputs {
     nodes: watch::Receiver<ObjectCache<Node>>,
@@ -47,7 +53,7 @@ impl ReclaimInputs {
     /// Waits until an input changes. Returns an error if the agent stops.
     async fn changed(
         &mut self,
-        last_owners: &BTreeMap<PeerName, bool>,
+        last_owners: &BTreeMap<PeerName, Owner>,
     ) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             changed = self.nodes.changed() => changed,
@@ -183,12 +189,12 @@ fn is_removed(status: &Status) -> bool {
         .any(|removed| removed.peer == status.name && removed.state == RemovalState::Acknowledged)
 }
 
-/// Returns the owners of addresses in the cluster, and whether each is reachable.
-fn owners(status: &Status) -> BTreeMap<PeerName, bool> {
+/// Returns the owners of addresses in the cluster.
+fn owners(status: &Status) -> BTreeMap<PeerName, Owner> {
     let Some(ipam) = &status.ipam else { return BTreeMap::new() };
     ipam.shares
         .iter()
         .filter(|share| share.addresses > 0 && !share.outside)
-        .map(|share| (share.peer, share.reachable))
+        .map(|share| (share.peer, Owner { is_reachable: share.reachable }))
         .collect()
 }

@@ -72,8 +72,9 @@ impl Cluster {
         if let Some(changes) = &context.policy_changes {
             let client = self.client.clone();
             let nodes = self.nodes.clone();
-            let feed = PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes);
-            PolicyFeed { saved_peers: self.saved_peers, ..feed }.run().await;
+            let feed =
+                PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes, self.saved_peers);
+            feed.run().await;
         }
     }
 }
@@ -109,6 +110,7 @@ impl<'a> PolicyFeed<'a> {
         changes: &'a mpsc::Sender<Change>,
         engine: &'a PolicyHandle,
         notes: &'a Notes,
+        saved_peers: usize,
     ) -> Self {
         Self {
             client,
@@ -124,7 +126,7 @@ impl<'a> PolicyFeed<'a> {
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
             list_delay: random_delay(MAX_LIST_DELAY),
-            saved_peers: 0,
+            saved_peers,
         }
     }
 
@@ -254,13 +256,13 @@ impl<'a> PolicyFeed<'a> {
         }
     }
 
-    /// Returns the number of Nodes as soon as they are listed, or 0 if the agent stops before that.
-    async fn count_nodes(&self) -> usize {
+    /// Returns the number of Nodes as soon as they are listed, or `None` if the agent stops before that.
+    async fn wait_for_node_count(&self) -> Option<usize> {
         let mut cache = self.nodes.clone();
         let listed = cache.wait_for(|cache| cache.objects.is_some()).await;
         match listed {
-            Ok(cache) => cache.objects.as_ref().map_or(0, BTreeMap::len),
-            Err(_closed) => 0,
+            Ok(cache) => cache.objects.as_ref().map(BTreeMap::len),
+            Err(_closed) => None,
         }
     }
 
@@ -272,7 +274,8 @@ impl<'a> PolicyFeed<'a> {
     /// Sends policies after the lists of the objects that they select. If these lists are delayed, new pods
     /// wait meanwhile.
     async fn send_policies(&self, change: Change) {
-        let is_large = self.saved_peers >= LARGE_CLUSTER || self.count_nodes().await >= LARGE_CLUSTER;
+        let is_large = self.saved_peers >= LARGE_CLUSTER
+            || self.wait_for_node_count().await.is_some_and(|count| count >= LARGE_CLUSTER);
         let _hold = if is_large { Some(self.engine.gate().hold()) } else { None };
         // This cannot fail, because the sender is a part of `self`.
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;

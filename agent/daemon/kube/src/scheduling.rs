@@ -20,7 +20,7 @@ impl Cluster {
         let mut status = context.status.clone();
         let mut backoff = ApiBackoff::default();
         // The reason and the message are the same as those of Weave Net, this program's predecessor.
-        let available =
+        let cleared_condition =
             Condition { is_true: false, reason: "WeaveIsUp", message: "Weave pod has set this".to_owned() };
         loop {
             // `FailingPods` does not count. It ends only when a new pod starts, which the condition would
@@ -41,7 +41,7 @@ impl Cluster {
                 continue;
             }
 
-            match self.patch_node(&available.patch(NETWORK_UNAVAILABLE, None)).await {
+            match self.patch_node(&cleared_condition.patch(NETWORK_UNAVAILABLE, None)).await {
                 Ok(()) => sleep(PATCH_INTERVAL).await,
                 Err(error) => {
                     tracing::debug!(%error, "cannot change the condition NetworkUnavailable");

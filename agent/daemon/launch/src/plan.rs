@@ -64,7 +64,7 @@ impl StartPlan {
             check_overlaps(settings)?;
         }
 
-        let has_pods_of_other_peer = lost_pods::other_peer(loaded)?.is_some();
+        let has_pods_of_other_peer = lost_pods::replaced_peer(loaded)?.is_some();
         let trust = trust::plan(settings, loaded, has_pods_of_other_peer)?;
         let published = PublishedSettings::open(&start.resolved, loaded);
         Ok(Self { start, published, membership, trust, folder })

@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const RESTORED_GENERATION: u64 = 0;
 
 /// Returns the peer that this node was before, if the kernel knows another one than the loaded state.
-pub fn other_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
+pub fn replaced_peer(loaded: &Loaded) -> Result<Option<PeerName>> {
     let former = former_peer().context("cannot determine which peer this node was before")?;
     Ok(former.filter(|former| *former != loaded.identity.name()))
 }
@@ -65,7 +65,7 @@ pub fn restore(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded)
     let save = |allocation: &Allocation| StoreOp::Ipam(weave_ipam::StoreOp::PutLost(allocation.clone()));
     store.commit(lost.iter().map(save).collect())?;
     loaded.ipam.lost.extend(lost);
-    other_peer(loaded)
+    replaced_peer(loaded)
 }
 
 /// Requests the removal of the former peer, so that this one gets its addresses. Returns when that is

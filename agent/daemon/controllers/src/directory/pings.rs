@@ -36,25 +36,34 @@ pub async fn ping_lost_nodes(
             if has_ended {
                 return;
             }
+        } else {
+            ping_round(&server, &snapshots, lost).await;
         }
-
-        let mut pings = TaskGroup::new("ping for DNS names");
-        for peer in lost {
-            if pings.len() >= MAX_PINGS {
-                pings.next().await;
-            }
-            let Some(pinger) = open_pinger(&snapshots, peer) else { continue };
-            let server = Arc::clone(&server);
-            pings.spawn(async move {
-                let has_replied = pinger.ping(&TestPacket::random(), PACKET_NUMBER, SMALL).await;
-                if has_replied {
-                    server.handle_ping_reply(peer);
-                }
-            });
-        }
-        while pings.next().await.is_some() {}
         tokio::time::sleep(PING_INTERVAL).await;
     }
+}
+
+/// Pings the node of each peer once, and reports the replies to `server`.
+async fn ping_round(
+    server: &Arc<Server>,
+    snapshots: &watch::Receiver<Option<NodeSnapshot>>,
+    peers: Vec<PeerName>,
+) {
+    let mut pings = TaskGroup::new("ping for DNS names");
+    for peer in peers {
+        if pings.len() >= MAX_PINGS {
+            pings.next().await;
+        }
+        let Some(pinger) = open_pinger(snapshots, peer) else { continue };
+        let server = Arc::clone(server);
+        pings.spawn(async move {
+            let has_replied = pinger.ping(&TestPacket::random(), PACKET_NUMBER, SMALL).await;
+            if has_replied {
+                server.handle_ping_reply(peer);
+            }
+        });
+    }
+    while pings.next().await.is_some() {}
 }
 
 /// Returns a pinger for a peer's node. `None` if no ping can reach it, or if the socket cannot be opened.

@@ -43,7 +43,7 @@ const NAME_LIFETIME_MS: u64 = 120_000;
 /// How long an answer is cached for later connections, per peer of the mesh. So even a node to which all others
 /// connect gets only about ten queries per second. Up to 600 peers, the cache expires within the minute for
 /// which a freed address stays unused.
-const TRUST_PER_PEER_MS: u64 = 100;
+const CACHE_TTL_PER_PEER_MS: u64 = 100;
 /// In a mesh with up to this many peers, answers are not cached for later connections.
 const SMALL_MESH: usize = 10;
 /// How many sightings are named in one step. The task that enforces policies explains their denials, and new
@@ -186,7 +186,8 @@ impl Namer {
     /// Asks other agents for the names that pending sightings need. May be cancelled.
     pub(super) async fn ask_other_nodes(&mut self, snapshot: &NodeSnapshot) {
         self.remote.forget_outdated(clock::now_ms());
-        let trust_ms = snapshot.table.routes.len().saturating_sub(SMALL_MESH) as u64 * TRUST_PER_PEER_MS;
+        let cache_ttl_ms =
+            snapshot.table.routes.len().saturating_sub(SMALL_MESH) as u64 * CACHE_TTL_PER_PEER_MS;
         let mut queries = self.holder_questions(snapshot);
         if self.has_outside_address(snapshot) {
             let due = self.node_addresses.take_due(snapshot, clock::now_ms());
@@ -209,7 +210,7 @@ impl Namer {
             if matches!(question, Question::NodeAddresses) {
                 self.node_addresses.insert(peer, &answer.node_addresses, clock::now_ms());
             }
-            self.remote.insert(question.addresses(), answer, trust_ms, clock::now_ms());
+            self.remote.insert(question.addresses(), answer, cache_ttl_ms, clock::now_ms());
         }
     }
 

@@ -76,12 +76,12 @@ pub(super) fn unreachable_dns_warning(details: &ContainerDetails) -> Option<Stri
     ))
 }
 
-/// Returns the warning about all containers of one runtime, which ends with `further`.
+/// Returns the warning about all containers of one runtime, which ends with `other_warnings`.
 /// Networks do not matter in the namespaces that have policies.
 pub(super) fn warning<'a>(
     containers: impl IntoIterator<Item = &'a ContainerNetworks>,
     policy_namespaces: &BTreeSet<String>,
-    further: Vec<String>,
+    other_warnings: Vec<String>,
 ) -> Option<String> {
     let mut warnings = Vec::new();
     let mut networks_by_namespace = BTreeMap::<&str, BTreeSet<&str>>::new();
@@ -104,6 +104,6 @@ pub(super) fn warning<'a>(
         }
     }
 
-    warnings.extend(further);
+    warnings.extend(other_warnings);
     if warnings.is_empty() { None } else { Some(abridged_with(". Also, ", &warnings, MAX_NAMED)) }
 }

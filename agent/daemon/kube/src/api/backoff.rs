@@ -25,7 +25,8 @@ impl Default for ApiBackoff {
 }
 
 impl ApiBackoff {
-    pub(super) fn next_delay(&mut self) -> Duration {
+    /// Counts a failed request, and returns the delay before the next one.
+    pub(super) fn record_failure(&mut self) -> Duration {
         if self.last_failure.elapsed() >= BACKOFF_LIFETIME {
             self.reset();
         }

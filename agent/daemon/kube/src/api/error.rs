@@ -76,10 +76,10 @@ impl ApiError {
         Self { kind: cause.kind(), action: action.to_owned(), cause: Arc::new(cause) }
     }
 
-    /// Returns the delay before the next attempt: what the API server asks for, and a random time that grows
-    /// with each failure.
+    /// Records this failure in `backoff`. Returns the delay before the next attempt: what the API server asks
+    /// for, and a random time that grows with each failure.
     pub(crate) fn retry_delay(&self, backoff: &mut ApiBackoff) -> Duration {
-        self.retry_after() + backoff.next_delay()
+        self.retry_after() + backoff.record_failure()
     }
 
     /// Returns how long the API server asks clients to wait.

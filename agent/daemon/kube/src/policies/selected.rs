@@ -95,11 +95,16 @@ impl PolicyFeed<'_> {
         }
     }
 
-    /// Waits before a list: for this agent's delay plus `added`, the extra delay after slow lists. A new pod
-    /// ends the wait.
-    async fn delay_list(&self, added: Duration) {
+    /// Waits before a list: for this agent's delay plus `slow_list_backoff`. A new pod ends the wait.
+    async fn delay_list(&self, slow_list_backoff: Duration) {
+        let delay = async {
+            match self.wait_for_node_count().await {
+                Some(nodes) => sleep(slow_list_backoff + scale_delay(self.list_delay, nodes)).await,
+                None => sleep(slow_list_backoff).await,
+            }
+        };
         tokio::select! {
-            () = async { sleep(added + scale_delay(self.list_delay, self.count_nodes().await)).await } => {}
+            () = delay => {}
             () = self.engine.gate().wait_for_new_pod() => {}
         }
     }

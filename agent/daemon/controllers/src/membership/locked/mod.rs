@@ -156,13 +156,14 @@ pub fn plan(settings: &Settings, loaded: &Loaded) -> Result<MembershipPlan> {
 
 /// Returns the error for a node that was in a locked mesh, and has lost its member list.
 fn missing_list_error(data_dir: &Path) -> anyhow::Error {
-    let mut restore = String::new();
-    if ADMIN_KEY.at(data_dir).exists() {
-        restore = format!(
+    let restore = if ADMIN_KEY.at(data_dir).exists() {
+        format!(
             " (if this replaces the lost admin node, run `weave admin restore` with its backup, or with {})",
             data_dir.display()
-        );
-    }
+        )
+    } else {
+        String::new()
+    };
     anyhow!(
         "this node was in a locked mesh, but has no member list (was its store deleted, or its disk copied?): \
          start it with the command that `weave invite` prints on the admin node{restore}; if the mesh is no \
@@ -176,7 +177,7 @@ impl MembershipPlan {
     pub fn save(&self, resolved: &Resolved, store: &Store, loaded: &mut Loaded) -> Result<()> {
         let Loaded { identity, members, .. } = loaded;
         if self.origin == ListOrigin::Founded {
-            members.lists = first_list(resolved, identity)?.stored().clone();
+            members.lists = create_key_and_first_list(resolved, identity)?.stored().clone();
             return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
         }
 
@@ -209,7 +210,7 @@ impl MembershipPlan {
 }
 
 /// Creates and saves an admin key, and returns a list with this node as the only member.
-fn first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
+fn create_key_and_first_list(resolved: &Resolved, identity: &Identity) -> Result<Lists> {
     let settings = &resolved.settings;
     let key = Identity::generate(UNUSED_UID)?;
     AdminKeyFile::at(&settings.paths.data_dir).replace(&key, || Ok(()))?;
@@ -239,9 +240,10 @@ pub fn router_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
         tracing::debug!(%error, "starting without the admin key");
         None
     });
+    let trusts_an_admin = members.lists.admin_key.is_some();
     MembersConfig {
         is_enabled: true,
-        request: members.lists.admin_key.and(members.request).map(|saved| saved.request),
+        request: if trusts_an_admin { members.request.map(|saved| saved.request) } else { None },
         saved: members.lists,
         policies: members.policies,
         admin: key.map(admin_key::signer),
