@@ -199,7 +199,7 @@ fn advice_on_name(name: &str, known: &BTreeSet<String>, is_in_kubernetes: bool) 
         return Some(format!("{name} is only for Kubernetes; {advice}"));
     }
     let is_of_system = OF_THE_SYSTEM.iter().any(|prefix| name.starts_with(prefix));
-    if known.contains(name) || is_of_system || unused_variables::is_judged(name) {
+    if known.contains(name) || is_of_system || unused_variables::is_checked_by_agent(name) {
         return None;
     }
     Some("the agent has no such variable; `weave launch --help` lists them".to_owned())

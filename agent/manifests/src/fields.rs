@@ -59,7 +59,8 @@ pub(super) fn typed<T: DeserializeOwned>(
 ) -> Result<T, ObjectError> {
     let value = value_at(object, path);
     let error_path = RefCell::default();
-    T::deserialize(Field { name: "", index: None, value, refuse, error_path: &error_path }).map_err(|error| {
+    let root = Field { name: None, index: None, value, refuse, error_path: &error_path };
+    T::deserialize(root).map_err(|error| {
         let field = format!("{}{}", path.join("."), error_path.borrow());
         let reason = error.to_string();
         match field.trim_matches('.') {
@@ -104,11 +105,16 @@ pub(super) fn resembles(text: &str, name: &str) -> bool {
         && strsim::osa_distance(&text.to_ascii_lowercase(), &name.to_ascii_lowercase()) <= typos
 }
 
+fn resembles_used_field(name: &str) -> bool {
+    USED_FIELDS.iter().any(|used| resembles(name, used))
+}
+
 /// A field of a manifest, as the input of serde. The types of Kubernetes skip a field that they do not know,
 /// by `deserialize_ignored_any`. That call is where this type returns an error.
 #[derive(Clone, Copy)]
 struct Field<'a> {
-    name: &'a str,
+    /// `None` for the value at which the conversion begins.
+    name: Option<&'a str>,
     /// The position, if this is an item of the list `name`.
     index: Option<usize>,
     value: &'a Value,
@@ -128,16 +134,20 @@ impl<'a> Field<'a> {
         let refuse = self.rule_inside();
         fields
             .iter()
-            .filter(move |(name, _)| self.name != "metadata" || !REMOVED_FIELDS.contains(&name.as_str()))
-            .map(move |(name, value)| (name.as_str(), Self { name, index: None, value, refuse, ..self }))
+            .filter(move |(name, _)| {
+                self.name != Some("metadata") || !REMOVED_FIELDS.contains(&name.as_str())
+            })
+            .map(move |(name, value)| {
+                (name.as_str(), Self { name: Some(name), index: None, value, refuse, ..self })
+            })
     }
 
     /// Adds this field to the path of an error, and returns the error.
     fn locate(self, error: Error) -> Error {
-        let step = match self.index {
-            Some(index) => format!("[{index}]"),
-            None if self.name.is_empty() => return error,
-            None => format!(".{}", self.name),
+        let step = match (self.index, self.name) {
+            (Some(index), _) => format!("[{index}]"),
+            (None, Some(name)) => format!(".{name}"),
+            (None, None) => return error,
         };
         self.error_path.borrow_mut().insert_str(0, &step);
         error
@@ -146,10 +156,10 @@ impl<'a> Field<'a> {
     /// Returns the rule for the fields inside this one, which is an object. `Misspelt` becomes `All` inside
     /// metadata, and `Nothing` inside a field on which no answer depends.
     fn rule_inside(self) -> Refuse {
-        // The manifest itself has no name.
-        let has_used_fields = ["", "status"].contains(&self.name) || USED_FIELDS.contains(&self.name);
+        let Some(name) = self.name else { return self.refuse };
+        let has_used_fields = name == "status" || USED_FIELDS.contains(&name);
         match self.refuse {
-            Refuse::Misspelt if self.name == "metadata" => Refuse::All,
+            Refuse::Misspelt if name == "metadata" => Refuse::All,
             Refuse::Misspelt if !has_used_fields => Refuse::Nothing,
             Refuse::All | Refuse::Misspelt | Refuse::Nothing => self.refuse,
         }
@@ -200,7 +210,7 @@ impl<'de> Deserializer<'de> for Field<'de> {
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let is_refused = match self.refuse {
             Refuse::All => true,
-            Refuse::Misspelt => USED_FIELDS.iter().any(|used| resembles(self.name, used)),
+            Refuse::Misspelt => self.name.is_some_and(resembles_used_field),
             Refuse::Nothing => false,
         };
         if is_refused { Err(self.locate(Error::custom("unknown field"))) } else { visitor.visit_unit() }

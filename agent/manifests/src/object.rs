@@ -29,11 +29,13 @@ pub(super) fn convert(
     kind: ObjectKind,
 ) -> Result<(ObjectName, Object), ObjectError> {
     refuse_other_fields(&object, &[], &["apiVersion", "kind", "metadata", "spec", "status"])?;
-    let mut name = complete_name(&mut object)?;
-    if !kind.has_namespace() {
+    let full_name = check_and_complete_metadata(&mut object)?;
+    let name = if kind.has_namespace() {
+        full_name
+    } else {
         // As in Kubernetes, such objects have the empty namespace.
-        name.namespace = "".into();
-    }
+        ObjectName { namespace: "".into(), ..full_name }
+    };
     if kind.is_core() {
         refuse_other_value(&object, "apiVersion", "v1")?;
         refuse_other_value(&object, "kind", kind_name)?;
@@ -77,7 +79,7 @@ fn typed_policy<T: DeserializeOwned>(object: &Value) -> Result<T, ObjectError> {
 
 /// Checks the metadata, and writes the name and the namespace into it. They default to `generateName` and to
 /// `default`.
-fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
+fn check_and_complete_metadata(object: &mut Value) -> Result<ObjectName, ObjectError> {
     // All kinds have the same metadata, and a Namespace needs nothing else.
     let part = json!({ "metadata": object["metadata"] });
     let metadata = typed::<Namespace>(&part, &[], Refuse::All)?.metadata;
@@ -96,10 +98,10 @@ fn complete_name(object: &mut Value) -> Result<ObjectName, ObjectError> {
 
 /// Returns a pod of a workload, or the object that controls the workload.
 fn workload(object: &Value, kind: &str, template_path: &[&str]) -> Result<Object, ObjectError> {
-    // `complete_name` has refused unknown fields of the metadata already.
+    // `check_and_complete_metadata` has refused unknown fields already.
     let metadata: ObjectMeta = typed(object, &["metadata"], Refuse::Nothing)?;
-    let mut controllers = metadata.owner_references.into_iter().flatten();
-    if let Some(owner) = controllers.find(|owner| owner.controller == Some(true)) {
+    let mut owners = metadata.owner_references.into_iter().flatten();
+    if let Some(owner) = owners.find(|owner| owner.controller == Some(true)) {
         return Ok(Object::Controlled(WorkloadRef::new(&owner.name, &owner.kind)));
     }
 

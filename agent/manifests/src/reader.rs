@@ -136,11 +136,9 @@ impl Reader {
             self.manifests.secret_files.insert(file.to_owned());
         }
 
-        let title = title(&object, &kind);
-        let place = if title.is_empty() {
-            file.display().to_string()
-        } else {
-            format!("{}: {title}", file.display())
+        let place = match title(&object, &kind) {
+            Some(title) => format!("{}: {title}", file.display()),
+            None => file.display().to_string(),
         };
         if let Err(error) =
             self.add_object(file, &place, object, ObjectType { kind: &kind, version: &version })
@@ -230,6 +228,7 @@ impl Reader {
 
     pub(super) fn finish(mut self) -> Manifests {
         let controllers = self.move_objects_to_cluster();
+        // Both steps read the cluster, which is complete only now.
         self.note_spare_policies();
         self.assign_workloads(&controllers);
         self.manifests
@@ -293,14 +292,14 @@ impl Reader {
     }
 }
 
-/// Returns what messages call an object, such as `Pod shop/web`. It is empty without a kind and a name.
-fn title(object: &Value, kind: &str) -> String {
+/// Returns what messages call an object, such as `Pod shop/web`. `None` without a kind and a name.
+fn title(object: &Value, kind: &str) -> Option<String> {
     let title = match (namespace(object), object["metadata"]["name"].as_str()) {
         (Some(namespace), Some(name)) => format!("{kind} {namespace}/{name}"),
         (None, Some(name)) => format!("{kind} {name}"),
         (_, None) => kind.to_owned(),
     };
-    title.trim_start().to_owned()
+    non_empty(title.trim_start()).map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -70,7 +70,7 @@ impl FromStr for ConnLimit {
 impl MeshSettings {
     /// Returns the addresses to try to listen on, in order. Without `--host`, these are the wildcard of IPv6,
     /// and that of IPv4 for machines without IPv6.
-    pub fn listen(&self) -> Vec<SocketAddr> {
+    pub fn listen_addresses(&self) -> Vec<SocketAddr> {
         let port = self.port.get();
         match self.host {
             Some(host) => vec![SocketAddr::new(host, port)],

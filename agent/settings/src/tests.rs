@@ -32,7 +32,10 @@ fn default_settings_are_those_of_weave_net() {
     assert_eq!(settings.paths.data_dir, Path::new("/var/lib/weave"));
     assert!(settings.mesh.peers.is_empty() && !settings.mesh.resume && settings.refusal().is_none());
     assert!(!settings.nickname().as_str().is_empty());
-    assert_eq!(settings.mesh.listen(), ["[::]:6783".parse().unwrap(), "0.0.0.0:6783".parse().unwrap()]);
+    assert_eq!(
+        settings.mesh.listen_addresses(),
+        ["[::]:6783".parse().unwrap(), "0.0.0.0:6783".parse().unwrap()]
+    );
 }
 
 #[test]
@@ -45,7 +48,7 @@ fn every_flag_sets_its_setting() {
     assert_eq!(settings.identity.secret_file.as_deref(), Some(Path::new("/s")));
     assert_eq!(settings.nickname().as_str(), "n");
     assert_eq!(settings.identity.machine_id.as_deref(), Some("m"));
-    assert_eq!(settings.mesh.listen(), ["10.0.0.1:7000".parse().unwrap()]);
+    assert_eq!(settings.mesh.listen_addresses(), ["10.0.0.1:7000".parse().unwrap()]);
     assert!(settings.mesh.resume && settings.mesh.no_discovery);
     assert_eq!(settings.mesh.conn_limit, ConnLimit(None));
     assert_eq!(settings.mesh.peers.concat(), ["10.0.0.2".parse().unwrap(), "node3:7001".parse().unwrap()]);

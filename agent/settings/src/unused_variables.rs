@@ -79,7 +79,7 @@ fn has_own_prefix(name: &str) -> bool {
 /// Returns whether a variable has a prefix of this agent, or is one of Weave Net's that never have an effect.
 ///
 /// The agent itself warns about these where needed, so a check of its settings file can skip them.
-pub fn is_judged(name: &str) -> bool {
+pub fn is_checked_by_agent(name: &str) -> bool {
     has_own_prefix(name)
         || HARMLESS.contains(&name)
         || WITHOUT_EFFECT.iter().any(|(names, _)| names.contains(&name))

@@ -180,8 +180,18 @@ pub(super) fn first_status(settings: &Settings, identity: &Identity) -> Status {
     }
 }
 
-/// Returns the part of the status that never changes. Logs the warning of `trust`, and `tcp_error`.
-/// `tunnel_error` says why the node has no tunnels in user space. It was logged when they failed to open.
+/// Logs the warnings about the node's trust in others, and about its TCP port.
+pub(super) fn log_start_warnings(trust: &TrustPlan, tcp_error: Option<&TcpPortError>) {
+    if let Some(warning) = &trust.warning {
+        tracing::warn!("{warning}");
+    }
+    if let Some(error) = tcp_error {
+        tracing::warn!("{error}");
+    }
+}
+
+/// Returns the part of the status that never changes. `tunnel_error` says why the node has no tunnels in
+/// user space.
 pub(super) fn static_status(
     settings: &Settings,
     secrets: &Secrets,
@@ -190,22 +200,15 @@ pub(super) fn static_status(
     tunnel_error: Option<&TunnelError>,
 ) -> StaticStatus {
     let mut warnings = secrets.warnings();
-    if let Some(warning) = &trust.warning {
-        tracing::warn!("{warning}");
-        warnings.push(warning.clone());
-    }
-    let mut tcp_port = settings.network.tcp_port.map(NonZeroU16::get);
-    if let Some(error) = tcp_error {
-        tracing::warn!("{error}");
-        warnings.push(error.to_string());
-        tcp_port = None;
-    }
+    warnings.extend(trust.warning.clone());
+    warnings.extend(tcp_error.map(ToString::to_string));
     if settings.tunnels.allows_user_space()
         && let Some(reason) = tunnel_error
     {
         warnings.push(format!("encrypted tunnels (sleeve and quic) are not available: {reason}"));
     }
 
+    let tcp_port = if tcp_error.is_some() { None } else { settings.network.tcp_port.map(NonZeroU16::get) };
     let data = if settings.network.encrypt { DataEncryption::Enabled } else { DataEncryption::Disabled };
     let control = if secrets.is_public() { ControlTrust::PublicSecret } else { ControlTrust::ClusterSecret };
     StaticStatus {

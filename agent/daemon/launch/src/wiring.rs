@@ -115,6 +115,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
     let tcp_error = prepared.tcp_listener.as_ref().err();
+    derived::log_start_warnings(&trust, tcp_error);
     let tunnel_error = tunnels.opened.as_ref().err().cloned();
     let static_status =
         derived::static_status(settings, &secrets, &trust, tcp_error, tunnel_error.as_deref());
@@ -142,7 +143,8 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let inviter = wiring.inviter(settings, &credentials, published.expects_encryption());
     let members = wiring.member_commands(settings, &credentials.identity, &inviter, &store);
     wiring.spawn_membership(&members, prepared.must_join);
-    let peers = wiring.spawn_mesh(settings.mesh.listen(), credentials, tunnels, channels.mesh).await?;
+    let peers =
+        wiring.spawn_mesh(settings.mesh.listen_addresses(), credentials, tunnels, channels.mesh).await?;
     // The status has the error of the listener already.
     peers.use_tcp(prepared.tcp_listener.ok().flatten(), settings.tcp.proxy());
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
@@ -177,7 +179,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences();
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
-    wiring.watch_old_network(settings);
+    wiring.spawn_migration_tasks(settings);
     wiring.watch_tcp_port(settings);
 
     // Both servers can report that the node is ready, so they start when the sockets for runtimes exist.

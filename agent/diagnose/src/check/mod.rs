@@ -136,7 +136,7 @@ impl Checker {
         let status = complete_status(&self.status).await;
         let mut targets = Vec::new();
         let mut delays = Vec::new();
-        for (peer, delay) in schedule::tests(status.name, &peers, only) {
+        for (peer, delay) in schedule::start_delays(status.name, &peers, only) {
             targets.push(target(&status, peer));
             delays.push(delay);
         }
@@ -144,7 +144,7 @@ impl Checker {
         let firewall = FirewallTest::start(&self.node, ipv6_range(&status)).await;
         let source = Source {
             address: own_address(&status)?,
-            mtu: status.node.mtu.unwrap_or(ping::SMALL),
+            mtu: status.node.mtu,
             packet: TestPacket::random(),
             ipv6: ipv6_range(&status),
             unused_address: firewall.as_ref().and_then(FirewallTest::address),
@@ -185,7 +185,7 @@ impl Checker {
                 let reason = "a test packet was readable on a network device";
                 findings.push(outcome::finding(target, PathProblem::Readable, reason));
             }
-            findings.extend(outcome::evaluate(self.names, target, source.mtu, outcome));
+            findings.extend(outcome::evaluate(self.names, target, source.largest_safe_size(), outcome));
         }
         findings
     }
@@ -224,10 +224,10 @@ impl Checker {
     /// its test.
     async fn test_path(&self, from: &Source, target: &Target, number: usize) -> Outcome {
         let Some(address) = target.address else { return Outcome::NoAddress };
-        let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or(from.mtu);
+        let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or_else(|| from.largest_safe_size());
         let (pings, ipv6_loss, connection) = tokio::join!(
             from.ping(from.address.into(), address.into(), number, size),
-            from.ipv6_loss(address, number, size),
+            from.ping_ipv6_for_loss(address, number, size),
             self.test_connection(from, target.peer, address)
         );
         match pings {

@@ -38,7 +38,7 @@ fn order(own: PeerName, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = Peer
 ///
 /// Skipped tests keep their time slots. Otherwise all agents would test a node of `only` at once, and it
 /// would refuse most of their queries.
-pub(super) fn tests(
+pub(super) fn start_delays(
     own: PeerName,
     peers: &BTreeSet<PeerName>,
     only: &BTreeSet<PeerName>,

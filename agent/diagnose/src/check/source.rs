@@ -12,8 +12,8 @@ use super::ping::{self, Pinger, TestPacket};
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) address: Ipv4Addr,
-    /// The largest packet that a pod of this node can send, in bytes.
-    pub(super) mtu: u32,
+    /// The largest packet that a pod of this node can send, in bytes. `None` while that is unknown.
+    pub(super) mtu: Option<u32>,
     pub(super) packet: TestPacket,
     pub(super) ipv6: Option<Ipv6Range>,
     /// Where peers send the packets that test this node's firewall.
@@ -21,6 +21,12 @@ pub(super) struct Source {
 }
 
 impl Source {
+    /// Returns the largest size of packets that this node is known to send. While its MTU is unknown, the
+    /// loss of a large packet would prove no fault, so this is the size of a small one.
+    pub(super) fn largest_safe_size(&self) -> u32 {
+        self.mtu.unwrap_or(ping::SMALL)
+    }
+
     /// Sends a small packet, and after its reply one of `size` bytes. `number` identifies the test in both.
     pub(super) async fn ping(
         &self,
@@ -41,7 +47,7 @@ impl Source {
     ///
     /// Returns `None` if there is nothing to report: all pings are answered, or either end has no IPv6
     /// address.
-    pub(super) async fn ipv6_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
+    pub(super) async fn ping_ipv6_for_loss(&self, to: Ipv4Addr, number: usize, size: u32) -> Option<String> {
         let range = self.ipv6?;
         // Every IPv6 link must carry packets of this size (RFC 8200, section 5).
         let size = size.max(IPV6_MIN_MTU);

@@ -25,7 +25,8 @@ fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time(
         |number: u16| PeerName::from_bits([2, 0, 0, 0, number.to_be_bytes()[0], number.to_be_bytes()[1]]);
     let peers: BTreeSet<PeerName> = (0..500).map(number).collect();
     for (only, paths) in [(BTreeSet::new(), 500 * 499), (BTreeSet::from([number(7)]), 2 * 499)] {
-        let tests: BTreeSet<_> = peers.iter().flat_map(|&own| schedule::tests(own, &peers, &only)).collect();
+        let tests: BTreeSet<_> =
+            peers.iter().flat_map(|&own| schedule::start_delays(own, &peers, &only)).collect();
         assert_eq!(tests.len(), paths, "no two agents test a peer at the same time");
     }
     assert_eq!(schedule::delay(20), Duration::from_secs(1), "20 tests per second");

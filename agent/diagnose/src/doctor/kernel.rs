@@ -31,13 +31,8 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
         .into_iter()
         .map(|kind| missing(kind, format!("there are no {kind} devices, so no pod gets a network")))
         .collect();
-    for Feature { modules, text, probe } in required_features(node) {
-        let text = format!("nftables cannot {text}, so no pod gets a network");
-        found.extend(judge_probe(probe, missing(modules, text)));
-    }
-    for Feature { modules, text, probe } in optional_features() {
-        let warning = Finding { severity: Severity::Warning, ..missing(modules, text.to_owned()) };
-        found.extend(judge_probe(probe, warning));
+    for Feature { if_missing, probe } in required_features(node).into_iter().chain(optional_features()) {
+        found.extend(judge_probe(probe, if_missing));
     }
     found.extend(missing_recent_features(check_batch));
     // A missing permission makes all probes fail alike.
@@ -69,16 +64,20 @@ fn judge_probe(probe: io::Result<()>, if_missing: Finding) -> Option<Finding> {
 
 /// A feature of the kernel, with the result of a request that needs it.
 struct Feature {
-    /// The modules that provide it, separated by spaces.
-    modules: &'static str,
-    /// The purpose of a required feature, or the effect of missing an optional one.
-    text: &'static str,
+    if_missing: Finding,
     probe: io::Result<()>,
 }
 
 impl Feature {
-    const fn new(modules: &'static str, text: &'static str, probe: io::Result<()>) -> Self {
-        Self { modules, text, probe }
+    fn required(modules: &str, purpose: &str, probe: io::Result<()>) -> Self {
+        let text = format!("nftables cannot {purpose}, so no pod gets a network");
+        Self { if_missing: missing(modules, text), probe }
+    }
+
+    fn optional(modules: &str, effect_if_missing: &str, probe: io::Result<()>) -> Self {
+        let if_missing =
+            Finding { severity: Severity::Warning, ..missing(modules, effect_if_missing.to_owned()) };
+        Self { if_missing, probe }
     }
 }
 
@@ -92,25 +91,25 @@ fn required_features(node: &Node) -> Vec<Feature> {
     let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
     let masquerade = Rule::new().masquerade(SourcePorts::Keep);
     vec![
-        Feature::new("nf_tables", "filter packets (family inet)", try_hook(Inet, filter)),
-        Feature::new("nf_tables", "guard the pods' ports (family bridge)", try_hook(Bridge, filter)),
-        Feature::new("nft_meta_bridge", "recognize the pods' ports", try_rule(Bridge, from_port)),
-        Feature::new(
+        Feature::required("nf_tables", "filter packets (family inet)", try_hook(Inet, filter)),
+        Feature::required("nf_tables", "guard the pods' ports (family bridge)", try_hook(Bridge, filter)),
+        Feature::required("nft_meta_bridge", "recognize the pods' ports", try_rule(Bridge, from_port)),
+        Feature::required(
             "nft_fib_inet",
             "recognize VXLAN packets for this node",
             try_field(Field::DESTINATION_TYPE),
         ),
         // Since Linux 6.2, the next two modules are part of nf_tables.
-        Feature::new("nft_counter", "count packets", try_with_counter(Rule::new().accept())),
-        Feature::new(
+        Feature::required("nft_counter", "count packets", try_with_counter(Rule::new().accept())),
+        Feature::required(
             "nft_objref",
             "count dropped packets by reason",
             try_with_counter(Rule::new().count(PROBE_NAME)),
         ),
-        Feature::new("nft_ct", "track connections", try_field(Field::CONNECTION_STATE)),
-        Feature::new("nft_chain_nat", "translate addresses", try_hook(Inet, nat)),
-        Feature::new("nft_nat", "translate the addresses of clients", try_rule(Inet, source_nat)),
-        Feature::new("nft_masq", "masquerade packets to other networks", try_rule(Inet, masquerade)),
+        Feature::required("nft_ct", "track connections", try_field(Field::CONNECTION_STATE)),
+        Feature::required("nft_chain_nat", "translate addresses", try_hook(Inet, nat)),
+        Feature::required("nft_nat", "translate the addresses of clients", try_rule(Inet, source_nat)),
+        Feature::required("nft_masq", "masquerade packets to other networks", try_rule(Inet, masquerade)),
     ]
 }
 
@@ -140,17 +139,17 @@ pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -
 /// Probes the features without which pods still get a network.
 fn optional_features() -> Vec<Feature> {
     vec![
-        Feature::new(
+        Feature::optional(
             "nf_conntrack_netlink",
             "connections cannot be listed, so they survive the removal of their pod and a network policy that forbids them",
             Netlink::open(NETLINK_NETFILTER).and_then(|netfilter| conntrack::probe(&netfilter)),
         ),
-        Feature::new(
+        Feature::optional(
             "nft_compat xt_comment",
             "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
             try_rule(TableFamily::Ipv4, Rule::new().iptables_accept(PROBE_NAME)),
         ),
-        Feature::new(
+        Feature::optional(
             "nft_limit",
             "`weave trace` cannot name the firewall rule that drops a packet",
             try_rule(TableFamily::Ipv4, Rule::new().trace(1)),
@@ -158,6 +157,7 @@ fn optional_features() -> Vec<Feature> {
     ]
 }
 
+/// Returns the problem of a missing feature. `modules` are those that provide it, separated by spaces.
 fn missing(modules: &str, text: String) -> Finding {
     let remedy = format!(
         "run `modprobe -a {modules}`. If that does not help, install further modules (Ubuntu: linux-modules-extra, RHEL: kernel-modules-extra) or another kernel"
@@ -203,7 +203,7 @@ fn batch_for(table: &Table) -> Batch {
     batch
 }
 
-/// Lets the kernel check a transaction.
+/// Lets the kernel check a transaction without committing it.
 fn check_batch(batch: Batch) -> io::Result<()> {
     let mut messages = batch.finish();
     // The kernel answers a transaction without its end message, and then undoes it.

@@ -1,4 +1,4 @@
-//! Starts the tasks that watch the node and its peers for something to warn of.
+//! Starts the tasks that watch the node and its peers for something to warn of, and those of a migration.
 
 use weave_controllers::mesh_settings::differences;
 use weave_controllers::migration::{old_network, weave_net_pods};
@@ -33,7 +33,7 @@ impl Wiring {
 
     /// Starts the tasks for the network from which the cluster migrates, and for pods that Weave Net has
     /// left. One task also changes the node: it keeps the reverse path filter loose for the old network.
-    pub(super) fn watch_old_network(&mut self, settings: &Settings) {
+    pub(super) fn spawn_migration_tasks(&mut self, settings: &Settings) {
         if let Some(old) = settings.migration.migrate_from {
             let proc_sys = settings.paths.proc_sys.clone();
             let encrypts = settings.network.encrypt;

@@ -163,8 +163,8 @@ impl Observer {
             PacketOutcome::Lost
         };
 
-        // Each packet causes many events. The report keeps the greatest outcome in the order of
-        // `PacketOutcome`.
+        // Each packet causes many events. The report keeps the most conclusive outcome, which is the
+        // greatest: `Unseen` < `Lost` < `Passed` < `Dropped`.
         let is_reply = !self.packet.matches(headers);
         if is_reply {
             if outcome > self.report.reply {
