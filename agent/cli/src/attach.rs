@@ -187,7 +187,7 @@ pub(super) fn find_attached(
         Ok(Attachments { present, container, .. }) => (present, container.names),
         // The agent also knows the containers of runtimes that this command cannot ask.
         Err(error @ CommandError::NoSuchContainer(_)) => {
-            let listed = Resolver::new(agent, &agent.status()?).one_local(name)?;
+            let listed = Resolver::new(agent, &agent.status()?).allocations_of_one_local(name)?;
             if listed.is_empty() {
                 return Err(error);
             }

@@ -1,8 +1,8 @@
 //! Finds the containers or pods that the operator names, for all commands.
 //!
-//! The resolver first reduces a text to the form that agents know ([`Resolver::normalise`]). It then looks in
-//! this node's status, asks the other agents, and at last looks for a network namespace or process of this
-//! node. [`containers`] has the rules by which a name matches.
+//! The resolver first reduces a text to the form that agents know ([`Resolver::resolve_spelling`]). It then
+//! looks in this node's status, asks the other agents, and at last looks for a network namespace or process
+//! of this node. [`containers`] has the rules by which a name matches.
 //!
 //! [`local`] selects the one container of this node that a command changes. [`errors`] explains a name that
 //! stands for no container, or for several.
@@ -29,15 +29,15 @@ use weave_status::render;
 
 use self::errors::FailedRequest;
 pub(super) use self::errors::ambiguous;
-use super::client::AgentClient;
+use super::client::{AgentClient, ClientError};
 use super::container;
 use super::error::{CommandError, CommandResult};
 
 /// How many peers are asked for a container at the same time. The limit protects this agent's few links,
 /// which carry all queries.
 const PARALLEL_FINDS: u32 = 500;
-/// Seconds for the answer of each of these peers.
-const FIND_TIMEOUT: u32 = 10;
+/// How long each of these peers may take to answer.
+const FIND_TIMEOUT_SECS: u32 = 10;
 
 /// An address of a container that a name may stand for.
 pub(super) struct Candidate {
@@ -106,8 +106,8 @@ impl<'a> Resolver<'a> {
     }
 
     /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
-    /// range's prefix length. For a name with a dot, this can ask the agent: see [`Self::fetch_dns_domain`].
-    pub(super) fn normalise(&self, text: &str) -> String {
+    /// range's prefix length. For a name with a dot, this can ask the agent for the domain.
+    pub(super) fn resolve_spelling(&self, text: &str) -> String {
         let text = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
         if let Some(address) = self.address_in(text) {
             return address.to_string();
@@ -117,36 +117,39 @@ impl<'a> Resolver<'a> {
         if name.contains('/') || self.has_container_called(name) {
             return name.to_owned();
         }
-        self.without_domain(name).unwrap_or_else(|| name.to_owned())
+        self.resolve_relative_name(name).unwrap_or_else(|| name.to_owned())
     }
 
     fn has_container_called(&self, name: &str) -> bool {
         containers::all(self.status).any(|allocation| containers::is_called(allocation, name))
     }
 
-    /// Returns a name without the mesh's DNS domain. `None` if it is not in that domain.
-    pub(super) fn without_domain(&self, name: &str) -> Option<String> {
+    /// Returns a name relative to the mesh's DNS domain. `None` unless it is known to be in that domain.
+    ///
+    /// If the agent does not send the domain, the name can still match as it is written. So that failure is
+    /// kept for [`Self::unknown_name_error`].
+    pub(super) fn resolve_relative_name(&self, name: &str) -> Option<String> {
         if !name.contains('.') {
             return None;
         }
-        let domain = self.fetch_dns_domain()?;
-        Some(name.to_ascii_lowercase().strip_suffix(domain)?.strip_suffix('.')?.to_owned())
-    }
-
-    /// Asks the agent for the mesh's DNS domain, unless it has sent that already. `None` if DNS is off.
-    ///
-    /// A failed request is recorded, and also gives `None`: the name can still match as it is written.
-    fn fetch_dns_domain(&self) -> Option<&str> {
-        if let Some(domain) = self.dns_domain.get() {
-            return domain.as_deref();
-        }
-        match self.agent.dns(DnsRequest::Settings) {
-            Ok(settings) => self.dns_domain.get_or_init(|| settings.domain).as_deref(),
+        match self.fetch_dns_domain() {
+            Ok(domain) => {
+                Some(name.to_ascii_lowercase().strip_suffix(domain?)?.strip_suffix('.')?.to_owned())
+            }
             Err(error) => {
                 self.record_failure(FailedRequest::Dns(error));
                 None
             }
         }
+    }
+
+    /// Asks the agent for the mesh's DNS domain, unless it has sent that already. `None` if DNS is off.
+    fn fetch_dns_domain(&self) -> Result<Option<&str>, ClientError> {
+        if let Some(domain) = self.dns_domain.get() {
+            return Ok(domain.as_deref());
+        }
+        let settings = self.agent.dns(DnsRequest::Settings)?;
+        Ok(self.dns_domain.get_or_init(|| settings.domain).as_deref())
     }
 
     /// Reads `ADDRESS`, the `ADDRESS/PREFIX` of `weave ps`, and the `NAME@ADDRESS` of `weave status policy`.
@@ -164,19 +167,19 @@ impl<'a> Resolver<'a> {
 
     /// Returns the text by which agents find a container. They list it under its IPv4 address.
     fn search_key(&self, text: &str) -> String {
-        let name = self.normalise(text);
+        let name = self.resolve_spelling(text);
         name.parse().map_or(name, |address| self.status.node.to_ipv4(address).to_string())
     }
 
     /// Returns the peer of a node, which may also be written as its DNS name.
     pub(super) fn node(&self, text: &str) -> Result<PeerName, NoSuchPeer> {
-        resolve_running(self.status, &self.normalise(text))
+        resolve_running(self.status, &self.resolve_spelling(text))
     }
 
     /// Returns the containers that `sender` means by a name. A service without a namespace is that of its own
     /// namespace.
-    pub(super) fn replicas_for(&self, sender: IpAddr, text: &str) -> CommandResult<Vec<Candidate>> {
-        let name = self.normalise(text);
+    pub(super) fn replicas_meant_by(&self, sender: IpAddr, text: &str) -> CommandResult<Vec<Candidate>> {
+        let name = self.resolve_spelling(text);
         if name.contains(['/', '.']) {
             return self.replicas(text);
         }
@@ -260,7 +263,7 @@ impl<'a> Resolver<'a> {
         let query = PeerQuery {
             peers: others.map(|peer| peer.name).collect(),
             query: Query::Find { container: key.to_owned() },
-            timeout: FIND_TIMEOUT,
+            timeout: FIND_TIMEOUT_SECS,
             parallel: PARALLEL_FINDS,
         };
 

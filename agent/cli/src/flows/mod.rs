@@ -254,7 +254,7 @@ fn check_network(agent: &AgentClient, end: &str) -> CommandResult {
 /// Returns whether `end` is an address of the pod CIDR with its prefix length.
 fn is_printed_address(agent: &AgentClient, end: &str) -> Result<bool, ClientError> {
     match agent.status() {
-        Ok(status) => Ok(Resolver::new(agent, &status).normalise(end).parse::<IpAddr>().is_ok()),
+        Ok(status) => Ok(Resolver::new(agent, &status).resolve_spelling(end).parse::<IpAddr>().is_ok()),
         // Without an agent, there is no pod CIDR.
         Err(ClientError::NotRunning { .. }) => Ok(false),
         Err(error) => Err(error),

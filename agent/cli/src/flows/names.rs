@@ -38,7 +38,7 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
                 // A name with a dot may be that of an outside host, which can still appear during `--follow`.
                 // So spell it as the log would.
                 if text.contains('.') {
-                    *text = plain_name(&resolver.normalise(text));
+                    *text = plain_name(&resolver.resolve_spelling(text));
                 }
             }
         }
@@ -80,7 +80,7 @@ impl<'a> LogNames<'a> {
 
     /// Returns the name under which the log has the end that the operator means by `text`.
     fn find(&self, text: &str) -> CommandResult<String> {
-        let name = self.resolver.normalise(text);
+        let name = self.resolver.resolve_spelling(text);
         if let Some(end) = self.find_end(text, &name) {
             return Ok(end);
         }

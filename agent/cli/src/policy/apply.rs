@@ -10,7 +10,7 @@ use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::Status;
 use weave_proto::peer::members::PolicyBundle;
 
-use self::preview::{compare, try_out};
+use self::preview::{compare, print_and_check_effects};
 use super::args::ApplyArgs;
 use super::bundle::{pack, refuse_emptied_files, without_errors};
 use crate::client::AgentClient;
@@ -42,7 +42,7 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
     let manifests = parse_bundle(&bundle, args)?;
     if is_new {
         let comparison = compare(agent, &manifests, terminal)?;
-        try_out(agent, args, &status, &comparison, terminal)?;
+        print_and_check_effects(agent, args, &status, &comparison, terminal)?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
 
@@ -63,7 +63,7 @@ fn dry_run(
 ) -> CommandResult<Outcome> {
     let manifests = parse_bundle(bundle, args)?;
     let comparison = compare(agent, &manifests, terminal)?;
-    let verdict = try_out(agent, args, status, &comparison, terminal)
+    let verdict = print_and_check_effects(agent, args, status, &comparison, terminal)
         .and_then(|effects| effects.ensure_harmless(&comparison));
 
     let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };

@@ -6,8 +6,9 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use weave_policy::{ClusterState, ObjectName, Pod};
+use weave_policy::{ClusterState, DomainName, ObjectName, Pod};
 use weave_proto::local::control::PodSelection;
+use weave_settings::values::plain_name;
 use weave_status::answers::policies::PolicyObjects;
 use weave_status::containers::split_name;
 use weave_status::peers::NoSuchPeer;
@@ -61,7 +62,7 @@ impl fmt::Display for EndRef {
 /// Translates one end of a connection. The policies lack a container's ID and its DNS names, so these become
 /// its address. A name that matches nothing is kept.
 pub(super) fn resolve_end(resolver: &Resolver<'_>, text: &str) -> CommandResult<EndRef> {
-    let end = EndRef::from(resolver.normalise(text));
+    let end = EndRef::from(resolver.resolve_spelling(text));
     let EndRef::Name(name) = &end else { return Ok(end) };
 
     let cluster = request_named(resolver.agent, &[name])?.cluster;
@@ -95,7 +96,7 @@ pub(super) fn resolve_destination(
 /// Looks a short name up as the container `from` would, beginning in its own namespace. This applies only
 /// without Kubernetes.
 fn resolve_for_sender(resolver: &Resolver<'_>, from: &EndRef, text: &str) -> CommandResult<Option<EndRef>> {
-    let name = resolver.normalise(text);
+    let name = resolver.resolve_spelling(text);
     let cluster = request_named(resolver.agent, &[&from.to_string()])?.cluster;
     if !is_short(&name) || is_kubernetes(&cluster) || cluster.policies.is_empty() {
         return Ok(None);
@@ -110,8 +111,16 @@ fn resolve_for_sender(resolver: &Resolver<'_>, from: &EndRef, text: &str) -> Com
 
     let Some(&address) = sender.addresses.first() else { return Ok(None) };
     // This returns an error if only another project of Compose has a service of that name.
-    let replicas = resolver.replicas_for(address, text)?;
+    let replicas = resolver.replicas_meant_by(address, text)?;
     Ok(replicas.first().map(|replica| EndRef::Address(replica.allocation.address)))
+}
+
+/// Returns the domain name by which policies see a destination. `None` if the text is no domain name, or that
+/// of a Service, `NAME.NAMESPACE.svc`: policies see the pods to which a Service leads.
+pub(super) fn domain_name(text: &str) -> Option<DomainName> {
+    let name = plain_name(text);
+    let is_service = name.split('.').nth(2) == Some("svc");
+    if is_service { None } else { name.parse().ok() }
 }
 
 /// Returns whether a name has a namespace or a domain. The path of a network namespace has neither.
@@ -126,7 +135,7 @@ fn is_short(text: &str) -> bool {
 
 /// Returns the name of the pod that a text stands for. For a workload, that is one of its pods.
 pub(super) fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<ObjectName> {
-    let name = resolver.normalise(text);
+    let name = resolver.resolve_spelling(text);
     let cluster = request_named(resolver.agent, &[&name])?.cluster;
     let exact = object_name(&name);
     if cluster.pods.contains_key(&exact) {

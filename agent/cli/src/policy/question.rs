@@ -4,12 +4,13 @@
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_policy::{Connection, DomainName, Verdict};
-use weave_settings::values::{PortArg, plain_name};
+use weave_policy::{Connection, DomainName, Endpoint, Verdict};
+use weave_settings::values::PortArg;
 use weave_status::render;
 
 use super::domains::Judgement;
 use super::ends::{End, Family, Objects};
+use super::lookup::domain_name;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::terminal::{JsonArgs, Terminal};
 
@@ -23,8 +24,8 @@ pub(super) struct Question<'a> {
     pub(super) mesh_name: Option<&'a DomainName>,
 }
 
-/// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, one allowed pair is
-/// enough.
+/// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, the pair with the
+/// most [`Access`] stands for all. A denial is also returned as an error, which sets the exit code.
 pub(super) fn answer(
     objects: &Objects<'_>,
     question: &Question<'_>,
@@ -34,9 +35,7 @@ pub(super) fn answer(
     let &Question { from, to, port, mesh_name } = question;
     let sources = objects.sources(from, port)?;
 
-    // The name of a Service, NAME.NAMESPACE.svc, leads to pods. Policies do not see it as a domain name.
-    let is_service = plain_name(to).split('.').nth(2) == Some("svc");
-    let domain: Option<DomainName> = if is_service { None } else { plain_name(to).parse().ok() };
+    let domain = domain_name(to);
     let mut destinations = objects.destinations(to, mesh_name.or(domain.as_ref()), port)?;
     if let Some(name) = mesh_name {
         for end in &mut destinations {
@@ -47,7 +46,7 @@ pub(super) fn answer(
     let answers = sources.iter().flat_map(|source| {
         destinations.iter().map(move |destination| answer_for_pair(objects, question, source, destination))
     });
-    let Some(answer) = answers.max_by_key(|answer| answer.verdict.is_allowed()) else {
+    let Some(answer) = answers.max_by_key(Answer::access) else {
         return Err(objects.no_destination(to, port));
     };
 
@@ -69,33 +68,57 @@ fn answer_for_pair<'a>(
     let named_family = named_family(question);
     let family = named_family.unwrap_or(Family::Ipv4);
     let connection = Connection {
-        source: source.in_family(family).unwrap_or(source.endpoint),
-        destination: destination.in_family(family).unwrap_or(destination.endpoint),
+        source: endpoint_preferring(source, family),
+        destination: endpoint_preferring(destination, family),
         protocol,
         port,
     };
-    let Judgement { verdict, hint, .. } = objects.judge(&connection);
+    // An uncertain denial always has a hint, which tells the operator that only the pod's own agent knows.
+    let Judgement { verdict, hint, is_uncertain: _ } = objects.judge(&connection);
 
-    let mut other_by_ipv6 = None;
-    if named_family.is_none()
-        && let Some(source) = source.in_family(Family::Ipv6)
-        && let Some(destination) = destination.in_family(Family::Ipv6)
-    {
-        let connection = Connection { source, destination, protocol, port };
-        let by_ipv6 = objects.judge(&connection).verdict;
-        if by_ipv6.is_allowed() != verdict.is_allowed() {
-            other_by_ipv6 = Some(by_ipv6);
+    let ipv6_ends = (source.in_family(Family::Ipv6), destination.in_family(Family::Ipv6));
+    let ipv6_verdict = match ipv6_ends {
+        (Some(source), Some(destination)) if named_family.is_none() => {
+            Some(objects.judge(&Connection { source, destination, protocol, port }).verdict)
         }
-    }
+        _ => None,
+    };
 
-    let port_text = format!("{protocol} {port}");
-    Answer { source: &source.name, destination: &destination.name, port_text, verdict, other_by_ipv6, hint }
+    Answer {
+        source: &source.name,
+        destination: &destination.name,
+        port_text: format!("{protocol} {port}"),
+        opposite_ipv6_verdict: ipv6_verdict.filter(|ipv6| ipv6.is_allowed() != verdict.is_allowed()),
+        verdict,
+        hint,
+    }
+}
+
+/// Returns the end with its address of `family`, or else unchanged.
+///
+/// An end needs no such address to be judged, because policies also match labels and names: a domain has no
+/// address at all, nor has a workload in a manifest. An end with only the other family keeps that address,
+/// since the answer is about the policies, and not about whether a route exists.
+fn endpoint_preferring<'a>(end: &End<'a>, family: Family) -> Endpoint<'a> {
+    end.in_family(family).unwrap_or(end.endpoint)
 }
 
 /// Returns the family of the addresses in a question. IPv6 wins. `None` if the question has only names.
 fn named_family(question: &Question<'_>) -> Option<Family> {
-    let addresses = [question.from, question.to].into_iter().filter_map(|name| name.parse::<IpAddr>().ok());
-    addresses.map(Family::from).max()
+    match (question.from.parse::<IpAddr>(), question.to.parse::<IpAddr>()) {
+        (Ok(IpAddr::V6(_)), _) | (_, Ok(IpAddr::V6(_))) => Some(Family::Ipv6),
+        (Ok(IpAddr::V4(_)), _) | (_, Ok(IpAddr::V4(_))) => Some(Family::Ipv4),
+        (Err(_), Err(_)) => None,
+    }
+}
+
+/// How far the policies let a pair connect, from least to most.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Access {
+    Denied,
+    /// The verdict is a denial, but the operator must learn that IPv6 gets through.
+    OnlyByIpv6,
+    Allowed,
 }
 
 /// The JSON document of an answer. The order of the fields is that of the released output.
@@ -139,13 +162,22 @@ struct Answer<'a> {
     /// The protocol and the port, such as `TCP 80`.
     port_text: String,
     verdict: Verdict<'a>,
-    /// The verdict for IPv6, if it is the opposite.
-    other_by_ipv6: Option<Verdict<'a>>,
+    opposite_ipv6_verdict: Option<Verdict<'a>>,
     /// The DNS lookup on which the connection depends.
     hint: Option<String>,
 }
 
 impl Answer<'_> {
+    fn access(&self) -> Access {
+        if self.verdict.is_allowed() {
+            Access::Allowed
+        } else if self.opposite_ipv6_verdict.as_ref().is_some_and(Verdict::is_allowed) {
+            Access::OnlyByIpv6
+        } else {
+            Access::Denied
+        }
+    }
+
     fn to_document(&self) -> AnswerDocument<'_> {
         let VerdictDocument { allowed, egress, ingress } = VerdictDocument::from(&self.verdict);
         AnswerDocument {
@@ -155,7 +187,7 @@ impl Answer<'_> {
             egress,
             hint: self.hint.as_deref(),
             ingress,
-            ipv6: self.other_by_ipv6.as_ref().map(VerdictDocument::from),
+            ipv6: self.opposite_ipv6_verdict.as_ref().map(VerdictDocument::from),
             src: self.source,
         }
     }
@@ -168,7 +200,7 @@ impl Answer<'_> {
             self.port_text,
             explain(&self.verdict)
         );
-        if let Some(ipv6) = &self.other_by_ipv6 {
+        if let Some(ipv6) = &self.opposite_ipv6_verdict {
             text += &format!("\nBy IPv6 it is {}", explain(ipv6));
         }
         if let Some(hint) = &self.hint {

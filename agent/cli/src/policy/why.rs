@@ -155,7 +155,7 @@ impl<'a> Inquiry<'a> {
     /// Returns the destination's name if the operator has written it with the mesh's DNS domain.
     fn mesh_name(&self) -> Option<DomainName> {
         let host = plain_name(&self.target);
-        let is_in_mesh_domain = self.resolver.without_domain(&host).is_some();
+        let is_in_mesh_domain = self.resolver.resolve_relative_name(&host).is_some();
         if is_in_mesh_domain { host.parse().ok() } else { None }
     }
 

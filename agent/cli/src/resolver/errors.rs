@@ -50,7 +50,7 @@ impl Resolver<'_> {
         text: &str,
         further: impl IntoIterator<Item = String>,
     ) -> CommandError {
-        CommandError::usage(self.with_failures(self.with_nearest_name(message, text, further)))
+        CommandError::usage(self.explain_unknown(message, text, further))
     }
 
     /// Returns the error for a name that no container of this node has. It adds to `message` which node has
@@ -70,7 +70,7 @@ impl Resolver<'_> {
                 let node = node_name(&host_names(self.status), found.peer);
                 format!("{message}. {} is on the node {node}: run the command there", found.name())
             }
-            None => self.with_failures(self.with_nearest_name(message, text, [])),
+            None => self.explain_unknown(message, text, []),
         })
     }
 
@@ -85,7 +85,16 @@ impl Resolver<'_> {
         ambiguous(text, &lines)
     }
 
-    fn with_failures(&self, message: String) -> String {
+    /// Adds the nearest name and the failed requests to `message`.
+    fn explain_unknown(
+        &self,
+        message: String,
+        text: &str,
+        further: impl IntoIterator<Item = String>,
+    ) -> String {
+        // This asks the agent, and so can add to the failures that are listed below.
+        let message = self.with_nearest_name(message, text, further);
+
         let nodes = host_names(self.status);
         let lines: BTreeSet<_> =
             self.failures.borrow().iter().map(|failed| failed.describe(&nodes)).collect();
@@ -107,7 +116,7 @@ impl Resolver<'_> {
         let short_names = names.iter().filter_map(|name| Some(name.split_once('/')?.1));
         let known: Vec<_> = names.iter().map(String::as_str).chain(short_names).collect();
 
-        let text = self.normalise(text);
+        let text = self.resolve_spelling(text);
         let question = did_you_mean(&text, &known);
         // `web.shop` is compared as `shop/web`, too.
         if question.is_empty()

@@ -22,7 +22,7 @@ impl Resolver<'_> {
     /// Returns the allocations of the one container of this node that a command may change. Empty if there is
     /// none. The mere beginning of an ID is not enough, because a mistyped name or process ID must not select
     /// another container.
-    pub(crate) fn one_local(&self, text: &str) -> CommandResult<Vec<AllocationStatus>> {
+    pub(crate) fn allocations_of_one_local(&self, text: &str) -> CommandResult<Vec<AllocationStatus>> {
         let key = self.search_key(text);
         let rate = |candidate: &Candidate| {
             match_allocation(&candidate.allocation, &key).filter(|rating| *rating > Match::IdPrefix)
@@ -40,7 +40,7 @@ impl Resolver<'_> {
         let (found, netns) = match container::open_on_node(text) {
             Ok(opened) => opened,
             Err(CommandError::NoSuchContainer(message)) => {
-                return match self.one_local(text)?.first() {
+                return match self.allocations_of_one_local(text)?.first() {
                     Some(allocation) => open_allocation(allocation, text),
                     None => Err(self.not_local_error(message, text)),
                 };
@@ -53,7 +53,7 @@ impl Resolver<'_> {
 
         // A runtime also takes a name such as `db` for the beginning of a hexadecimal ID. If the agent knows
         // another container by that name, the operator means that one.
-        match self.one_local(text)?.first() {
+        match self.allocations_of_one_local(text)?.first() {
             Some(allocation) if containers::id(allocation) != found.id => open_allocation(allocation, text),
             // The same container is not opened again. After a restart, it lacks the interface by which
             // `open_allocation` would recognise it.

@@ -156,7 +156,7 @@ fn find_end(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<TraceEnd> {
     let status = resolver.status;
-    if let Ok(address) = resolver.normalise(text).parse() {
+    if let Ok(address) = resolver.resolve_spelling(text).parse() {
         return Ok(with_address(status, address));
     }
 
@@ -167,7 +167,7 @@ fn find_end(
     }
 
     let replicas = match sender {
-        Some(sender) => resolver.replicas_for(sender, text)?,
+        Some(sender) => resolver.replicas_meant_by(sender, text)?,
         None => resolver.replicas(text)?,
     };
     let Some(first) = replicas.first() else { return node_end(resolver, text, resolver.node(text)) };

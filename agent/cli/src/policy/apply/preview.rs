@@ -72,9 +72,9 @@ impl Effects {
     }
 }
 
-/// Prints how the policies would treat containers and observed flows. With `--fail-on-opening`, fails if they
-/// would open something.
-pub(super) fn try_out(
+/// Prints how the policies would treat containers and observed flows. Fails if an older agent would read them
+/// as allowing more, or with `--fail-on-opening` if they would open something.
+pub(super) fn print_and_check_effects(
     agent: &AgentClient,
     args: &ApplyArgs,
     status: &Status,
