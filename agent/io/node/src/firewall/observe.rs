@@ -17,7 +17,10 @@ pub(crate) fn observe(netfilter: &Netlink) -> Result<ObservedRuleset, KernelErro
 
 /// Reads the agent's tables, but assumes that the sets with [`Set::is_per_peer`] are as `desired`. They are
 /// long in a large mesh.
-pub(crate) fn observe_local(netfilter: &Netlink, desired: &Ruleset) -> Result<ObservedRuleset, KernelError> {
+pub(crate) fn observe_assuming_peers(
+    netfilter: &Netlink,
+    desired: &Ruleset,
+) -> Result<ObservedRuleset, KernelError> {
     let per_peer: Vec<Set> = Set::ALL.into_iter().filter(|set| set.is_per_peer()).collect();
     let mut observed = observe_except(netfilter, &per_peer)?;
     for set in per_peer {

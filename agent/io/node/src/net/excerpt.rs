@@ -52,12 +52,12 @@ impl ChangedKeys {
     /// Returns the spec with the peers and the addresses that have one of the keys.
     fn excerpt(&self, spec: &NodeSpec, pods: &[PodPort]) -> NodeSpec {
         let is_changed = |address: &IpAddr| self.addresses.contains(&address.to_canonical());
-        let mut rest = without_peers(spec, pods.to_vec());
-        rest.options.masqueraded_peers =
-            spec.options.masqueraded_peers.iter().copied().filter(is_changed).collect();
+        let rest = without_peers(spec, pods.to_vec());
+        let masqueraded_peers = spec.options.masqueraded_peers.iter().copied().filter(is_changed).collect();
         NodeSpec {
             peers: select_peers(spec, |peer| self.concerns(peer)),
             vxlan_from: spec.vxlan_from.iter().copied().filter(is_changed).collect(),
+            options: HostOptions { masqueraded_peers, ..rest.options },
             ..rest
         }
     }

@@ -58,7 +58,7 @@ pub(super) struct ForeignFirewalls {
     /// `None` before the first probe.
     probed_at: Option<Instant>,
     /// Whether the rules may have changed since the last probe began.
-    is_outdated: bool,
+    rules_may_have_changed: bool,
 }
 
 impl ForeignFirewalls {
@@ -74,7 +74,7 @@ impl ForeignFirewalls {
 
     /// Notes that the kernel has reported a changed rule in the table of one of the chains.
     pub(super) const fn on_rule_change(&mut self) {
-        self.is_outdated = true;
+        self.rules_may_have_changed = true;
     }
 
     fn needs_new_probe(&self, chains: &[ForeignChain], now: Instant) -> bool {
@@ -83,9 +83,9 @@ impl ForeignFirewalls {
         self.chains() != chains || self.is_probe_due(now) || has_expired
     }
 
-    /// Returns whether the result is outdated, and old enough for the next probe.
+    /// Returns whether the rules may have changed, and the result is old enough for the next probe.
     pub(super) fn is_probe_due(&self, now: Instant) -> bool {
-        self.is_outdated && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
+        self.rules_may_have_changed && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
     }
 
     /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no
@@ -107,7 +107,7 @@ impl ForeignFirewalls {
             Err(error) => {
                 // Transactions of another program can interrupt the listing. The next check repeats it.
                 tracing::debug!(%error, "cannot list the chains of other programs");
-                self.is_outdated = true;
+                self.rules_may_have_changed = true;
                 return;
             }
         };
@@ -149,7 +149,7 @@ impl ForeignFirewalls {
         self.probed_at = Some(Instant::now());
         // Compare at once. A reload of the legacy table may have falsified the probe, and once the reload is
         // complete, the table looks as it did before.
-        self.is_outdated = self.has_legacy_firewall_changed(kernel);
+        self.rules_may_have_changed = self.has_legacy_firewall_changed(kernel);
     }
 }
 

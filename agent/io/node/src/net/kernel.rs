@@ -82,7 +82,7 @@ impl Kernel {
     ) -> Result<ObservedState, KernelError> {
         let mut observed = observe::observe(&self.rtnetlink, &self.sysctls, desired, scope)?;
         observed.firewall = match scope {
-            Scope::Local => firewall::observe::observe_local(&self.netfilter, &desired.firewall)?,
+            Scope::Local => firewall::observe::observe_assuming_peers(&self.netfilter, &desired.firewall)?,
             Scope::Complete => firewall::observe::observe(&self.netfilter)?,
         };
         self.indices = observed.indices();

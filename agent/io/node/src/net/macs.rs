@@ -62,17 +62,17 @@ impl ChosenMacs {
             }
         }
 
-        let of_node = observed.devices.values().filter_map(|device| device.mac).collect();
-        self.accept_free(&found, pods, &of_node);
+        let device_macs = observed.devices.values().filter_map(|device| device.mac).collect();
+        self.accept_free(&found, pods, &device_macs);
     }
 
     /// Accepts the announced MAC addresses that are free. `pods` have the MAC addresses that ADD gave them,
-    /// and `of_node` are those of the node's devices. Returns true if a pod's MAC address has changed.
+    /// and `device_macs` are those of the node's devices. Returns true if a pod's MAC address has changed.
     pub(super) fn accept_free(
         &mut self,
         announced: &BTreeMap<String, Mac>,
         pods: &[PodPort],
-        of_node: &BTreeSet<Mac>,
+        device_macs: &BTreeSet<Mac>,
     ) -> bool {
         let before = self.accepted.clone();
         let logged = std::mem::take(&mut self.refused);
@@ -85,7 +85,7 @@ impl ChosenMacs {
 
             if mac.0 == pod.mac {
                 self.accepted.remove(port);
-            } else if mac.is_unicast() && !self.is_taken(mac, pods, of_node) {
+            } else if mac.is_unicast() && !self.is_taken(mac, pods, device_macs) {
                 tracing::info!(%port, address = %pod.address, %mac, "a pod uses its own MAC address");
                 self.accepted.insert(port.clone(), mac);
             } else {
@@ -99,8 +99,8 @@ impl ChosenMacs {
     }
 
     /// Returns whether a device of the node, the forwarding probe or a pod has this address.
-    fn is_taken(&self, mac: Mac, pods: &[PodPort], of_node: &BTreeSet<Mac>) -> bool {
-        of_node.contains(&mac)
+    fn is_taken(&self, mac: Mac, pods: &[PodPort], device_macs: &BTreeSet<Mac>) -> bool {
+        device_macs.contains(&mac)
             || mac == forward_probe::MAC
             || pods.iter().any(|pod| pod.mac == mac.0)
             || self.accepted.values().any(|&other| other == mac)

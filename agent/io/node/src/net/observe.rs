@@ -98,7 +98,7 @@ impl ObservedAddress {
 
 impl ObservedState {
     /// Returns whether this kernel can have a setting.
-    pub(super) fn can_have(&self, key: &str) -> bool {
+    pub(super) fn supports_sysctl(&self, key: &str) -> bool {
         self.kernel_has_ipv6 || !sysctl::is_about_ipv6(key)
     }
 

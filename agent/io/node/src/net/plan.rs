@@ -187,7 +187,7 @@ impl<'a> Planner<'a> {
             let device = step.device(self.desired.names);
             let is_of_new_device = device.is_some_and(|device| !self.is_kept(device));
             let is_wrong = if is_of_new_device {
-                self.observed.can_have(key)
+                self.observed.supports_sysctl(key)
             } else {
                 // A missing setting is no difference: the kernel may lack IPv6.
                 self.observed.sysctls.get(key).is_some_and(|found| found != value)

@@ -49,10 +49,10 @@ impl Pods {
 
     /// Detaches the pod with this host interface. Returns it if the node had it.
     pub(crate) fn detach(&mut self, port: &str, now: Instant) -> Option<PodPort> {
-        let is_first = self.detached.insert(port.to_owned(), now).is_none();
+        let was_detached = self.detached.insert(port.to_owned(), now).is_some();
         self.expire_detached(now);
         // A pod that was detached before is gone already, although a spec may still list it.
-        let listed = if is_first { self.listed.get(port).cloned() } else { None };
+        let listed = if was_detached { None } else { self.listed.get(port).cloned() };
         self.attached.remove(port).or(listed)
     }
 

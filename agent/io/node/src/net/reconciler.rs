@@ -13,7 +13,7 @@
 //! | the kernel reports a change of devices, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
 //! | reports were lost, because the socket has overflowed | the same as after a report |
-//! | the number of nftables transactions has changed | a check of other programs' chains |
+//! | the number of nftables transactions has changed | a listing of other programs' chains |
 //! | the kernel reports a changed rule of another firewall ([`ForeignRuleWatch`]) | a probe of that firewall |
 //! | the guard has seen a new MAC address of a pod ([`super::macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
@@ -36,7 +36,7 @@ use weave_kernel::nftables::generation;
 use weave_proto::local::cni::PodPort;
 
 use self::health::Health;
-use self::known::KnownPeerObjects;
+use self::known::{Generation, KnownState, TableChanges};
 use self::schedule::Schedule;
 use super::channels::{ReconcilerChannels, Request, publish};
 use super::error::NetError;
@@ -118,8 +118,7 @@ struct Reconciler {
     /// Whether a spec has added pods since the last pass.
     has_new_pods: bool,
     macs: ChosenMacs,
-    known: KnownPeerObjects,
-    generation: Generation,
+    known: KnownState,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
     /// deleted.
     released_addresses: BTreeSet<IpAddr>,
@@ -127,13 +126,9 @@ struct Reconciler {
     health: Health,
 }
 
-/// The number of the last nftables transaction, as the last check or pass has read it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Generation {
-    /// It was not read since the start, or since a change of the agent's tables. Any reading counts as new.
-    Outdated,
-    Unreadable,
-    Read(u32),
+enum CheckOutcome {
+    PassNeeded,
+    NoPassNeeded(TableChanges),
 }
 
 /// Why the reconciler stopped waiting.
@@ -163,8 +158,7 @@ impl Reconciler {
             pods: Pods::default(),
             has_new_pods: false,
             macs: ChosenMacs::default(),
-            known: KnownPeerObjects::NONE,
-            generation: Generation::Outdated,
+            known: KnownState::default(),
             released_addresses: BTreeSet::new(),
             foreign_firewalls: ForeignFirewalls::default(),
             health: Health::default(),
@@ -183,14 +177,23 @@ impl Reconciler {
             }
             // After each event, so that many requests cannot delay a check.
             if self.spec.is_some() {
-                self.run_due_checks();
+                self.run_due_work();
             }
         }
     }
 
-    fn run_due_checks(&mut self) {
+    fn run_due_work(&mut self) {
         if self.schedule.next_check() <= Instant::now() {
-            self.check();
+            // `next_event` prefers requests, so it reads no notifications while requests keep coming.
+            self.read_notifications(&[]);
+            self.delete_connections();
+
+            let now = Instant::now();
+            self.schedule.on_check(now);
+            match self.check(now) {
+                CheckOutcome::PassNeeded => self.reconcile(),
+                CheckOutcome::NoPassNeeded(changes) => self.update_foreign_firewalls(changes, now),
+            }
         }
         if self.schedule.next_mac_check() <= Instant::now() {
             self.schedule.on_mac_check(Instant::now());
@@ -217,14 +220,13 @@ impl Reconciler {
 
     fn on_route_change(&mut self, scope: Scope) {
         if scope == Scope::Complete {
-            self.known.routes = false;
+            self.known.forget_routes();
         }
         self.schedule.request_pass(Instant::now());
     }
 
     fn on_firewall_change(&mut self) {
-        self.known.elements = false;
-        self.generation = Generation::Outdated;
+        self.known.forget_tables();
         self.schedule.on_firewall_change(Instant::now());
     }
 
@@ -243,39 +245,27 @@ impl Reconciler {
         }
     }
 
-    /// Runs a pass if one is due, or if the agent's nftables tables were changed.
-    fn check(&mut self) {
-        // `next_event` prefers requests, so it reads no notifications while requests keep coming.
-        self.read_notifications(&[]);
-        self.delete_connections();
-        let now = Instant::now();
-        self.schedule.on_check(now);
-
+    /// Finds out whether a pass is needed: one is due, or the agent's nftables tables may differ from the spec.
+    fn check(&mut self, now: Instant) -> CheckOutcome {
         let latest = self.read_generation();
-        let has_new_transaction = self.generation != latest;
-        self.generation = latest;
+        let changes = self.known.table_changes(latest);
+        self.known.set_generation(latest);
         if self.schedule.is_pass_due(now) {
-            self.reconcile();
-            return;
+            return CheckOutcome::PassNeeded;
         }
 
-        // After a report about the agent's tables, compare only these first. That is much cheaper than a
-        // complete pass.
-        if has_new_transaction && !self.known.elements {
-            let matches = self.firewall_matches().unwrap_or_else(|error| {
-                tracing::debug!(%error, "cannot compare the nftables tables, so a pass follows");
-                false
-            });
-            if !matches {
-                self.reconcile();
-                return;
+        // Comparing only the tables is much cheaper than a complete pass.
+        if changes == TableChanges::PossiblyOwn {
+            match self.firewall_matches() {
+                Ok(true) => self.known.confirm_tables(),
+                Ok(false) => return CheckOutcome::PassNeeded,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot compare the nftables tables, so a pass follows");
+                    return CheckOutcome::PassNeeded;
+                }
             }
-            self.known.elements = true;
         }
-
-        if self.health.is_applied() {
-            self.check_foreign_firewalls(has_new_transaction, now);
-        }
+        CheckOutcome::NoPassNeeded(changes)
     }
 
     fn read_generation(&self) -> Generation {
@@ -288,9 +278,13 @@ impl Reconciler {
         }
     }
 
-    /// Finds out whether another program's firewall has begun or ceased to drop the packets of pods.
-    fn check_foreign_firewalls(&mut self, has_new_transaction: bool, now: Instant) {
-        let may_have_changed = has_new_transaction
+    /// Finds out and publishes whether another program's firewall has begun or ceased to drop the packets of
+    /// pods. Does nothing until the spec is applied, because the test packets need the agent's own objects.
+    fn update_foreign_firewalls(&mut self, changes: TableChanges, now: Instant) {
+        if !self.health.is_applied() {
+            return;
+        }
+        let may_have_changed = changes != TableChanges::NoneNoticed
             || self.foreign_firewalls.is_probe_due(now)
             || self.foreign_firewalls.has_legacy_firewall_changed(&self.kernel);
         if may_have_changed && let Some(spec) = self.spec_for_probes() {
@@ -307,8 +301,8 @@ impl Reconciler {
         }
 
         let devices = observe::devices(&self.kernel.rtnetlink)?;
-        let of_node = devices.into_values().filter_map(|device| device.mac).collect();
-        let has_new_mac = self.macs.accept_free(&announced, &self.pods.current(), &of_node);
+        let device_macs = devices.into_values().filter_map(|device| device.mac).collect();
+        let has_new_mac = self.macs.accept_free(&announced, &self.pods.current(), &device_macs);
         if has_new_mac {
             self.apply_own_change();
         }

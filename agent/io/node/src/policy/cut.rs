@@ -10,7 +10,7 @@ use weave_policy::{Packet, nftables};
 
 /// How many connections [`cut_forbidden`] stopped and resumed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct CutResult {
+pub(super) struct CutCounts {
     pub(super) stopped: usize,
     pub(super) resumed: usize,
 }
@@ -28,7 +28,7 @@ pub(super) fn cut_forbidden(
     netfilter: &Netlink,
     families: &[IpFamily],
     mut is_allowed: impl FnMut(&Packet) -> bool,
-) -> io::Result<CutResult> {
+) -> io::Result<CutCounts> {
     let mut is_forbidden = |original: Tuple, replies: Tuple| {
         // The table sees the translated destination, from which replies come, and the original source.
         !is_allowed(&Packet {
@@ -38,7 +38,7 @@ pub(super) fn cut_forbidden(
             port: replies.source_port,
         })
     };
-    let mut result = CutResult::default();
+    let mut result = CutCounts::default();
     for &family in families {
         let changes = conntrack::set_label(netfilter, family, nftables::FORBIDDEN, &mut is_forbidden)?;
         result.stopped += changes.labelled;

@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use weave_kernel::KernelError;
 
 use super::Reconciler;
-use super::known::KnownPeerObjects;
 use super::schedule::FinishedPass;
 use crate::net::channels::{BridgeState, publish};
 use crate::net::error::Problem;
@@ -67,7 +66,7 @@ impl Reconciler {
     fn run_pass(&mut self, scope: Scope) -> Result<(), NeedsCompletePass> {
         if scope == Scope::Complete {
             self.health.on_complete_pass();
-            self.known = KnownPeerObjects::NONE;
+            self.known.on_complete_pass();
         }
         let Some(spec) = self.current_spec(scope) else { return Ok(()) };
         let problems = match desired::desired(&spec) {
@@ -159,7 +158,7 @@ impl Reconciler {
 
     /// Reads the kernel's state, and from now on watches for changes of that state.
     fn observe(&mut self, desired: &DesiredState, scope: Scope) -> Result<ObservedState, KernelError> {
-        self.generation = self.read_generation();
+        self.known.set_generation(self.read_generation());
         let observed = self.kernel.observe(desired, scope)?;
         self.update_watch_filter(desired);
         self.health.set_bridge_full(observed.is_bridge_full(desired.names));
@@ -174,7 +173,7 @@ impl Reconciler {
         remaining: Plan,
         errors: Vec<Problem>,
     ) -> Vec<Problem> {
-        self.known = KnownPeerObjects::after_pass(&remaining, desired.names);
+        self.known.on_pass_finished(&remaining, desired.names);
         publish(&self.channels.bridge, bridge_state(desired, observed));
         remaining_problems(errors, remaining, desired)
     }

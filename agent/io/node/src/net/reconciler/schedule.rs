@@ -1,6 +1,6 @@
 //! Decides when the reconciler looks at the kernel's state.
 //!
-//! A *check* is cheap: it reads notifications and the number of the last nftables transaction. It starts a *pass*, which
+//! A *check* is cheap: it reads the number of the last nftables transaction. It asks for a *pass*, which
 //! compares the kernel's objects with the desired ones, if one is due or the firewall has changed.
 //!
 //! A *complete* pass also reads the objects of all peers, which other passes skip. The *generation* is the number of the last

@@ -40,7 +40,13 @@ impl Reconciler {
     pub(super) fn on_new_spec(&mut self) {
         let newest = self.channels.spec.borrow_and_update().clone();
         let Some(SharedSpec { without_pods: spec, pods }) = newest else { return };
-        let has_lost_pods = self.set_listed_pods(&pods);
+        let old_pods = self.pods.current();
+        self.pods.set_listed(&pods, Instant::now());
+        let new_pods = self.pods.current();
+        self.release_pod_addresses(&old_pods, &new_pods);
+        self.schedule_pass_for_added_pods(&old_pods, &new_pods);
+        let has_lost_pods = !contains_in_order(&new_pods, &old_pods);
+
         self.kernel.options.clone_from(&spec.options);
         self.watch_filter.names = spec.options.names;
 
@@ -62,7 +68,7 @@ impl Reconciler {
 
         if let Err(reason) = updated {
             tracing::debug!(%reason, "a new spec needs a complete pass");
-            self.known.routes = false;
+            self.known.forget_routes();
             self.apply_own_change();
         } else if has_lost_pods {
             self.apply_own_change();
@@ -85,23 +91,20 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Sets the pods of a new spec. Returns whether a pod is gone or has changed.
-    fn set_listed_pods(&mut self, listed: &[PodPort]) -> bool {
-        let before = self.pods.current();
-        self.pods.set_listed(listed, Instant::now());
-        let after = self.pods.current();
-
+    /// Notes the addresses that no pod has any longer, so that their connections are deleted.
+    fn release_pod_addresses(&mut self, before: &[PodPort], after: &[PodPort]) {
         let addresses: BTreeSet<IpAddr> = after.iter().map(|pod| pod.address).collect();
         let released = before.iter().map(|pod| pod.address).filter(|address| !addresses.contains(address));
         self.released_addresses.extend(released);
+    }
+
+    fn schedule_pass_for_added_pods(&mut self, before: &[PodPort], after: &[PodPort]) {
         // The lengths miss a pod that replaces another. But then one is gone, and the caller runs a pass anyway.
         if after.len() > before.len() {
             // The request to attach the new pod follows, and must not wait for a pass.
             self.has_new_pods = true;
             self.schedule.request_pass(Instant::now());
         }
-
-        !contains_in_order(&after, &before)
     }
 
     /// Changes the objects of the peers and ranges in which two specs differ, without reading the kernel's

@@ -18,7 +18,7 @@ use weave_reporting::notes::ProblemKind;
 use super::handle::EnforceError;
 use super::{PolicyEngine, VERIFY_INTERVAL};
 use crate::net::own;
-use crate::policy::cut::{CutResult, cut_forbidden};
+use crate::policy::cut::{CutCounts, cut_forbidden};
 use crate::policy::table::TableUpdate;
 
 impl PolicyEngine {
@@ -100,7 +100,7 @@ impl PolicyEngine {
     }
 
     /// Stops or resumes each tracked connection. Then forgets the expired resolutions that none of them needs.
-    fn cut_connections(&mut self) -> io::Result<CutResult> {
+    fn cut_connections(&mut self) -> io::Result<CutCounts> {
         let ruleset = self.compiler.compile();
         let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;

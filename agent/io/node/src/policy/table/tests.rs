@@ -14,7 +14,7 @@ use weave_proto::names::USUAL;
 
 use super::*;
 use crate::net::tests::lab::*;
-use crate::policy::cut::{CutResult, cut_forbidden};
+use crate::policy::cut::{CutCounts, cut_forbidden};
 
 mod random;
 
@@ -186,7 +186,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     let mut byte = [0];
     let netfilter = network.router.inside(|| Netlink::open_netfilter().unwrap());
     let cut = |ruleset: Ruleset| cut_forbidden(&netfilter, &[IpFamily::V4], |it| ruleset.allows(it)).unwrap();
-    let stopped = CutResult { stopped: 1, resumed: 0 };
+    let stopped = CutCounts { stopped: 1, resumed: 0 };
     // The kernel tracks connections only if a rule needs it. Without the agent's table it has no room for labels.
     let tracking = "table ip other { chain forward { type filter hook forward priority 0; ct state new; }; }";
     network.router.shell(&format!("nft '{tracking}'"));
@@ -199,13 +199,13 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
 
     table.apply(&Ruleset::default()).unwrap();
     (client, server) = connect();
-    assert_eq!(cut(Ruleset::default()), CutResult::default());
+    assert_eq!(cut(Ruleset::default()), CutCounts::default());
 
     table.apply(&isolated()).unwrap();
     client.write_all(b"1").unwrap();
     server.read_exact(&mut byte).unwrap();
     assert_eq!(cut(isolated()), stopped);
-    assert_eq!(cut(isolated()), CutResult::default());
+    assert_eq!(cut(isolated()), CutCounts::default());
     client.write_all(b"2").unwrap();
     assert!(server.read_exact(&mut byte).is_err());
     server.write_all(b"3").unwrap();
@@ -213,7 +213,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     assert!(client.read_exact(&mut byte).is_err());
 
     table.apply(&Ruleset::default()).unwrap();
-    let resumed = CutResult { stopped: 0, resumed: 1 };
+    let resumed = CutCounts { stopped: 0, resumed: 1 };
     assert_eq!(cut(Ruleset::default()), resumed);
     for socket in [&mut client, &mut server] {
         // TCP repeats what was lost.
