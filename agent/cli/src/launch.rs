@@ -82,7 +82,7 @@ fn build_invocation(
     let mut invocation = Invocation::new(settings, launch, options);
     let variables = args::variables();
     let mut notes = values::unclear_switches(launch, options);
-    notes.extend(weave_net::review(options, &invocation.settings)?);
+    notes.extend(weave_net::check_options(options, &invocation.settings)?);
     notes.extend(file.notes(launch, &variables, invocation.settings.kubernetes.kubernetes));
     notes.extend(file.unapplied_protections(|name| invocation.is_explicit(name)));
     invocation.settings.notes = notes;

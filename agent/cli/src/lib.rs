@@ -255,7 +255,7 @@ fn show_help(help: &clap::Error, terminal: &mut Terminal<'_>) -> CommandResult {
 
 /// Explains why clap refuses the command line.
 fn usage_failure(mut error: clap::Error, file: &ServiceSettings) -> Failure {
-    let note = weave_net::note(&error).or_else(|| other_tools::counterpart(&error));
+    let note = weave_net::advice_for_unknown_word(&error).or_else(|| other_tools::counterpart(&error));
     if note.is_some() {
         // The note says what to use instead. clap's suggestion of a similar word would mislead.
         error.remove(ContextKind::SuggestedSubcommand);

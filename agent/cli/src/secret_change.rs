@@ -22,7 +22,7 @@ const ONE_TIME_WRITERS: [&str; 5] =
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// The manual's section on rotating the secret without the plugin.
-const OWN_STEPS: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
+const ROTATION_GUIDE: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
 
 /// The step that was last written to the Secret. Its number is a part of the annotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(crate) struct SecretChange {
 impl SecretChange {
     pub(crate) fn new(object: Secret) -> Result<Self> {
         let text = mesh_secret::read(&object)?.with_context(|| {
-            format!("the Secret {NAME} is empty: if the agents have a --secret-file, follow {OWN_STEPS}")
+            format!("the Secret {NAME} is empty: if the agents have a --secret-file, follow {ROTATION_GUIDE}")
         })?;
         let secrets = Secrets::from_lines(&text, NAME)?;
         Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, metadata: object.metadata })
@@ -67,7 +67,7 @@ impl SecretChange {
     pub(crate) fn last_step(&self, force: bool) -> Result<Step> {
         if !force && let Some(manager) = self.manager() {
             bail!(
-                "{manager} manages the Secret {NAME}, and may restore the old secret: follow {OWN_STEPS}, or add --force if it \
+                "{manager} manages the Secret {NAME}, and may restore the old secret: follow {ROTATION_GUIDE}, or add --force if it \
                  no longer does"
             );
         }
@@ -77,7 +77,7 @@ impl SecretChange {
             Some(step) => Ok(step),
             None if force => Ok(Step::NotStarted),
             None => bail!(
-                "the Secret {NAME} was edited during the change: if a program manages it, follow {OWN_STEPS}; \
+                "the Secret {NAME} was edited during the change: if a program manages it, follow {ROTATION_GUIDE}; \
                  otherwise add --force to begin again"
             ),
         }

@@ -33,7 +33,7 @@ pub(super) fn run(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandRe
         Ok(_) => None,
         Err(error) => Some(format!("cannot find out whether encrypted packets need the agent: {error}")),
     };
-    match end(agent) {
+    match shut_down_and_wait(agent) {
         Ok(()) => {
             terminal.print_notes(note);
             Ok(())
@@ -50,7 +50,7 @@ fn requires_encryption(status: &Status) -> bool {
 }
 
 /// Stops the agent, and waits for its end. Returns an error if a service manager starts it again.
-pub(super) fn end(agent: &AgentClient) -> CommandResult {
+pub(super) fn shut_down_and_wait(agent: &AgentClient) -> CommandResult {
     agent.execute(&Request::Shutdown {})?;
     let started = Instant::now();
     while agent.is_running()? {

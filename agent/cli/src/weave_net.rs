@@ -79,7 +79,7 @@ enum Verdict {
     RefuseIf(fn(&str, &Settings) -> bool),
 }
 
-const NO_PROXY: &str = "there is no proxy for Docker's API; run `docker network create --driver weave --ipam-driver weave weave` \
+const DOCKER_PROXY_ADVICE: &str = "there is no proxy for Docker's API; run `docker network create --driver weave --ipam-driver weave weave` \
     once, then `docker run --network weave $(weave dns-args) …`";
 
 /// Options that ask for what the agent does anyway.
@@ -172,9 +172,13 @@ const OPTIONS: &[OptionGroup] = &[
             Valued("tlskey"),
         ],
         Verdict::Warn,
-        NO_PROXY,
+        DOCKER_PROXY_ADVICE,
     ),
-    OptionGroup::new(&[Switch("proxy"), Short { letter: 'H', id: "H" }], Verdict::Refuse, NO_PROXY),
+    OptionGroup::new(
+        &[Switch("proxy"), Short { letter: 'H', id: "H" }],
+        Verdict::Refuse,
+        DOCKER_PROXY_ADVICE,
+    ),
     OptionGroup::new(
         &[Switch("awsvpc")],
         Verdict::Refuse,
@@ -194,7 +198,7 @@ const OPTIONS: &[OptionGroup] = &[
 /// on what to use.
 const UNKNOWN_WORDS: [(&[&str], &str); 4] = [
     (&["rewrite-hosts", "add-host"], "weave does not change /etc/hosts; use `weave dns-add`"),
-    (&["env", "config"], NO_PROXY),
+    (&["env", "config"], DOCKER_PROXY_ADVICE),
     (&["run", "start", "restart"], "start the container as usual, then use `weave attach`"),
     (
         &["launch-router", "launch-proxy", "launch-plugin", "setup"],
@@ -212,7 +216,7 @@ pub(super) fn with_options(command: Command) -> Command {
 ///
 /// # Errors
 /// Returns the reason if the agent must not start without an option's effect.
-pub(super) fn review(launch: &ArgMatches, settings: &Settings) -> CommandResult<Vec<String>> {
+pub(super) fn check_options(launch: &ArgMatches, settings: &Settings) -> CommandResult<Vec<String>> {
     let mut warnings = Vec::new();
     for OptionGroup { options, verdict, reason } in OPTIONS {
         for option in *options {
@@ -234,7 +238,7 @@ pub(super) fn review(launch: &ArgMatches, settings: &Settings) -> CommandResult<
 }
 
 /// Returns what to use instead of an unknown command or option.
-pub(super) fn note(error: &clap::Error) -> Option<&'static str> {
+pub(super) fn advice_for_unknown_word(error: &clap::Error) -> Option<&'static str> {
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.split('=').next(),
         Some(_) | None => None,

@@ -54,7 +54,7 @@ pub(super) fn end_agent(
         }
     }
 
-    match stop::end(agent) {
+    match stop::shut_down_and_wait(agent) {
         Ok(()) | Err(CommandError::Client(ClientError::NotRunning { .. })) => Ok(departure),
         // An agent that runs again would restore what the reset removes, and lose its store.
         Err(error) => {

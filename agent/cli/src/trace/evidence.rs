@@ -13,7 +13,7 @@ use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 use super::ends::{EndKind, TraceEnd};
 use super::firewalls::{FirewallSteps, Firewalls, has_failed};
 use super::policies::{PolicyDecision, PolicyVerdict};
-use super::steps::{LossProof, StepResult, TraceStep};
+use super::steps::{Loss, LossProof, StepResult, TraceStep};
 use crate::client::ClientError;
 
 /// The report about a ping, or why its agent could not send it.
@@ -29,83 +29,90 @@ pub(super) struct Evidence {
     /// The address and port of the Service, if there is one.
     pub(super) service: Option<SocketAddr>,
     /// The result of the packet that travels the whole path.
-    pub(super) whole: TraceReport,
+    pub(super) end_to_end: TraceReport,
     /// A ping from the first node to its pod. `None` if the packet starts at the node.
-    pub(super) from_pod: Option<PingResult>,
+    pub(super) source_pod_ping: Option<PingResult>,
     /// The transport between the nodes, or why the first node has not sent its status. `None` if both ends
     /// are on the same node, or that status names no transport.
     pub(super) method: Option<Result<MethodStatus, Failure>>,
     /// A ping from node to node. `None` if both ends are on the same node.
-    pub(super) between: Option<PingResult>,
+    pub(super) node_to_node_ping: Option<PingResult>,
     /// A ping from the last node to its pod. `None` if the packet ends elsewhere.
-    pub(super) to_pod: Option<PingResult>,
+    pub(super) destination_pod_ping: Option<PingResult>,
     /// The network policies' decision, or why the agent has not sent them. `None` if there are no policies.
     pub(super) policies: Option<Result<PolicyVerdict, ClientError>>,
     pub(super) firewalls: Firewalls,
 }
 
 impl Evidence {
-    pub(super) fn is_answered(&self) -> bool {
-        self.whole.answer == TraceAnswer::Accepted
+    pub(super) fn is_accepted(&self) -> bool {
+        self.end_to_end.answer == TraceAnswer::Accepted
     }
 
     /// Returns the step for a ping over one part of the path. A lost ping is no failure if the packet over
-    /// the whole path has reached its destination. `help` is the advice for a failure.
-    fn ping_step(&self, step: &'static str, text: String, report: &PingResult, help: &str) -> TraceStep {
-        let is_reached = matches!(self.whole.answer, TraceAnswer::Accepted | TraceAnswer::Refused);
-        let (result, text) = match report {
-            Ok(report) if report.answer == TraceAnswer::Accepted => (StepResult::Ok, text),
-            Ok(_) => {
-                let result = if is_reached { StepResult::Unclear } else { StepResult::Failed };
-                (result, format!("{text}: no answer to a ping"))
+    /// the whole path has reached its destination.
+    fn ping_step(&self, name: &'static str, text: String, ping: &PingResult, advice: &str) -> TraceStep {
+        let report = match ping {
+            Ok(report) => report,
+            Err(failure) => {
+                let text = format!("{text}: not tested, {}", failure.message);
+                return TraceStep::untimed(name, StepResult::Unclear, text);
             }
-            Err(failure) => (StepResult::Unclear, format!("{text}: not tested, {}", failure.message)),
         };
-        let next = if result == StepResult::Failed { Some(help.to_owned()) } else { None };
-        let round_trip_us = report.as_ref().ok().and_then(|report| report.round_trip_us);
-        TraceStep { result, step, text, round_trip_us, next, proof: LossProof::Ping }
+        let round_trip_us = report.round_trip_us;
+        if report.answer == TraceAnswer::Accepted {
+            return TraceStep { name, result: StepResult::Ok, text, round_trip_us };
+        }
+
+        let result = if self.has_reached_destination() {
+            StepResult::Unclear
+        } else {
+            StepResult::Failed(Loss { proof: LossProof::Ping, advice: advice.to_owned() })
+        };
+        TraceStep { name, result, text: format!("{text}: no answer to a ping"), round_trip_us }
+    }
+
+    const fn has_reached_destination(&self) -> bool {
+        matches!(self.end_to_end.answer, TraceAnswer::Accepted | TraceAnswer::Refused)
     }
 }
 
+/// Returns the steps in the order in which the packet and its reply pass them.
 pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     let Evidence { from, to, .. } = evidence;
-    let pod_help = "check that the container runs, and that no firewall in it drops packets; \
+    let pod_advice = "check that the container runs, and that no firewall in it drops packets; \
                     `weave doctor` on its node examines the node";
-    let pod_step = |step, end, report| evidence.ping_step(step, describe_end(end), report, pod_help);
+    let pod_step = |name, end, report| evidence.ping_step(name, describe_end(end), report, pod_advice);
     let FirewallSteps { first: first_firewall, last: last_firewall, reply: reply_firewall } =
         evidence.firewalls.steps(from.place(), to.place());
-    let has_passed_first_firewall = !has_failed(first_firewall.as_ref());
+    let is_dropped_on_first_node = has_failed(first_firewall.as_ref());
 
     let mut steps = Vec::new();
-    steps.extend(evidence.from_pod.as_ref().map(|report| pod_step("sender", from, report)));
+    steps.extend(evidence.source_pod_ping.as_ref().map(|report| pod_step("sender", from, report)));
     if let Some(service) = evidence.service {
-        steps.push(fact("service", format!("{service} is translated to {}", to.address)));
+        let text = format!("{service} is translated to {}", to.address);
+        steps.push(TraceStep::untimed("service", StepResult::Ok, text));
     }
     steps.extend(evidence.policies.as_ref().map(policy_step));
     steps.extend(first_firewall);
-    if has_passed_first_firewall {
-        steps.push(fact("route", describe_route(evidence)));
+    if !is_dropped_on_first_node {
+        steps.push(TraceStep::untimed("route", StepResult::Ok, describe_route(evidence)));
     }
-    if let Some(report) = &evidence.between {
+    if let Some(report) = &evidence.node_to_node_ping {
         let method = match &evidence.method {
             Some(Ok(method)) => describe_method(method),
             Some(Err(failure)) => format!("unknown ({failure})"),
             None => "unknown".to_owned(),
         };
         let text = format!("{} -> {} by {method}", from.place(), to.place());
-        let help = format!("`weave check {}` tests the paths of this node", to.place());
-        steps.push(evidence.ping_step("path", text, report, &help));
+        let advice = format!("`weave check {}` tests the paths of this node", to.place());
+        steps.push(evidence.ping_step("path", text, report, &advice));
     }
     steps.extend(last_firewall);
-    steps.extend(evidence.to_pod.as_ref().map(|report| pod_step("receiver", to, report)));
+    steps.extend(evidence.destination_pod_ping.as_ref().map(|report| pod_step("receiver", to, report)));
     steps.extend(reply_firewall);
     steps.push(answer_step(evidence));
     steps
-}
-
-/// Returns a successful step that needs no test packet.
-fn fact(step: &'static str, text: String) -> TraceStep {
-    TraceStep { result: StepResult::Ok, step, text, round_trip_us: None, next: None, proof: LossProof::Rule }
 }
 
 fn describe_end(end: &TraceEnd) -> String {
@@ -121,28 +128,26 @@ fn policy_step(policies: &Result<PolicyVerdict, ClientError>) -> TraceStep {
     let PolicyVerdict { decision, egress, ingress, hint } = match policies {
         Ok(policies) => policies,
         Err(error) => {
-            let step = fact("policy", format!("not tested, {error}"));
-            return TraceStep { result: StepResult::Unclear, ..step };
+            return TraceStep::untimed("policy", StepResult::Unclear, format!("not tested, {error}"));
         }
     };
     let mut text = format!("egress: {egress}; ingress: {ingress}");
     if let Some(hint) = hint {
         text += &format!(". {hint}");
     }
-    let step = fact("policy", text);
-    match decision {
-        PolicyDecision::Allowed => step,
-        PolicyDecision::Uncertain => TraceStep { result: StepResult::Unclear, ..step },
+    let result = match decision {
+        PolicyDecision::Allowed => StepResult::Ok,
+        PolicyDecision::Uncertain => StepResult::Unclear,
         PolicyDecision::Denied => {
-            let next =
-                "change the policy that the text names, or add one that allows the connection".to_owned();
-            TraceStep { result: StepResult::Failed, next: Some(next), ..step }
+            let advice = "change the policy that the text names, or add one that allows the connection";
+            StepResult::Failed(Loss { proof: LossProof::Rule, advice: advice.to_owned() })
         }
-    }
+    };
+    TraceStep::untimed("policy", result, text)
 }
 
 fn describe_route(evidence: &Evidence) -> String {
-    let device = evidence.whole.device.as_deref().unwrap_or("none");
+    let device = evidence.end_to_end.device.as_deref().unwrap_or("none");
     let from = evidence.from.place();
     match evidence.to.kind {
         EndKind::Outside => format!("{from} sends it out of the overlay by {device}"),
@@ -164,27 +169,26 @@ fn describe_method(method: &MethodStatus) -> String {
 
 /// Returns the step for the packet from end to end.
 fn answer_step(evidence: &Evidence) -> TraceStep {
-    let Evidence { to, content, whole, .. } = evidence;
-    let (text, next) = match whole.answer {
-        TraceAnswer::Accepted => (format!("{content} is answered"), None),
-        TraceAnswer::Refused => {
-            let local = if to.address.is_ipv6() { "::1 or IPv4" } else { "127.0.0.1" };
-            let next =
-                format!("check that a program in {} listens on this port, and not only on {local}", to.name);
-            (format!("{content} is refused"), Some(next))
-        }
+    let Evidence { to, content, end_to_end, .. } = evidence;
+    let failed = |advice| StepResult::Failed(Loss { proof: LossProof::OutcomeOnly, advice });
+    let (text, result) = match end_to_end.answer {
+        TraceAnswer::Accepted => (format!("{content} is answered"), StepResult::Ok),
+        TraceAnswer::Refused => (format!("{content} is refused"), failed(advice_for_refusal(to))),
         TraceAnswer::Rejected(by) => {
-            (format!("{content} is rejected by {by}"), Some(help_for_rejection(by, to)))
+            (format!("{content} is rejected by {by}"), failed(advice_for_rejection(by, to)))
         }
-        TraceAnswer::Missing => (format!("{content} is not answered"), Some(help_for_silence(evidence))),
+        TraceAnswer::Missing => (format!("{content} is not answered"), failed(advice_for_silence(evidence))),
     };
-    let result = if evidence.is_answered() { StepResult::Ok } else { StepResult::Failed };
-    let round_trip_us = whole.round_trip_us;
-    TraceStep { result, step: "answer", text, round_trip_us, next, proof: LossProof::Silence }
+    TraceStep { name: "answer", result, text, round_trip_us: end_to_end.round_trip_us }
 }
 
-/// Returns what helps if no step explains a missing answer.
-fn help_for_silence(Evidence { from, to, content, firewalls, .. }: &Evidence) -> String {
+fn advice_for_refusal(to: &TraceEnd) -> String {
+    let local = if to.address.is_ipv6() { "::1 or IPv4" } else { "127.0.0.1" };
+    format!("check that a program in {} listens on this port, and not only on {local}", to.name)
+}
+
+/// Returns the advice if no step explains a missing answer.
+fn advice_for_silence(Evidence { from, to, content, firewalls, .. }: &Evidence) -> String {
     let is_lost_behind_firewalls = firewalls.have_passed() && !firewalls.have_seen_reply();
     if matches!(content, PacketContent::Udp(_)) {
         "many UDP programs ignore an empty datagram; trace without the port, or try their own client"
@@ -203,7 +207,7 @@ fn help_for_silence(Evidence { from, to, content, firewalls, .. }: &Evidence) ->
     }
 }
 
-fn help_for_rejection(by: IpAddr, to: &TraceEnd) -> String {
+fn advice_for_rejection(by: IpAddr, to: &TraceEnd) -> String {
     if to.kind == EndKind::Outside {
         format!("see the routes and the firewall of {by}; a Service without ready pods is rejected, too")
     } else {

@@ -18,7 +18,7 @@ use weave_proto::peer::trace::{
     FirewallReport, FirewallRule, PacketOutcome, TraceAnswer, TracePacket, TraceReport,
 };
 
-use super::steps::{LossProof, StepResult, TraceStep};
+use super::steps::{Loss, LossProof, StepResult, TraceStep};
 use super::{ask, ends};
 use crate::client::AgentClient;
 
@@ -41,7 +41,7 @@ pub(super) struct Firewalls {
 }
 
 /// Repeats a packet while the nodes watch. `sent` is the report of the first attempt. Does nothing if that
-/// was answered, or lacks the source address by which the nodes recognise the packet.
+/// was accepted, or lacks the source address by which the nodes recognise the packet.
 pub(super) fn watch(
     agent: &AgentClient,
     status: &Status,
@@ -56,7 +56,7 @@ pub(super) fn watch(
     let destination = sent.translated.map_or(packet.to, |pod| pod.ip());
     let receiver = ends::with_address(status, destination).peer().filter(|peer| *peer != sender);
 
-    let Repetitions { mut firewalls, is_answered } = match repeat(agent, packet, source, sender, receiver) {
+    let Repetitions { mut firewalls, is_accepted } = match repeat(agent, packet, source, sender, receiver) {
         Ok(repetitions) => repetitions,
         Err(failure) => return Firewalls::untested(failure),
     };
@@ -65,7 +65,7 @@ pub(super) fn watch(
     if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
         firewalls.last = None;
     }
-    if is_answered && firewalls.have_passed() {
+    if is_accepted && firewalls.have_passed() {
         // The reports may describe the repetition that was answered, so they do not explain the loss.
         let message =
             "a repetition was answered. The fault comes and goes, or only some pods of the Service have it";
@@ -77,8 +77,8 @@ pub(super) fn watch(
 /// The result of repeating a packet while the nodes watch.
 struct Repetitions {
     firewalls: Firewalls,
-    /// Whether any repetition was answered.
-    is_answered: bool,
+    /// Whether the destination has accepted any repetition.
+    is_accepted: bool,
 }
 
 /// Lets the nodes watch for packets from `source`, and repeats the packet until both have reported. Returns
@@ -95,17 +95,17 @@ fn repeat(
         let first = scope.spawn(move || watch(sender));
         let last = receiver.map(|receiver| scope.spawn(move || watch(receiver)));
 
-        let mut is_answered = false;
+        let mut is_accepted = false;
         thread::sleep(REPEAT_INTERVAL);
         while !first.is_finished() || last.as_ref().is_some_and(|last| !last.is_finished()) {
             let repeated: TraceReport = ask(agent, sender, Query::Send(packet))?;
-            is_answered |= repeated.answer == TraceAnswer::Accepted;
+            is_accepted |= repeated.answer == TraceAnswer::Accepted;
             thread::sleep(REPEAT_INTERVAL);
         }
 
         let first = Some(first.join().unwrap_or_else(|panic| resume_unwind(panic)));
         let last = last.map(|last| last.join().unwrap_or_else(|panic| resume_unwind(panic)));
-        Ok(Repetitions { firewalls: Firewalls { first, last }, is_answered })
+        Ok(Repetitions { firewalls: Firewalls { first, last }, is_accepted })
     })
 }
 
@@ -166,15 +166,11 @@ pub(super) struct FirewallSteps {
 }
 
 pub(super) fn has_failed(step: Option<&TraceStep>) -> bool {
-    step.is_some_and(|step| step.result == StepResult::Failed)
+    step.is_some_and(|step| step.loss().is_some())
 }
 
 fn reply_step(watched: &Watched, node: &str) -> Option<TraceStep> {
     loss_step(node, "the reply", &report(watched)?.reply)
-}
-
-fn step(result: StepResult, text: String, next: Option<String>) -> TraceStep {
-    TraceStep { result, step: "firewall", text, round_trip_us: None, next, proof: LossProof::Silence }
 }
 
 fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
@@ -184,13 +180,13 @@ fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
         Ok(PacketOutcome::Passed) => (StepResult::Ok, format!("{node} lets the packet pass")),
         Ok(outcome) => return loss_step(node, "the packet", outcome),
     };
-    Some(step(result, text, None))
+    Some(TraceStep::untimed("firewall", result, text))
 }
 
 /// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or
 /// "the reply".
 fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
-    let (text, next) = match outcome {
+    let (text, advice) = match outcome {
         PacketOutcome::Unseen | PacketOutcome::Passed => return None,
         PacketOutcome::Lost => (
             format!("{node} drops {what}, but not by a rule of nftables"),
@@ -215,8 +211,8 @@ fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceSte
             format!("let that firewall accept it. `{}` on {node} shows the rules", list_command(rule)),
         ),
     };
-    let proof = if *outcome == PacketOutcome::Lost { LossProof::Silence } else { LossProof::Rule };
-    Some(TraceStep { proof, ..step(StepResult::Failed, text, Some(next)) })
+    let proof = if *outcome == PacketOutcome::Lost { LossProof::OutcomeOnly } else { LossProof::Rule };
+    Some(TraceStep::untimed("firewall", StepResult::Failed(Loss { proof, advice }), text))
 }
 
 fn is_of_kube_proxy(rule: &FirewallRule) -> bool {

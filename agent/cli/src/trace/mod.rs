@@ -105,12 +105,12 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
 
     let steps = evidence::steps(&evidence);
     if args.output.json {
-        terminal.print_json(&steps::TraceDocument { answered: evidence.is_answered(), steps: &steps })?;
+        terminal.print_json(&steps::TraceDocument { answered: evidence.is_accepted(), steps: &steps })?;
     } else {
-        let text = steps::text(&steps, evidence.is_answered(), terminal.screen());
+        let text = steps::text(&steps, evidence.is_accepted(), terminal.screen());
         terminal.out.write_all(text.as_bytes())?;
     }
-    if evidence.is_answered() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+    if evidence.is_accepted() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
 }
 
 /// Has the agents of both nodes send packets, and evaluates the policies.
@@ -124,15 +124,15 @@ fn collect(
     // First, one packet travels the whole path.
     let sender = sending_peer(&from)?;
     let packet = whole_path_packet(&from, to.address, content);
-    let whole: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
+    let end_to_end: TraceReport = ask(agent, sender, Query::Send(packet)).map_err(|failure| {
         let message = format!("{}: {}", from.place(), failure.message);
         ClientError::Refused(Failure { message, ..failure })
     })?;
-    let firewalls = firewalls::watch(agent, status, sender, packet, &whole);
+    let firewalls = firewalls::watch(agent, status, sender, packet, &end_to_end);
 
     // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
     let addressed = SocketAddr::new(to.address, port_of(content));
-    let backend = firewalls.destination().filter(|seen| *seen != addressed).or(whole.translated);
+    let backend = firewalls.destination().filter(|seen| *seen != addressed).or(end_to_end.translated);
     let service = if backend.is_some() { Some(addressed) } else { None };
     let (to, content) = match backend {
         Some(pod) => (ends::with_address(status, pod.ip()), with_port(content, pod.port())),
@@ -142,15 +142,27 @@ fn collect(
     // Then pings test the parts of the path.
     let receiver = to.peer().filter(|&receiver| receiver != sender);
     let last_node = receiver.and_then(|receiver| node_address(status, receiver, &to));
-    let between = last_node.map(|address| ping(agent, sender, address));
+    let node_to_node_ping = last_node.map(|address| ping(agent, sender, address));
     // This must directly follow the ping between the nodes. In a large mesh, the sender's status lists only
     // some peers, but it includes the destination of the last test packet.
     let method = receiver.and_then(|receiver| method(agent, status, sender, receiver).transpose());
-    let from_pod = ping_pod(agent, &from);
-    let to_pod = ping_pod(agent, &to);
+    let source_pod_ping = ping_pod(agent, &from);
+    let destination_pod_ping = ping_pod(agent, &to);
 
     let policies = policies::evaluate(agent, status, &from, &to, content).transpose();
-    Ok(Evidence { from, to, content, service, whole, from_pod, method, between, to_pod, policies, firewalls })
+    Ok(Evidence {
+        from,
+        to,
+        content,
+        service,
+        end_to_end,
+        source_pod_ping,
+        method,
+        node_to_node_ping,
+        destination_pod_ping,
+        policies,
+        firewalls,
+    })
 }
 
 fn sending_peer(from: &TraceEnd) -> CommandResult<PeerName> {
@@ -220,10 +232,12 @@ fn method(
 
 /// Sends a query to one peer. Errors of the local agent also become a [`Failure`], so that a step can show them.
 fn ask<T: DeserializeOwned>(agent: &AgentClient, peer: PeerName, query: Query) -> Result<T, Failure> {
-    let mut result = Err(Failure::new(FailureCode::TimedOut, "its agent did not answer"));
+    let mut received = None;
     let query = PeerQuery { peers: vec![peer], query, timeout: QUERY_TIMEOUT_SECONDS, parallel: 1 };
     agent
-        .ask(query, |answer| result = answer.result)
+        .ask(query, |answer| received = Some(answer))
         .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
-    serde_json::from_value(result?).map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
+    let answer = received.ok_or_else(|| Failure::new(FailureCode::TimedOut, "its agent did not answer"))?;
+    serde_json::from_value(answer.result?)
+        .map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
 }

@@ -24,25 +24,25 @@ fn pod(name: &str, address: [u8; 4], node: u8) -> TraceEnd {
     TraceEnd { name: name.to_owned(), address: address.into(), kind: EndKind::Pod(mesh_node(node)) }
 }
 
-fn evidence(whole: TraceAnswer) -> Evidence {
+fn evidence(end_to_end: TraceAnswer) -> Evidence {
     let accepted = || Some(Ok(report(TraceAnswer::Accepted)));
     Evidence {
         from: pod("shop/web", [10, 32, 0, 5], 1),
         to: pod("shop/db", [10, 40, 0, 9], 2),
         content: PacketContent::Tcp(5432),
         service: None,
-        whole: report(whole),
-        from_pod: accepted(),
+        end_to_end: report(end_to_end),
+        source_pod_ping: accepted(),
         method: sample().router.connections.iter().find_map(|connection| connection.method.clone()).map(Ok),
-        between: accepted(),
-        to_pod: accepted(),
+        node_to_node_ping: accepted(),
+        destination_pod_ping: accepted(),
         policies: None,
         firewalls: firewalls::Firewalls::default(),
     }
 }
 
 fn printed(evidence: &Evidence) -> String {
-    steps::text(&evidence::steps(evidence), evidence.is_answered(), None)
+    steps::text(&evidence::steps(evidence), evidence.is_accepted(), None)
 }
 
 #[test]
@@ -64,9 +64,9 @@ The packet arrives, and the answer comes back.
 fn first_failed_step_is_the_place_of_the_loss() {
     let mut lost = evidence(TraceAnswer::Missing);
     assert!(printed(&lost).contains("at the step \"answer\""), "{}", printed(&lost));
-    lost.to_pod = Some(Ok(report(TraceAnswer::Missing)));
+    lost.destination_pod_ping = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"receiver\""), "{}", printed(&lost));
-    lost.between = Some(Ok(report(TraceAnswer::Missing)));
+    lost.node_to_node_ping = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
     lost.policies = Some(Ok(PolicyVerdict {
         hint: None,
@@ -79,7 +79,7 @@ fn first_failed_step_is_the_place_of_the_loss() {
 
     let mut refused = evidence(TraceAnswer::Refused);
     assert!(printed(&refused).contains("listens on this port"), "{}", printed(&refused));
-    refused.whole = report(TraceAnswer::Rejected([10, 0, 0, 2].into()));
+    refused.end_to_end = report(TraceAnswer::Rejected([10, 0, 0, 2].into()));
     assert!(printed(&refused).contains("rejected by 10.0.0.2"), "{}", printed(&refused));
 }
 
@@ -92,7 +92,7 @@ fn firewalls_that_explain_nothing_are_not_the_cause() {
     assert!(printed(&lost).contains("next: run `weave check node1`"), "{}", printed(&lost));
     lost.firewalls.first = seen(PacketOutcome::Lost, PacketOutcome::Unseen);
     assert!(printed(&lost).contains("at the step \"firewall\""), "{}", printed(&lost));
-    lost.between = Some(Ok(report(TraceAnswer::Missing)));
+    lost.node_to_node_ping = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&lost).contains("at the step \"path\""), "{}", printed(&lost));
 }
 
@@ -108,15 +108,15 @@ fn names_from_another_node_cannot_change_the_suggested_command() {
 #[test]
 fn untested_part_does_not_hide_the_reason() {
     let mut refused = evidence(TraceAnswer::Refused);
-    refused.to_pod = Some(Err(Failure::new(FailureCode::Unsupported, "its agent is too old")));
-    refused.between = Some(Ok(report(TraceAnswer::Missing)));
+    refused.destination_pod_ping = Some(Err(Failure::new(FailureCode::Unsupported, "its agent is too old")));
+    refused.node_to_node_ping = Some(Ok(report(TraceAnswer::Missing)));
     assert!(printed(&refused).contains("at the step \"answer\""), "{}", printed(&refused));
 }
 
 #[test]
 fn silent_part_does_not_matter_if_the_packet_is_answered() {
     let mut evidence = evidence(TraceAnswer::Accepted);
-    evidence.to_pod = Some(Err(Failure::new(FailureCode::Unsupported, "its agent is too old")));
+    evidence.destination_pod_ping = Some(Err(Failure::new(FailureCode::Unsupported, "its agent is too old")));
     let text = printed(&evidence);
     assert!(text.contains("unclear receiver") && text.contains("its agent is too old"), "{text}");
     assert!(text.ends_with("The packet arrives, and the answer comes back.\n"), "{text}");
@@ -162,7 +162,7 @@ fn policy_step_after(code: FailureCode) -> Option<steps::TraceStep> {
     let evaluate =
         |agent: &AgentClient| policies::evaluate(agent, &sample(), &traced.from, &traced.to, traced.content);
     traced.policies = with_answer(failure(code), evaluate).transpose();
-    evidence::steps(&traced).into_iter().find(|step| step.step == "policy")
+    evidence::steps(&traced).into_iter().find(|step| step.name == "policy")
 }
 
 #[test]

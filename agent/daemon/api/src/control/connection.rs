@@ -48,7 +48,7 @@ pub(super) async fn serve_connection<C: Control>(
     status: &StatusReceiver,
     control: &C,
 ) {
-    let answer = match read_request(&mut stream, timeouts.request).await {
+    let answer = match authorize_and_read(&mut stream, timeouts.request).await {
         Ok(Some(request)) => {
             let limit = if let Request::Query(query) = &request { query.time_limit() } else { timeouts.work };
             match timeout(limit, handle_request(request, &mut stream, status, control)).await {
@@ -70,7 +70,7 @@ pub(super) async fn serve_connection<C: Control>(
 }
 
 /// Reads the request of an authorized client. Returns `None` if the client sends nothing, or an empty line.
-async fn read_request(stream: &mut UnixStream, limit: Duration) -> Result<Option<Request>, Failure> {
+async fn authorize_and_read(stream: &mut UnixStream, limit: Duration) -> Result<Option<Request>, Failure> {
     authorize(stream)?;
 
     let mut line = Vec::new();

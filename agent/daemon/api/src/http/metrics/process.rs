@@ -19,7 +19,7 @@ pub(super) struct Process {
     pub(super) processor: ProcessorTimes,
 }
 
-/// The numbers of fields in /proc/self/stat, as proc_pid_stat(5) counts them. The program's name is field 2.
+// The numbers of fields in /proc/self/stat, as proc_pid_stat(5) counts them. The program's name is field 2.
 const FIRST_AFTER_NAME: usize = 3;
 const UTIME: usize = 14;
 const STIME: usize = 15;
@@ -29,60 +29,66 @@ const START_TICKS: usize = 22;
 /// The unit of times in /proc (USER_HZ). It is the same on all architectures that weave supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The texts of the files that have the values.
+/// What was read from /proc. An unreadable file or directory is `None`.
 #[derive(Default)]
-struct ProcFiles<'a> {
-    stat: &'a str,
-    status: &'a str,
-    limits: &'a str,
-    system_stat: &'a str,
+struct Readings {
+    stat: Option<String>,
+    status: Option<String>,
+    limits: Option<String>,
+    system_stat: Option<String>,
+    open_fds: Option<usize>,
 }
 
 impl Process {
     /// Reads the current values. An unreadable file is logged, and the scrape lacks its values.
     pub(super) fn observe() -> Self {
-        let mut process = Self::parse(ProcFiles {
-            stat: &read_or_log("/proc/self/stat"),
-            status: &read_or_log("/proc/self/status"),
-            limits: &read_or_log("/proc/self/limits"),
-            system_stat: &read_or_log("/proc/stat"),
-        });
-        match fs::read_dir("/proc/self/fd") {
-            Ok(descriptors) => process.open_fds = Some(super::float(descriptors.count())),
-            Err(error) => tracing::debug!(%error, "cannot count the open file descriptors"),
-        }
-        process.processor = ProcessorTimes::observe();
-        process
+        let readings = Readings {
+            stat: read_or_log("/proc/self/stat"),
+            status: read_or_log("/proc/self/status"),
+            limits: read_or_log("/proc/self/limits"),
+            system_stat: read_or_log("/proc/stat"),
+            open_fds: count_fds_or_log(),
+        };
+        Self::parse(&readings, ProcessorTimes::observe())
     }
 
-    fn parse(ProcFiles { stat, status, limits, system_stat }: ProcFiles<'_>) -> Self {
-        let mut process = Self {
-            max_fds: number_after(limits, "Max open files"),
-            virtual_bytes: bytes_after(status, "VmSize:"),
-            resident_bytes: bytes_after(status, "VmRSS:"),
-            threads: stat_field(stat, THREADS),
-            ..Self::default()
-        };
-        if let Some(user) = stat_field(stat, UTIME)
-            && let Some(system) = stat_field(stat, STIME)
-        {
-            process.cpu_seconds = Some((user + system) / TICKS_PER_SECOND);
+    fn parse(readings: &Readings, processor: ProcessorTimes) -> Self {
+        let stat = readings.stat.as_deref();
+        let status = readings.status.as_deref();
+        Self {
+            cpu_seconds: stat.and_then(cpu_seconds),
+            open_fds: readings.open_fds.map(super::float),
+            max_fds: readings.limits.as_deref().and_then(|limits| number_after(limits, "Max open files")),
+            virtual_bytes: status.and_then(|status| bytes_after(status, "VmSize:")),
+            resident_bytes: status.and_then(|status| bytes_after(status, "VmRSS:")),
+            started: start_time(readings),
+            threads: stat.and_then(|stat| stat_field(stat, THREADS)),
+            processor,
         }
-        if let Some(booted) = number_after(system_stat, "btime")
-            && let Some(ticks_since_boot) = stat_field(stat, START_TICKS)
-        {
-            process.started = Some(booted + ticks_since_boot / TICKS_PER_SECOND);
-        }
-        process
     }
 }
 
-/// Returns the text of a file. After an error, logs it and returns an empty text.
-fn read_or_log(path: &str) -> String {
-    fs::read_to_string(path).unwrap_or_else(|error| {
-        tracing::debug!(path, %error, "cannot read a file for the metrics");
-        String::new()
-    })
+fn read_or_log(path: &str) -> Option<String> {
+    fs::read_to_string(path)
+        .inspect_err(|error| tracing::debug!(path, %error, "cannot read a file for the metrics"))
+        .ok()
+}
+
+fn count_fds_or_log() -> Option<usize> {
+    fs::read_dir("/proc/self/fd")
+        .map(Iterator::count)
+        .inspect_err(|error| tracing::debug!(%error, "cannot count the open file descriptors"))
+        .ok()
+}
+
+fn cpu_seconds(stat: &str) -> Option<f64> {
+    Some((stat_field(stat, UTIME)? + stat_field(stat, STIME)?) / TICKS_PER_SECOND)
+}
+
+fn start_time(readings: &Readings) -> Option<f64> {
+    let booted = number_after(readings.system_stat.as_deref()?, "btime")?;
+    let ticks_since_boot = stat_field(readings.stat.as_deref()?, START_TICKS)?;
+    Some(booted + ticks_since_boot / TICKS_PER_SECOND)
 }
 
 /// Returns the field of /proc/self/stat with this number.
@@ -127,12 +133,15 @@ mod tests {
     #[test]
     fn program_name_with_brackets_does_not_shift_the_fields() {
         let stat = "7 (a) b) S 1 1 1 0 -1 4 0 0 0 0 100 50 0 0 20 0 9 0 300 4096 2 x";
-        let process = Process::parse(ProcFiles {
-            stat,
-            status: "VmSize:\t    4 kB\n",
-            limits: "",
-            system_stat: "btime 1000\n",
-        });
+        let readings = Readings {
+            stat: Some(stat.to_owned()),
+            status: Some("VmSize:\t    4 kB\n".to_owned()),
+            limits: Some(String::new()),
+            system_stat: Some("btime 1000\n".to_owned()),
+            open_fds: None,
+        };
+        let process = Process::parse(&readings, ProcessorTimes::default());
+        assert_eq!(process.max_fds, None);
         assert_eq!(process.threads, Some(9.0));
         assert_eq!(process.virtual_bytes, Some(4096.0));
         assert_eq!(process.started, Some(1000.0 + 300.0 / TICKS_PER_SECOND));
@@ -140,7 +149,7 @@ mod tests {
 
     #[test]
     fn missing_values_are_none() {
-        let process = Process::parse(ProcFiles::default());
+        let process = Process::parse(&Readings::default(), ProcessorTimes::default());
         assert_eq!((process.cpu_seconds, process.started, process.max_fds), (None, None, None));
     }
 }
