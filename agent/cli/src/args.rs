@@ -163,7 +163,7 @@ pub(super) enum Action {
     },
 
     /// Print the options that let a container find others by name
-    #[command(long_about = dns::ARGS)]
+    #[command(long_about = dns::DNS_ARGS_HELP)]
     DnsArgs,
 
     /// Show how far the migration from another network is, and the next step

@@ -21,7 +21,7 @@ use super::terminal::{JsonArgs, Terminal};
 
 pub(super) use self::names::{ADD, ADD_EXAMPLES, NameArgs, REMOVE, add, remove};
 
-pub(super) const ARGS: &str = "\
+pub(super) const DNS_ARGS_HELP: &str = "\
 Print the options with which a container of Docker or podman finds others by name. They are the same on all nodes. If DNS is off, \
 print nothing.
 
@@ -36,11 +36,11 @@ const NON_DNS_CHARACTERS: [char; 4] = ['/', ',', '[', '@'];
 /// Weave Net's word in the column of containers, for a name that belongs to none.
 const NO_CONTAINER: &str = "weave:extern";
 
-const OFF: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
+const NO_DNS_MESSAGE: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
 
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
 pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
-    let server = DnsServer::request(agent)?.ok_or_else(|| CommandError::failed(OFF))?;
+    let server = DnsServer::request(agent)?.ok_or_else(|| CommandError::failed(NO_DNS_MESSAGE))?;
     let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
     let addresses = find_addresses(agent, &server, name)?;
     if addresses.is_empty() {
@@ -89,7 +89,7 @@ fn container_addresses(agent: &AgentClient, name: &str) -> CommandResult<Vec<IpA
 /// Prints the options with which a container uses the agent's DNS server.
 pub(super) fn print_args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult {
     let Some(DnsServer { domain, .. }) = DnsServer::request(agent)? else {
-        return Ok(writeln!(terminal.err, "note: {OFF}")?);
+        return Ok(writeln!(terminal.err, "note: {NO_DNS_MESSAGE}")?);
     };
     if agent.status()?.node.hidden {
         writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
@@ -128,7 +128,7 @@ impl DnsServer {
 pub(super) fn status(agent: &AgentClient, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let DnsStatus { domain, names, .. } = agent.dns(DnsRequest::List)?;
     if domain.is_none() {
-        writeln!(terminal.err, "note: {OFF}")?;
+        writeln!(terminal.err, "note: {NO_DNS_MESSAGE}")?;
     }
     if output.json {
         return terminal.print_json(&names);

@@ -10,7 +10,7 @@ use clap::{Arg, Command};
 
 use crate::error::{CommandError, CommandResult};
 
-const START: &str = "\
+const QUICK_START: &str = "\
 Start here:
   all hosts# weave setup-cni           installs the CNI plugin and its network
   host1#     weave launch --locked     starts an encrypted mesh that admits only invited hosts
@@ -48,7 +48,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ),
 ];
 
-const END: &str = "\
+const HELP_FOOTER: &str = "\
 Usage: weave COMMAND [OPTIONS]. Most need root. `weave COMMAND --help` has options and examples.
 Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
 5 only root can do that, 6 there are problems (only with `status --strict` and `launch --check`)";
@@ -72,7 +72,7 @@ const LAUNCH_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
 
 /// Lists the commands in groups, and gives each option of `launch` two lines.
 pub(super) fn with_short_help(command: Command) -> Command {
-    let help = format!("{START}{}{END}", command_list(&command));
+    let help = format!("{QUICK_START}{}{HELP_FOOTER}", command_list(&command));
     // Copy the global options first, because `launch` lists them itself.
     let global = Vec::from_iter(command.get_arguments().cloned());
     let command = command.override_help(help).mut_args(|arg| arg.hide_short_help(true));
@@ -175,7 +175,7 @@ fn form(arg: &Arg) -> String {
 ///
 /// `command` must have the built-in defaults, and not those of this machine's settings file.
 pub(super) fn write_man_pages(command: Command, dir: &Path) -> CommandResult {
-    let command = command.after_long_help(format!("{START}{END}"));
+    let command = command.after_long_help(format!("{QUICK_START}{HELP_FOOTER}"));
     clap_mangen::generate_to(command, dir).map_err(|error| {
         CommandError::failed(format!("cannot write the man pages to {}: {error}", dir.display()))
     })

@@ -130,7 +130,7 @@ fn write_bundle(
     let notes = failure_notes(&nodes);
     // Unlike an answer to a query, this node's own status also has the links between other peers.
     if let Some(node) = nodes.get_mut(&own.name) {
-        node.status = Some(serde_json::to_value(render::completed(&own))?);
+        node.status = Some(serde_json::to_value(render::for_output(&own))?);
     }
 
     let nodes: Vec<_> = nodes.into_values().collect();

@@ -336,7 +336,7 @@ fn ps_and_report_find_containers_and_values_by_name() {
     assert_eq!(output.exit, Exit::Failed);
     assert!(output.err.contains("range"), "{}", output.err);
     let whole: Status = serde_json::from_str(&node.weave(&["report"]).out).unwrap();
-    assert_eq!(whole, render::completed(&sample()));
+    assert_eq!(whole, render::for_output(&sample()));
 }
 
 #[test]

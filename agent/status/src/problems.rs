@@ -60,7 +60,7 @@ impl ProblemTracker {
     /// modules have found.
     pub fn update(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
         let problems = self.update_undated(status, raised, now);
-        status.problems = self.start_times.date_complete(problems.lines(), status.started_at, now);
+        status.problems = self.start_times.update_complete(problems.lines(), status.started_at, now);
         problems
     }
 
@@ -68,7 +68,7 @@ impl ProblemTracker {
     /// problems with peers.
     pub fn update_brief(&mut self, status: &mut Status, raised: Vec<Problem>, now: u64) -> Problems {
         let problems = self.update_undated(status, raised, now);
-        status.problems = self.start_times.date(problems.lines(), status.started_at, now);
+        status.problems = self.start_times.update(problems.lines(), status.started_at, now);
         problems
     }
 

@@ -54,7 +54,7 @@ pub fn text(status: &Status, view: View) -> String {
 
 /// Returns a copy of the status with two additions for output: the host name of each link's peer, and the
 /// counters of tunnel drops under the names that an earlier release used.
-pub fn completed(status: &Status) -> Status {
+pub fn for_output(status: &Status) -> Status {
     let nicknames: BTreeMap<PeerName, &Nickname> =
         status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
     let mut status = status.clone();
@@ -69,10 +69,10 @@ pub fn completed(status: &Status) -> Status {
 
 pub fn json(status: &Status, view: View) -> serde_json::Result<String> {
     let mut text = match view {
-        View::Summary => serde_json::to_string_pretty(&completed(status)),
+        View::Summary => serde_json::to_string_pretty(&for_output(status)),
         View::Targets => serde_json::to_string_pretty(&status.router.targets),
         View::Connections => serde_json::to_string_pretty(&status.router.connections),
-        View::Peers => serde_json::to_string_pretty(&completed(status).router.peers),
+        View::Peers => serde_json::to_string_pretty(&for_output(status).router.peers),
         View::Ipam => serde_json::to_string_pretty(&status.ipam),
     }?;
     text.push('\n');

@@ -9,25 +9,28 @@ use weave_proto::local::status::{PeerTraffic, ReceivedTraffic};
 /// counters disappear with it.
 #[derive(Debug, Default)]
 pub struct TrafficTotal {
-    last: BTreeMap<PeerName, ReceivedTraffic>,
+    readings: BTreeMap<PeerName, ReceivedTraffic>,
     total: ReceivedTraffic,
 }
 
 impl TrafficTotal {
     /// Adds what the counters have grown since the last call. Returns the total.
     pub fn update(&mut self, peers: &BTreeMap<PeerName, PeerTraffic>) -> ReceivedTraffic {
-        let before = std::mem::take(&mut self.last);
+        let earlier_readings = std::mem::take(&mut self.readings);
         // A missing entry counts as zero, so idle peers need none.
         for (&peer, traffic) in peers.iter().filter(|(_, traffic)| traffic.received_packets > 0) {
-            let now = ReceivedTraffic { packets: traffic.received_packets, bytes: traffic.received_bytes };
-            let last = match before.get(&peer) {
-                Some(&last) if last.packets <= now.packets && last.bytes <= now.bytes => last,
+            let current =
+                ReceivedTraffic { packets: traffic.received_packets, bytes: traffic.received_bytes };
+            let earlier = match earlier_readings.get(&peer) {
+                Some(&earlier) if earlier.packets <= current.packets && earlier.bytes <= current.bytes => {
+                    earlier
+                }
                 // A counter that has decreased was reset, so its whole value is new traffic.
                 Some(_) | None => ReceivedTraffic::default(),
             };
-            self.last.insert(peer, now);
-            self.total.packets = self.total.packets.saturating_add(now.packets - last.packets);
-            self.total.bytes = self.total.bytes.saturating_add(now.bytes - last.bytes);
+            self.readings.insert(peer, current);
+            self.total.packets = self.total.packets.saturating_add(current.packets - earlier.packets);
+            self.total.bytes = self.total.bytes.saturating_add(current.bytes - earlier.bytes);
         }
         self.total
     }

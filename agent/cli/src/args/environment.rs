@@ -90,8 +90,8 @@ pub(crate) fn variable_note(error: &clap::Error, file: &ServiceSettings) -> Opti
     }
 
     let found = std::env::var_os(name)?.to_string_lossy().into_owned();
-    let is_from_there = found == *value || list_items(&found).any(|item| item == value);
-    if !is_from_there {
+    let variable_has_value = found == *value || list_items(&found).any(|item| item == value);
+    if !variable_has_value {
         return None;
     }
     Some(format!("the value comes from the environment variable {}", name.to_string_lossy()))

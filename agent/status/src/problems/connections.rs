@@ -51,14 +51,21 @@ fn remedy(status: &Status) -> &'static str {
 
 fn describe(connection: &ConnectionStatus) -> Affected {
     let ConnectionStatus { address, outbound, info, .. } = connection;
-    if address.ip().is_unspecified() {
-        // The target's host name could not be resolved. `info` names it.
+    if is_unresolved(connection) {
+        // `info` has the host name.
         return Affected::without_reason(info);
     }
     let object = if *outbound { address.to_string() } else { format!("from {}", address.ip()) };
     Affected::new(object, info)
 }
 
+/// Returns whether the target's host name could not be resolved. The format of the status requires an address,
+/// so such a connection has the unspecified one.
+const fn is_unresolved(connection: &ConnectionStatus) -> bool {
+    connection.address.ip().is_unspecified()
+}
+
+/// Reports the connections whose other end has a different mesh secret.
 pub(super) fn secret_mismatch(status: &Status) -> Option<Problem> {
     let refused = status.router.connections.iter().filter(|connection| connection.other_secret);
     let texts: Vec<_> =
@@ -126,22 +133,31 @@ fn may_lead_to_former_member(connection: &ConnectionStatus, status: &Status) -> 
 
 /// Returns whether enough nodes are known to be absent to explain all dials of [`may_lead_to_former_member`].
 ///
-/// Such a dial names no peer, so only the numbers can be compared. They count as unexplained if there are
-/// exactly as many of them as targets, which suggests that every target fails.
+/// Such a dial names no peer, so only the numbers can be compared. Each absent node explains one IP address.
 fn absences_explain_dials(status: &Status) -> bool {
     let Some(mesh) = &status.membership else { return false };
     let failing = Vec::from_iter(
         status.router.connections.iter().filter(|connection| may_lead_to_former_member(connection, status)),
     );
-    let hosts = BTreeSet::from_iter(failing.iter().map(|connection| connection.address.ip()));
+    if all_targets_seem_to_fail(&failing, status) {
+        return false;
+    }
 
-    let absent_nodes = excused(status).len() + reset_nodes(mesh);
-    let is_one_failure_per_target = failing.len() == status.router.targets.len();
-    hosts.len() <= absent_nodes && !is_one_failure_per_target
+    let hosts = BTreeSet::from_iter(failing.iter().map(|connection| connection.address.ip()));
+    let absent_nodes = excused(status).len() + count_reset_nodes(mesh);
+    hosts.len() <= absent_nodes
+}
+
+/// Estimates whether this node has no working target left.
+///
+/// A connection does not name its target, so this assumes one dial per target. A target with several addresses
+/// can make the estimate wrong, which only affects whether the dials are reported as a problem.
+fn all_targets_seem_to_fail(failing_dials: &[&ConnectionStatus], status: &Status) -> bool {
+    failing_dials.len() == status.router.targets.len()
 }
 
 /// Returns how many members have left by a reset. Of such a node, the list keeps only the used invitation.
-fn reset_nodes(mesh: &MembershipStatus) -> usize {
+fn count_reset_nodes(mesh: &MembershipStatus) -> usize {
     let of_members =
         BTreeSet::from_iter(mesh.members.iter().filter_map(|member| member.invitation.as_deref()));
     let used = mesh.invitations.iter().filter(|invitation| invitation.state == InvitationState::Used);

@@ -32,14 +32,13 @@ pub(super) struct StartTimes {
     /// The value of `current` after the last complete status. A brief status lacks some problems, which must
     /// keep their times.
     of_complete: Times,
-    /// Whether [`Self::date`] has been called.
-    has_run: bool,
+    was_updated: bool,
 }
 
 impl StartTimes {
-    /// Like [`Self::date`], for a complete status. A problem of the last complete status keeps its time, even if
+    /// Like [`Self::update`], for a complete status. A problem of the last complete status keeps its time, even if
     /// the brief ones in between could not show it.
-    pub(super) fn date_complete(
+    pub(super) fn update_complete(
         &mut self,
         lines: Vec<Problem>,
         agent_started: u64,
@@ -48,7 +47,7 @@ impl StartTimes {
         for (key, began) in std::mem::take(&mut self.of_complete) {
             self.current.entry(key).or_insert(began);
         }
-        let dated = self.date(lines, agent_started, now);
+        let dated = self.update(lines, agent_started, now);
         self.of_complete = self.current.clone();
         dated
     }
@@ -62,16 +61,16 @@ impl StartTimes {
     }
 
     /// Returns the lines with their times, and forgets the times of all other problems and objects.
-    pub(super) fn date(&mut self, lines: Vec<Problem>, agent_started: u64, now: u64) -> Vec<ProblemStatus> {
+    pub(super) fn update(&mut self, lines: Vec<Problem>, agent_started: u64, now: u64) -> Vec<ProblemStatus> {
         // A problem at the first call may be older than the agent. It counts from the agent's start.
-        let noticed = if self.has_run { now } else { agent_started };
-        self.has_run = true;
+        let noticed = if self.was_updated { now } else { agent_started };
+        self.was_updated = true;
 
         let earlier = std::mem::take(&mut self.current);
-        lines.into_iter().map(|line| self.date_line(line, &earlier, noticed)).collect()
+        lines.into_iter().map(|line| self.track_line(line, &earlier, noticed)).collect()
     }
 
-    fn date_line(&mut self, line: Problem, earlier: &Times, noticed: u64) -> ProblemStatus {
+    fn track_line(&mut self, line: Problem, earlier: &Times, noticed: u64) -> ProblemStatus {
         let category = line.kind.category();
         let mut times = Vec::new();
         for affected in &line.affected {

@@ -6,7 +6,7 @@ use weave_proto::local::status::{
 };
 
 use super::table::{Table, aligned, clean, widths};
-use super::{completed, named};
+use super::{for_output, named};
 use crate::absence::{Excuse, excused};
 use crate::peers::has_left;
 
@@ -125,7 +125,7 @@ fn joined<const N: usize>(parts: [Option<String>; N], between: &str) -> Option<S
 }
 
 pub(super) fn peers(status: &Status) -> String {
-    let status = &completed(status);
+    let status = &for_output(status);
     let widths = widths(status.router.peers.iter().flat_map(|peer| peer.links.iter().map(link_cells)));
     let mut out = String::new();
     for peer in &status.router.peers {

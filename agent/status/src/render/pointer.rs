@@ -3,7 +3,7 @@
 use serde_json::Value;
 use weave_proto::local::status::Status;
 
-use super::completed;
+use super::for_output;
 
 /// Why a JSON pointer selects nothing.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub fn value_at(status: &Status, pointer: &str) -> Result<String, PointerError> 
         return Err(PointerError::Syntax(pointer.to_owned()));
     }
 
-    let mut status = completed(status);
+    let mut status = for_output(status);
     // The lists of a large mesh take many times more memory as JSON values. Drop those that the pointer does
     // not select.
     let is_needed = |list: &str| list.starts_with(pointer) || pointer.starts_with(list);

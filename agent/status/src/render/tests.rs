@@ -398,7 +398,7 @@ fn control_characters_from_other_nodes_are_replaced() {
 fn json_of_a_view_parses_to_that_part() {
     let status = sample();
     let whole: Status = serde_json::from_str(&json(&status, View::Summary).unwrap()).unwrap();
-    assert_eq!(whole, completed(&status));
+    assert_eq!(whole, for_output(&status));
     let connections: Vec<ConnectionStatus> =
         serde_json::from_str(&json(&status, View::Connections).unwrap()).unwrap();
     assert_eq!(connections, status.router.connections);

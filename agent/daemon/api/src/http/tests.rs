@@ -136,7 +136,7 @@ fn status_of_an_agent_that_is_not_ready_has_code_503() {
 fn report_returns_the_document_or_one_value() {
     let server = start(FakeAgent::new(sample()));
     let whole: Status = serde_json::from_str(&get(&server, "/report").body).unwrap();
-    assert_eq!(whole, render::completed(&sample()));
+    assert_eq!(whole, render::for_output(&sample()));
     assert_eq!(get(&server, "/report?format=/ipam/range").body, "10.32.0.0/12\n");
     let refused = get(&server, "/report?format=%7B%7B.IPAM%7D%7D");
     assert_eq!(refused.code, 400);
