@@ -72,9 +72,8 @@ impl Cluster {
         if let Some(changes) = &context.policy_changes {
             let client = self.client.clone();
             let nodes = self.nodes.clone();
-            let feed =
-                PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes, self.saved_peers);
-            feed.run().await;
+            let feed = PolicyFeed::new(client, nodes, changes, &context.policies, &context.notes);
+            PolicyFeed { saved_peers: self.saved_peers, ..feed }.run().await;
         }
     }
 }
@@ -110,7 +109,6 @@ impl<'a> PolicyFeed<'a> {
         changes: &'a mpsc::Sender<Change>,
         engine: &'a PolicyHandle,
         notes: &'a Notes,
-        saved_peers: usize,
     ) -> Self {
         Self {
             client,
@@ -126,7 +124,7 @@ impl<'a> PolicyFeed<'a> {
             discovery_interval: DISCOVERY_INTERVAL,
             unused_pods_ttl: UNUSED_PODS_TTL,
             list_delay: random_delay(MAX_LIST_DELAY),
-            saved_peers,
+            saved_peers: 0,
         }
     }
 

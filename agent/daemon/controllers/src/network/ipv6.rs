@@ -294,9 +294,14 @@ impl Ipv6Gate {
         self.notes.set(ProblemKind::EarlierIpv6Prefix, warning);
     }
 
+    /// Returns whether a range was wanted for the last spec, and pods did not get it.
+    pub(crate) const fn is_refused(&self) -> bool {
+        matches!(self.admission, Admission::Refused { .. })
+    }
+
     /// Returns whether [`Self::admit`] or [`Self::block_other_ranges`] may decide differently now.
     pub(crate) fn is_outdated(&self) -> bool {
-        matches!(self.admission, Admission::Refused { .. })
+        self.is_refused()
             || self.other_ranges.needs_retry()
             || self.history.is_outdated(Instant::now())
             || self.kernel_check.as_ref().is_some_and(|check| check.is_outdated(&self.sysctl_root))

@@ -100,13 +100,12 @@ fn spawn_feed(
     let (client, engine, notes) = (server.client(), engine.clone(), notes.clone());
     task::spawn("policy feed", async move {
         let (cache, nodes) = watch::channel(ObjectCache::default());
-        let saved_peers = 0;
         let feed = PolicyFeed {
             outage_grace: Duration::from_millis(50),
             discovery_interval: Duration::from_millis(20),
             unused_pods_ttl: Duration::from_millis(50),
             list_delay,
-            ..PolicyFeed::new(client, nodes, &changes, &engine, &notes, saved_peers)
+            ..PolicyFeed::new(client, nodes, &changes, &engine, &notes)
         };
         tokio::join!(feed.run(), run_watcher(feed.api::<weave_policy::v1::Node>(), Config::default(), cache));
     })

@@ -7,16 +7,29 @@
 //! These drops also include packets without a VNI, and those that an IPsec policy forbids. Both are rare,
 //! because the agent's firewall accepts only packets of peers.
 
+use weave_kernel::KernelError;
+
+use super::error::NetError;
 use super::proc_net;
 
 /// The tables of UDP sockets, with their drops in the last column.
 const SOCKET_TABLES: [&str; 2] = ["udp", "udp6"];
 
 /// Returns the number of dropped packets. It starts again at 0 if the VXLAN device is replaced.
-pub fn count(vxlan_port: u16) -> u64 {
-    // A kernel without IPv6 lacks the second table.
-    let tables = SOCKET_TABLES.into_iter().filter_map(proc_net::read_or_log);
-    tables.map(|table| drops(&table, vxlan_port)).sum()
+///
+/// # Errors
+/// Returns an error if a table of sockets exists but cannot be read.
+pub fn count(vxlan_port: u16) -> Result<u64, NetError> {
+    let mut total = 0;
+    for name in SOCKET_TABLES {
+        let table =
+            proc_net::read(name).map_err(|error| KernelError::Observe { what: "UDP sockets", error })?;
+        // A kernel without IPv6 lacks the second table.
+        if let Some(table) = table {
+            total += drops(&table, vxlan_port);
+        }
+    }
+    Ok(total)
 }
 
 fn drops(table: &str, vxlan_port: u16) -> u64 {

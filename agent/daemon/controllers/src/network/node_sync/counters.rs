@@ -16,7 +16,7 @@ pub(super) struct Counters {
     /// The timer's ticks since `received` was last read. A large mesh skips some.
     pub(super) intervals_since_received: usize,
     /// The number of VXLAN packets with a wrong checksum.
-    pub(super) damaged: u64,
+    pub(super) damaged: Reading<u64>,
     pub(super) drops: Reading<firewall::Counters>,
     pub(super) dropped_pods: Reading<firewall::DroppedPods>,
     pub(super) send_rates: SendRates,
@@ -45,7 +45,7 @@ impl<T> Reading<T> {
 impl Counters {
     /// Returns a warning with the first error, if the last attempt of any reading has failed.
     pub(super) fn warning(&self) -> Option<String> {
-        let errors = [&self.drops.error, &self.dropped_pods.error, &self.received.error];
+        let errors = [&self.drops.error, &self.dropped_pods.error, &self.received.error, &self.damaged.error];
         let error = errors.into_iter().find_map(Option::as_ref)?;
         Some(format!("the counters of packets in the status and the metrics are outdated: {error}"))
     }
@@ -57,6 +57,15 @@ mod tests {
     use weave_node::firewall::DropReason;
 
     use super::*;
+
+    #[test]
+    fn failed_read_keeps_the_count_of_damaged_packets() {
+        let mut counters = Counters::default();
+        counters.damaged.update(Ok(7));
+        counters.damaged.update(Err(NetError::Ended));
+        assert_eq!(counters.damaged.value, 7);
+        assert!(counters.warning().is_some());
+    }
 
     #[test]
     fn failed_read_keeps_the_last_counts_and_warns() {

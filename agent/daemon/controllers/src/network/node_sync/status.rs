@@ -9,7 +9,7 @@ use weave_kernel::names;
 use weave_node::net::send_rates::SendRates;
 use weave_node::net::{NodeHealth, damaged_packets};
 use weave_proto::local::cni::PodPort;
-use weave_proto::local::status::NodeStatus;
+use weave_proto::local::status::{NodeStatus, PolicyStatus};
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::BAD_CHECKSUM;
 
@@ -39,7 +39,7 @@ impl NodeSync {
             }
             counters.received.update(result);
         }
-        counters.damaged = damaged_packets::count(self.config.initial_options.names.vxlan_port);
+        counters.damaged.update(damaged_packets::count(self.config.initial_options.names.vxlan_port));
     }
 
     /// Returns the pods that have sent the most since the last call, each with its bits per second.
@@ -66,8 +66,9 @@ impl NodeSync {
         let full_bridge = if health.is_bridge_full { Some(names::BRIDGE_FULL.to_owned()) } else { None };
         self.handles.notes.set(ProblemKind::FullBridge, full_bridge);
 
-        let lacks_ipv6 =
-            self.handles.notes.has(ProblemKind::NoIpv6) || self.handles.notes.has(ProblemKind::Ipv6Services);
+        // The Kubernetes task raises this problem, and new pods get no IPv6 address while it is raised.
+        let overlaps_services = self.handles.notes.has(ProblemKind::Ipv6Services);
+        let lacks_ipv6 = self.ipv6.is_refused() || overlaps_services;
         let text =
             "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
         let refusal = if self.config.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
@@ -92,7 +93,12 @@ impl NodeSync {
     }
 
     /// Returns the warnings about other programs, the flow cache, the store and the counters.
-    fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
+    fn warnings(
+        &self,
+        health: &NodeHealth,
+        counters: &Counters,
+        policies: Option<&PolicyStatus>,
+    ) -> Vec<String> {
         let mut warnings = health.foreign_firewall.clone();
         warnings.extend(health.foreign_routes.iter().cloned());
         warnings.extend(self.handles.flow_cache.steering_warning());
@@ -100,24 +106,25 @@ impl NodeSync {
             warnings.push(store_is_gone.to_string());
         }
         warnings.extend(counters.warning());
-        warnings
-    }
 
-    fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
-        let bridge = self.handles.node.bridge();
-        let mut warnings = self.warnings(&health, counters);
-        let policies = self.handles.policies.status();
         let has_lost_tables = health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME);
         // Network policies have their own warning, with the same advice.
         if has_lost_tables && policies.is_none() {
             warnings.push(FLUSH_WARNING.to_owned());
         }
+        warnings
+    }
+
+    fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
+        let bridge = self.handles.node.bridge();
+        let policies = self.handles.policies.status();
+        let warnings = self.warnings(&health, counters, policies.as_ref());
 
         let mut drops = BTreeMap::new();
         for (reason, count) in &counters.drops.value {
             drops.insert(reason.name().to_owned(), count.packets);
         }
-        drops.insert(BAD_CHECKSUM.to_owned(), counters.damaged);
+        drops.insert(BAD_CHECKSUM.to_owned(), counters.damaged.value);
         let mut dropped_pods = BTreeMap::new();
         for (reason, pods) in &counters.dropped_pods.value {
             dropped_pods.insert(reason.name().to_owned(), pods.iter().map(dropped_label).collect());
