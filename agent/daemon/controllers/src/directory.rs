@@ -221,7 +221,9 @@ async fn add_names(
 
     // The container may have ended meanwhile. Then nothing else would remove its new names.
     if let Err(failure) = own_address(addresses, &key).await {
-        names.remove_container(&key);
+        if failure.code == FailureCode::NotFound {
+            names.remove_container(&key);
+        }
         return Err(failure);
     }
     Ok(())

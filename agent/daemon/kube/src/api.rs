@@ -13,7 +13,7 @@ use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
 use kube::api::{ListParams, Patch, PatchParams};
-use kube::client::{Body, ConfigExt};
+use kube::client::{AuthError, Body, ConfigExt};
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
@@ -79,7 +79,12 @@ pub(super) fn connect(server: &str, settings: &KubernetesSettings) -> Result<Cli
     config.root_cert = Some(certificates);
     config.root_cert_file = Some(ca);
     config.auth_info.token_file = Some(account.join("token").display().to_string());
-    client(config, settings.proxy.clone()).map_err(|error| AccessError::Tls(Box::new(error)))
+    client(config, settings.proxy.clone()).map_err(|error| {
+        if let kube::Error::Auth(AuthError::ReadTokenFile(error, path)) = error {
+            return AccessError::Account { path, reason: error.into() };
+        }
+        AccessError::Tls(Box::new(error))
+    })
 }
 
 /// Creates a client whose connections come from [`dialer`].

@@ -212,11 +212,15 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let endpoint_ids = known.ids();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
 
+        // One container's error must not leave the later ones without names.
+        let mut all_named = Ok(());
         for listed in list {
             if known.needs_update(listed) {
-                self.name_container(engine, listed, &mut known).await?;
+                let named = self.name_container(engine, listed, &mut known).await;
+                all_named = all_named.and(named);
             }
         }
+        all_named?;
 
         self.update_for_policies(engine, list, &endpoint_ids).await?;
         observed.update(engine, list, &self.identities, self.dns_services.is_some()).await;

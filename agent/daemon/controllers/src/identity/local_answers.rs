@@ -88,9 +88,12 @@ fn link_warnings(
 /// to each link.
 fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
     let workload = target.workload_name();
+    let names_workload = |stem: &str| {
+        stem.strip_suffix(&workload).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with(['-', '_']))
+    };
     let is_numbered = alias
         .rsplit_once(['-', '_'])
-        .is_some_and(|(stem, number)| stem.ends_with(&workload) && number.parse::<u32>().is_ok());
+        .is_some_and(|(stem, number)| names_workload(stem) && number.parse::<u32>().is_ok());
     alias != target.name && alias != workload && !is_numbered
 }
 
@@ -169,6 +172,13 @@ mod tests {
         assert_eq!(count(client("front", &plain), &db), 0);
         assert_eq!(count(client("back", &advised), &db), 0);
         assert_eq!(count(client("back", &Value::Null), &db), 0);
+    }
+
+    #[test]
+    fn numbered_alias_of_compose_has_the_service_as_a_whole_word() {
+        let db = identity("shop", "db");
+        assert!(is_chosen_alias("mydb-1", &db));
+        assert!(!is_chosen_alias("shop_db_1", &db));
     }
 
     #[test]

@@ -131,6 +131,8 @@ fn read_queue(queue: PacketQueue, shared: &Mutex<Option<HoldTable>>, notes: &Not
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => None,
             Err(error) => {
                 report_lost_packets(notes, &error);
+                // A lasting error returns at once, so the loop would occupy a core.
+                std::thread::sleep(POLL_INTERVAL);
                 None
             }
         };

@@ -7,8 +7,8 @@
 //! ip daddr 192.0.2.1 tcp dport { 80, 443 } dnat to 10.32.0.2
 //! ```
 //!
-//! Only the protocol, the ports and the destination are read, and port ranges and named sets are not
-//! recognised. The result causes no more than a warning.
+//! Only the protocol, the ports and the destination are read. Negated ports, port ranges and named sets are
+//! not recognised. The result causes no more than a warning.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -36,6 +36,9 @@ pub(super) fn diverts(rule: &str, port: u16, own_addresses: &[IpAddr]) -> bool {
 
 fn destination_ports(words: &[&str]) -> Vec<u16> {
     let Some(keyword) = words.iter().position(|word| PORT_KEYWORDS.contains(word)) else { return Vec::new() };
+    if words[..keyword].ends_with(&["!"]) {
+        return Vec::new();
+    }
     parse_values(&words[keyword + 1..], |word| word.parse().ok())
 }
 
@@ -122,6 +125,8 @@ mod tests {
             ("ip daddr 192.0.2.9 tcp dport 443 dnat to 10.32.0.2", false),
             ("udp dport 443 dnat to 10.32.0.2", false),
             ("tcp dport 443 accept", false),
+            ("-A PREROUTING -p tcp ! --dport 443 -j DNAT --to 10.32.0.2", false),
+            ("tcp dport != 443 dnat to 10.32.0.2", false),
         ] {
             assert_eq!(diverts(rule, 443, &own), expected, "{rule}");
         }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::Hook;
@@ -28,6 +29,8 @@ use super::shared::Shared;
 /// this time.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const _: () = assert!(2 * HEARTBEAT_INTERVAL.as_millis() < HEARTBEAT_LIFETIME.as_millis());
+/// The pause after a failed read, so that a lasting error does not occupy a core.
+const ERROR_PAUSE: Duration = Duration::from_millis(10);
 /// What the status says if the journal cannot be written.
 const JOURNAL_FAILED: &str = "a restart would close addresses";
 
@@ -138,7 +141,13 @@ impl Worker {
                 Ok(QueueEvent::Refused(error)) => {
                     tracing::debug!(%error, "the kernel has refused to release a DNS packet");
                 }
-                Err(error) => self.shared.note_error("the agent has missed DNS packets", &error),
+                Err(error) => {
+                    self.shared.note_error("the agent has missed DNS packets", &error);
+                    // ENOBUFS means that the socket was full, so a pause would miss more packets.
+                    if Errno::from_io_error(&error) != Some(Errno::NOBUFS) {
+                        std::thread::sleep(ERROR_PAUSE);
+                    }
+                }
             }
         }
     }
