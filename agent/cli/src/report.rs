@@ -206,8 +206,9 @@ fn collect<'a>(
         nodes.insert(peer, BundleNode { failed: None, log: None, nickname, peer, status: None });
     }
 
-    ask_for(agent, Part::Status, &mut nodes, terminal)?;
-    ask_for(agent, Part::Log, &mut nodes, terminal)?;
+    for part in [Part::Status, Part::Log] {
+        ask_for(agent, part, &mut nodes, terminal).inspect_err(|_| terminal.clear_progress())?;
+    }
     terminal.clear_progress();
     Ok(nodes)
 }

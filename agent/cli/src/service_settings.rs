@@ -125,7 +125,7 @@ impl ServiceSettings {
         }
 
         let mut notes = Vec::new();
-        for Statement { number, line } in statements(&self.text()) {
+        for Statement { number, line, .. } in statements(&self.text()) {
             let reason = match Assignment::parse(line) {
                 None => Some(advice_on_form(line, launch)),
                 // An empty variable counts as not set.
@@ -216,6 +216,14 @@ mod tests {
         let text = "DIR=/first\nDIR=\"/my plugins\"\n#DIR=/comment\nDIRECTORY=/other\nEMPTY=\n";
         assert_eq!(intended_value(text, "DIR").as_deref(), Some("/my plugins"));
         assert_eq!(intended_value(text, "EMPTY"), None);
+    }
+
+    #[test]
+    fn line_that_continues_a_value_is_no_assignment() {
+        for text in ["OTHER='a\nDIR=/inner\n'\n", "OTHER=a\\\nDIR=/inner\n"] {
+            assert_eq!(intended_value(text, "DIR"), None);
+            assert!(!is_read_by_systemd(text, "DIR"));
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use self::unit::is_unit_active;
 use crate::OptionSpec;
 use crate::sources::{Decision, Source};
 use crate::table::{SECOND_NAMES, Setting};
-use crate::values::SWITCH_ON;
+use crate::values::{SWITCH_ON, parse_switch};
 
 pub(crate) use self::unit::is_hidden_from_unit;
 pub use self::unit::{has_unit, has_unit_below, is_service};
@@ -67,7 +67,9 @@ impl Deployment {
         if has("INSTALLED_BY_HELM") {
             Self::Helm
         } else if has("KUBERNETES_SERVICE_HOST") && has("NODE_NAME") {
-            let has_second_names = SECOND_NAMES.variable().is_some_and(has);
+            let switch = SECOND_NAMES.variable().and_then(std::env::var_os);
+            let has_second_names =
+                switch.is_some_and(|text| parse_switch(&text.to_string_lossy()) == Ok(true));
             Self::Manifest(if has_second_names { DaemonSet::Second } else { DaemonSet::Usual })
         } else if !has_unit() {
             Self::Manual

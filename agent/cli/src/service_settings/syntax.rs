@@ -9,6 +9,8 @@ pub(super) struct Statement<'a> {
     /// Counted from 1.
     pub(super) number: usize,
     pub(super) line: &'a str,
+    /// The line with its blanks and its byte order mark, if any.
+    untrimmed: &'a str,
 }
 
 /// A line of the form `NAME=VALUE`, which systemd passes on.
@@ -35,15 +37,16 @@ impl<'a> Assignment<'a> {
 /// (systemd.exec(5)).
 pub(super) fn statements(text: &str) -> Vec<Statement<'_>> {
     let mut statements = Vec::new();
-    let mut lines = (1..).zip(text.lines().map(trim));
-    while let Some((number, line)) = lines.next() {
+    let mut lines = (1..).zip(text.lines());
+    while let Some((number, untrimmed)) = lines.next() {
+        let line = trim(untrimmed);
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
-        statements.push(Statement { number, line });
+        statements.push(Statement { number, line, untrimmed });
 
         if let Some((_, value)) = line.split_once('=') {
-            skip_continuation(trim(value), lines.by_ref().map(|(_, line)| line));
+            skip_continuation(trim(value), lines.by_ref().map(|(_, line)| trim(line)));
         }
     }
     statements
@@ -74,21 +77,25 @@ fn unclosed_quote(value: &str) -> Option<char> {
     }
 }
 
+/// Splits each statement that has a `=` at the first one, and trims neither part.
+fn names_and_values(text: &str) -> impl DoubleEndedIterator<Item = (&str, &str)> {
+    statements(text).into_iter().filter_map(|statement| statement.untrimmed.split_once('='))
+}
+
 /// Returns whether the text sets a variable by the strict reading: without `export` and a byte order mark, and
 /// in the exact letter case. The variables for proxies have two spellings, of which one is enough.
 pub(super) fn is_read_by_systemd(text: &str, name: &str) -> bool {
     let upper = name.to_ascii_uppercase();
     let lower = name.to_ascii_lowercase();
     let is_name = |found: &str| found == upper || (found == lower && upper.ends_with("_PROXY"));
-    text.lines().filter_map(|line| line.split_once('=')).any(|(found, _)| is_name(found.trim()))
+    names_and_values(text).any(|(found, _)| is_name(found.trim()))
 }
 
 /// Returns the last value of a variable, without quotes. `None` if it is missing or empty, or if its line
 /// leaves a quote open. This is the lenient reading: it accepts `export` and any letter case.
 pub(super) fn intended_value(text: &str, name: &str) -> Option<String> {
     let is_name = |found: &str| trim(trim(found).trim_start_matches("export ")).eq_ignore_ascii_case(name);
-    let (_, written) =
-        text.lines().filter_map(|line| line.split_once('=')).rfind(|(found, _)| is_name(found))?;
+    let (_, written) = names_and_values(text).rfind(|(found, _)| is_name(found))?;
     let written = trim(written);
     let is_quoted = written.starts_with(['"', '\'']);
     let value = if is_quoted { shlex::split(written)?.join(" ") } else { written.to_owned() };

@@ -211,13 +211,17 @@ impl Checker {
             tokio::select! {
                 outcome = tests.next() => match outcome {
                     Some(outcome) => results.outcomes.push(outcome),
-                    None => return results,
+                    None => break,
                 },
                 number = wire::next(watch) => {
                     results.readable.insert(number);
                 }
             }
         }
+        if let Some(watch) = watch {
+            results.readable.extend(watch.drain());
+        }
+        results
     }
 
     /// Tests the path to one peer. The packets carry `number`, so that a readable one can be traced back to

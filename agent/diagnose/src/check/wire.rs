@@ -20,6 +20,9 @@ use super::ping::TestPacket;
 /// Number of bytes that are read of a packet: all headers, and the beginning of the test packet.
 const READ_LEN: usize = 256;
 
+/// The most packets that [`WireWatch::drain`] reads, so that a flood cannot keep it running.
+const MAX_DRAINED: usize = 1024;
+
 /// Selects all types of frames (linux/if_ether.h).
 const ETH_P_ALL: u16 = 3;
 
@@ -41,15 +44,33 @@ impl WireWatch {
         Ok(Self { socket, packet })
     }
 
+    /// Returns the numbers of the tests whose packets are still queued, without waiting for more.
+    pub(super) fn drain(&self) -> Vec<usize> {
+        let mut numbers = Vec::new();
+        for _ in 0..MAX_DRAINED {
+            match self.try_receive() {
+                Ok(number) => numbers.extend(number),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot receive from the network devices");
+                    break;
+                }
+            }
+        }
+        numbers
+    }
+
+    /// Reads one queued packet, and returns the number of its test. `None` if it is no test packet.
+    fn try_receive(&self) -> io::Result<Option<usize>> {
+        let mut frame = [0; READ_LEN];
+        let (len, _) = rustix::net::recv(self.socket.get_ref(), &mut frame[..], RecvFlags::DONTWAIT)?;
+        Ok(self.packet.find_number(&frame[..len]))
+    }
+
     /// Returns the number of the test whose packet was readable. Cancel-safe.
     async fn next(&self) -> usize {
         loop {
-            let received = self.socket.async_io(Interest::READABLE, |socket| {
-                let mut frame = [0; READ_LEN];
-                let (len, _) = rustix::net::recv(socket, &mut frame[..], RecvFlags::DONTWAIT)?;
-                Ok(self.packet.find_number(&frame[..len]))
-            });
-            match received.await {
+            match self.socket.async_io(Interest::READABLE, |_| self.try_receive()).await {
                 Ok(Some(number)) => return number,
                 // Another packet has the same last word.
                 Ok(None) => {}

@@ -72,8 +72,8 @@ pub fn resolve_member(status: &Status, text: &str) -> Result<PeerName, NoSuchPee
     match resolve_among(&known, text) {
         Err(unknown @ NoSuchPeer::Unknown { .. }) => match resolve_among(&revoked, text) {
             // The first error is the useful one: it suggests the names of members.
-            Err(NoSuchPeer::Unknown { .. } | NoSuchPeer::Ambiguous { .. }) => Err(unknown),
-            Ok(peer) => Ok(peer),
+            Err(NoSuchPeer::Unknown { .. }) => Err(unknown),
+            result => result,
         },
         result => result,
     }

@@ -97,7 +97,8 @@ impl UnderlayMtu {
             }
         }
         let found = self.lookup.as_ref().and_then(|lookup| lookup.overlay_mtu(to));
-        let vxlan_mtu = found.unwrap_or(mtu::ETHERNET_MTU - names::VXLAN_OVERHEAD);
+        let overhead = if to.is_ipv4() { names::VXLAN_OVERHEAD } else { names::VXLAN_OVERHEAD6 };
+        let vxlan_mtu = found.unwrap_or(mtu::ETHERNET_MTU - overhead);
         let max_packet = vxlan_mtu.saturating_sub(SLEEVE_EXTRA_OVERHEAD);
         self.max_packets.insert(to, max_packet);
         max_packet

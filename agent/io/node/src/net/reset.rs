@@ -88,10 +88,10 @@ struct Remover<'a> {
 impl Remover<'_> {
     /// Removes the routes and the routing rules. Returns the keys of the `unreachable` routes, which stay.
     fn remove_routing(&self, report: &mut ResetReport) -> Vec<RouteKey> {
+        let by_index = self.indices.iter().map(|(name, &index)| (index, name.clone())).collect();
         let mut unreachable = Vec::new();
         for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
-            // A route's key is enough to delete it, so the names of devices are not needed.
-            let routes = observe::own_routes(self.rtnetlink, &BTreeMap::new(), &[], family);
+            let routes = observe::own_routes(self.rtnetlink, &by_index, &[], family);
             for (key, route) in report.listed_or_note_error(routes) {
                 if route == Route::Unreachable {
                     unreachable.push(key);
