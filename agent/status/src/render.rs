@@ -23,7 +23,7 @@ use self::summary::summary;
 pub use self::container_list::{allocations, containers, ps, with_prefix};
 pub use self::pointer::{PointerError, value_at};
 pub use self::summary::{health_text, since_text};
-pub use self::table::{Table, clean};
+pub use self::table::{Table, clean, pad};
 
 /// The reserved container ID of the node's own address.
 const EXPOSE: &str = "weave:expose";

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use weave_flow_log::{Flow, FlowKey, FlowReport, period};
 use weave_os::time::timestamp;
-use weave_status::render::{Table, clean_lines};
+use weave_status::render::{Table, clean_lines, pad};
 
 use crate::screen::{Screen, lay_out};
 
@@ -103,9 +103,11 @@ impl FollowColumns {
 
     pub(super) fn line(&self, flow: &Flow) -> String {
         let Cells { source, destination, port } = Cells::from(&flow.key);
-        let Self { source: source_width, destination: destination_width, port: port_width } = *self;
-        let ends = format!("{source:source_width$} -> {destination:destination_width$}");
-        let line = format!("{} {ends} {port:port_width$} {}", timestamp(flow.last), verdict(&flow.key));
+        let source = pad(&source, self.source);
+        let destination = pad(&destination, self.destination);
+        let port = pad(&port, self.port);
+        let line =
+            format!("{} {source} -> {destination} {port} {}", timestamp(flow.last), verdict(&flow.key));
         // Names come from other nodes. `clean_lines` replaces control characters, but keeps line ends, with which
         // a name could forge a flow.
         clean_lines(&line.replace('\n', "?"))
