@@ -10,7 +10,7 @@ use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::Status;
 use weave_proto::peer::members::PolicyBundle;
 
-use self::preview::{compare, print_and_check_effects};
+use self::preview::{Comparison, run_common_checks};
 use super::args::ApplyArgs;
 use super::bundle::{pack, refuse_emptied_files, without_errors};
 use crate::client::AgentClient;
@@ -41,8 +41,9 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
 
     let manifests = parse_bundle(&bundle, args)?;
     if is_new {
-        let comparison = compare(agent, &manifests, terminal)?;
-        print_and_check_effects(agent, args, &status, &comparison, terminal)?;
+        let comparison = Comparison::request(agent, &manifests)?;
+        comparison.print(terminal);
+        run_common_checks(agent, args, &status, &comparison, terminal)?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
     }
 
@@ -62,9 +63,10 @@ fn dry_run(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
     let manifests = parse_bundle(bundle, args)?;
-    let comparison = compare(agent, &manifests, terminal)?;
-    let verdict = print_and_check_effects(agent, args, status, &comparison, terminal)
-        .and_then(|effects| effects.ensure_harmless(&comparison));
+    let comparison = Comparison::request(agent, &manifests)?;
+    comparison.print(terminal);
+    let verdict = run_common_checks(agent, args, status, &comparison, terminal)
+        .and_then(|effects| effects.judge_dry_run(&comparison));
 
     let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };
     let mut outcome = Outcome::unchanged().with_details(details);

@@ -2,6 +2,10 @@
 //!
 //! An *opening* is a connection that the applied policies deny, and the new ones allow. A *trial* replays the
 //! flow log against the new policies, to find the connections that they would break.
+//!
+//! [`run_common_checks`] guards both a real apply and a dry run. Only a dry run also fails if the policies
+//! might break connections: see [`Effects::judge_dry_run`]. A real apply prints the findings, and leaves the
+//! decision to the operator.
 
 use std::collections::BTreeSet;
 
@@ -20,40 +24,44 @@ use crate::terminal::Terminal;
 /// How new policies differ from the applied ones.
 pub(super) struct Comparison<'a> {
     manifests: &'a ClusterState,
-    had_policies: bool,
+    before: ClusterState,
+    /// The same cluster, with the policies and namespaces of `manifests`.
+    after: ClusterState,
     /// One sentence for each opening.
     pub(super) opened: Vec<String>,
 }
 
-/// Prints what the policies would change and open.
-pub(super) fn compare<'a>(
-    agent: &AgentClient,
-    manifests: &'a ClusterState,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult<Comparison<'a>> {
-    let before = agent.policies(PodSelection::ALL_WORKLOADS)?.cluster;
-    print_changes(&before, manifests, terminal);
+impl<'a> Comparison<'a> {
+    /// Asks the agent for the applied policies, and compares `manifests` with them.
+    pub(super) fn request(agent: &AgentClient, manifests: &'a ClusterState) -> CommandResult<Self> {
+        let before = agent.policies(PodSelection::ALL_WORKLOADS)?.cluster;
+        let mut after = ClusterState {
+            policies: manifests.policies.clone(),
+            namespaces: manifests.namespaces.clone(),
+            ..before.clone()
+        };
+        after.label_nodes(NodeNaming::Bound);
 
-    let mut after = ClusterState {
-        policies: manifests.policies.clone(),
-        namespaces: manifests.namespaces.clone(),
-        ..before.clone()
-    };
-    after.label_nodes(NodeNaming::Bound);
-    terminal.print_notes(crate::policy_references::notes_for_new_policies(&after));
-
-    let mut opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
-    opened.sort();
-    opened.dedup();
-    for opening in &opened {
-        terminal.print_interim(&format!("open   {opening}"));
+        let mut opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
+        opened.sort();
+        opened.dedup();
+        Ok(Self { manifests, before, after, opened })
     }
-    Ok(Comparison { manifests, had_policies: !before.policies.is_empty(), opened })
+
+    /// Prints what the policies would change and open.
+    pub(super) fn print(&self, terminal: &mut Terminal<'_>) {
+        print_changes(&self.before, self.manifests, terminal);
+        terminal.print_notes(crate::policy_references::notes_for_new_policies(&self.after));
+        for opening in &self.opened {
+            terminal.print_interim(&format!("open   {opening}"));
+        }
+    }
 }
 
 /// What new policies would do to running containers.
 pub(super) struct Effects {
-    /// Whether any policy isolates some containers, because their labels are unknown.
+    /// Whether there would be a policy while some container's labels are unknown. A node cannot tell which
+    /// policies select such a container, so it isolates the container as soon as any policy exists.
     isolates_unlabelled: bool,
     /// `None` if no node has sent its flow log.
     trial: Option<Trial>,
@@ -61,75 +69,85 @@ pub(super) struct Effects {
 
 impl Effects {
     /// Returns an error if the policies would break something, or if that is uncertain.
-    pub(super) fn ensure_harmless(&self, comparison: &Comparison<'_>) -> CommandResult {
+    pub(super) fn judge_dry_run(&self, comparison: &Comparison<'_>) -> CommandResult {
         let Some(trial) = &self.trial else {
             return Err(CommandError::not_ready("no node has sent its flow log"));
         };
-        if self.isolates_unlabelled && !comparison.had_policies {
+        // If the mesh has policies, these containers are isolated already.
+        if self.isolates_unlabelled && comparison.before.policies.is_empty() {
             return Err(CommandError::failed("the first policy would isolate the containers named above"));
         }
         ensure_safe(trial, "the lines above")
     }
 }
 
-/// Prints how the policies would treat containers and observed flows. Fails if an older agent would read them
-/// as allowing more, or with `--fail-on-opening` if they would open something.
-pub(super) fn print_and_check_effects(
+/// Runs the checks that guard both a real apply and a dry run. Each step prints its findings before the next
+/// can fail, because the errors refer to those lines.
+///
+/// Fails if an older agent would read the policies as allowing more than they do, or if `--fail-on-opening`
+/// is set and there is an opening.
+pub(super) fn run_common_checks(
     agent: &AgentClient,
     args: &ApplyArgs,
     status: &Status,
     comparison: &Comparison<'_>,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Effects> {
-    const OPENS: &str = "the policies would open what is named above, and --fail-on-opening forbids that";
-    if args.fail_on_opening && !comparison.opened.is_empty() {
-        return Err(CommandError::failed(OPENS));
-    }
+    judge_openings(args, comparison.opened.len())?;
+
     let manifests = comparison.manifests;
     let isolates_unlabelled = if manifests.policies.is_empty() {
         false
     } else {
         let reports = MemberReports::request(agent, status)?;
-        terminal.print_notes(reports.check_versions(manifests)?);
+        let version_note = reports.check_versions(manifests)?;
+        terminal.print_notes(version_note);
         terminal.print_notes(reports.notes());
         reports.has_isolated_containers()
     };
 
-    let trial = replay_flows(agent, args, manifests, terminal)?;
-    let opens_flows = trial.as_ref().is_some_and(|trial| !trial.replay.opened.is_empty());
-    if args.fail_on_opening && opens_flows {
-        return Err(CommandError::failed(OPENS));
-    }
-    Ok(Effects { isolates_unlabelled, trial })
-}
-
-/// Tries the policies on the flow log, and prints the result. `None` if no node has sent its log. That is an
-/// error only in a dry run.
-fn replay_flows(
-    agent: &AgentClient,
-    args: &ApplyArgs,
-    manifests: &ClusterState,
-    terminal: &mut Terminal<'_>,
-) -> CommandResult<Option<Trial>> {
-    let Observations { mut report, whole_log, cluster } =
-        match Observations::request(agent, None, args.since, terminal) {
-            Ok(observations) => observations,
-            Err(error) if args.dry_run || error.exit() != Exit::NotReady => return Err(error),
-            Err(error) => {
-                terminal.print_notes([format!("the flow log cannot say what would break: {error}")]);
-                return Ok(None);
-            }
-        };
-    // `--since` only excuses earlier periods that the log has missed. Flows of any age are replayed.
+    let Some(Observations { mut report, whole_log, cluster }) = request_flows(agent, args, terminal)? else {
+        return Ok(Effects { isolates_unlabelled, trial: None });
+    };
+    // Replay every logged flow, however old. `--since` only sets the period that the log must cover.
     if let Some(flows) = whole_log {
         report.flows = flows;
     }
-
     let trial = Trial::of_replacement(&report, &cluster, manifests);
+
     terminal.print_notes(&trial.notes);
     let text = trial_text(&trial, &report, "These policies", terminal.screen());
     terminal.print_interim(&text);
-    Ok(Some(trial))
+
+    judge_openings(args, trial.replay.opened.len())?;
+    Ok(Effects { isolates_unlabelled, trial: Some(trial) })
+}
+
+/// Enforces `--fail-on-opening`.
+fn judge_openings(args: &ApplyArgs, opening_count: usize) -> CommandResult {
+    if args.fail_on_opening && opening_count > 0 {
+        return Err(CommandError::failed(
+            "the policies would open what is named above, and --fail-on-opening forbids that",
+        ));
+    }
+    Ok(())
+}
+
+/// Asks the nodes for their flow logs. If none is ready, a dry run fails, while a real apply prints a note
+/// and gets `None`.
+fn request_flows(
+    agent: &AgentClient,
+    args: &ApplyArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Option<Observations>> {
+    match Observations::request(agent, None, args.since, terminal) {
+        Ok(observations) => Ok(Some(observations)),
+        Err(error) if !args.dry_run && error.exit() == Exit::NotReady => {
+            terminal.print_notes([format!("the flow log cannot say what would break: {error}")]);
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 fn print_changes(before: &ClusterState, after: &ClusterState, terminal: &mut Terminal<'_>) {
