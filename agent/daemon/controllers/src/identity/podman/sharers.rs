@@ -16,13 +16,15 @@ use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch};
 use crate::identity::api::{ContainerState, ListedContainer, NetworkSharer};
 use crate::identity::rules::{LocalContainer, named_namespace};
 
-/// The result of [`NetworkSharer::new`] by the container's ID. It does not change, and needs a request.
+/// The inspected containers by ID, with `None` for those that are not sharers. A container's network mode
+/// never changes, so one request to podman is enough.
 pub(super) type SharerCache = BTreeMap<String, Option<NetworkSharer>>;
 
 /// How a check has ended. Unless it is idle, the next one follows after [`POD_INTERVAL`].
 enum LastCheck {
-    /// A pod is attached, or a warning may end.
-    Busy,
+    /// A pod may gain a member, or a sharer that caused a warning may exit. Neither changes the attached
+    /// containers, so only another check can notice it.
+    NeedsPolling,
     /// The next check waits until the attached containers differ from `owners`, or until it is `due`.
     Idle {
         owners: Vec<LocalContainer>,
@@ -35,7 +37,7 @@ impl LastCheck {
     fn still_holds_for(&self, present: &[LocalContainer]) -> bool {
         match self {
             Self::Idle { owners, due } => owners == present && Instant::now() < *due,
-            Self::Busy | Self::Failed => false,
+            Self::NeedsPolling | Self::Failed => false,
         }
     }
 }
@@ -45,10 +47,11 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// attached ones.
     pub(super) async fn watch_sharers(&self) {
         let mut cache = SharerCache::new();
-        let mut last = LastCheck::Busy;
+        let mut last = LastCheck::NeedsPolling;
         loop {
             sleep(POD_INTERVAL).await;
             let mut owners = self.containers();
+            // Without an identity, an owner has no namespace to compare with those of its sharers.
             owners.retain(|container| container.identity.is_ok());
             if last.still_holds_for(&owners) {
                 continue;
@@ -57,7 +60,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             last = match self.check_sharers(owners, &mut cache).await {
                 Ok(check) => check,
                 Err(error) => {
-                    // A single request can fail while podman removes a container.
+                    // A single request can fail while podman removes a container, so warn only from the second
+                    // failure in a row.
                     if matches!(last, LastCheck::Failed) {
                         let warning =
                             format!("cannot check the namespaces of containers in podman's pods: {error:#}");
@@ -95,31 +99,32 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             warning = warning.or_else(|| sharing_warning(owner, &sharers));
         }
 
-        let is_busy = has_pods || warning.is_some();
+        let needs_polling = has_pods || warning.is_some();
         self.notes.set(ProblemKind::PodmanSharedNetwork, warning);
-        Ok(if is_busy {
-            LastCheck::Busy
+        Ok(if needs_polling {
+            LastCheck::NeedsPolling
         } else {
             LastCheck::Idle { owners, due: Instant::now() + IDLE_INTERVAL }
         })
     }
 
-    /// Returns the sharers among the listed containers. The `cache` then has only containers of this list.
+    /// Returns the sharers among the listed containers. Drops unlisted containers from `cache`, and keeps
+    /// the other entries even if a request fails.
     pub(super) async fn sharers(
         &self,
         list: &[ListedContainer],
         cache: &mut SharerCache,
     ) -> Result<Vec<NetworkSharer>> {
-        let mut earlier = std::mem::take(cache);
+        cache.retain(|id, _| list.iter().any(|listed| listed.id.as_ref() == Some(id)));
+        // A container whose labels name no namespace can neither give one to its pod nor conflict with its
+        // owner's, so it is not inspected.
         for listed in list.iter().filter(|listed| named_namespace(&listed.labels).is_some()) {
             let Some(id) = listed.id.as_deref() else { continue };
-            let sharer = match earlier.remove(id) {
-                Some(known) => known,
-                None => {
-                    let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
-                    host_config.and_then(|config| NetworkSharer::new(listed, &config))
-                }
-            };
+            if cache.contains_key(id) {
+                continue;
+            }
+            let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
+            let sharer = host_config.and_then(|config| NetworkSharer::new(listed, &config));
             cache.insert(id.to_owned(), sharer);
         }
         Ok(cache.values().flatten().cloned().collect())
@@ -133,7 +138,7 @@ fn sharing_warning(owner: &LocalContainer, sharers: &[NetworkSharer]) -> Option<
     own.find_map(|sharer| sharer.warning(&identity.namespace, &identity.name))
 }
 
-/// Gives a pod without a namespace that of a member. Returns whether it has got one.
+/// Copies a member's namespace to a pod that has none. Returns whether `pod` has changed.
 pub(super) fn adopt_namespace(
     pod: &mut ContainerDescription,
     infra: &AttachmentKey,
