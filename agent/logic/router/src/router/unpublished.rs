@@ -15,7 +15,8 @@ use super::mesh_size::MeshSize;
 /// [`SNAPSHOT_BURST`]. A snapshot costs a write to the disk, and time for each peer. Without a limit, each
 /// message would cause one while many peers join.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
-const SNAPSHOT_BURST: u32 = 3;
+/// How many snapshots may follow each other without waiting.
+const SNAPSHOT_BURST: u32 = 4;
 
 /// What one publication covers.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -36,6 +37,10 @@ impl Changes {
     }
 }
 
+/// The changes that await publication, and the state that decides when they are due.
+///
+/// An *event* is an input that the router has handled, such as a message, a timeout or a command. One
+/// publication follows each batch of events. Changes that must wait stay here for a later one.
 #[derive(Debug)]
 pub(super) struct Unpublished {
     changes: Changes,
@@ -43,17 +48,20 @@ pub(super) struct Unpublished {
     is_urgent: bool,
     has_event: bool,
     latest_time: Instant,
-    /// When a whole burst of snapshots is allowed again. Each snapshot moves this time by
-    /// [`SNAPSHOT_INTERVAL`]. The next snapshot must wait while it is more than [`SNAPSHOT_BURST`] intervals
-    /// ahead.
-    burst_until: Option<Instant>,
+    limiter: SnapshotLimiter,
 }
 
 impl Unpublished {
     /// Begins with a publication of the restored state.
     pub(super) fn new(now: Instant) -> Self {
         let changes = Changes { ranges: true, other: true, ..Changes::default() };
-        Self { changes, is_urgent: false, has_event: false, latest_time: now, burst_until: None }
+        Self {
+            changes,
+            is_urgent: false,
+            has_event: false,
+            latest_time: now,
+            limiter: SnapshotLimiter::default(),
+        }
     }
 
     pub(super) fn note_peer(&mut self, peer: PeerName) {
@@ -103,8 +111,7 @@ impl Unpublished {
         if !has_changes || size == MeshSize::Small {
             return None;
         }
-        // A time before the clock's origin has passed, so nothing waits for it.
-        self.burst_until?.checked_sub(SNAPSHOT_INTERVAL * SNAPSHOT_BURST)
+        self.limiter.next_allowed()
     }
 
     /// Begins a publication. Returns the changes that need not wait.
@@ -121,9 +128,30 @@ impl Unpublished {
 
     /// Counts a snapshot for other peers against the burst.
     pub(super) fn count_snapshot(&mut self, now: Instant) {
-        let until = self.burst_until.map_or(now, |until| until.max(now)) + SNAPSHOT_INTERVAL;
+        self.limiter.spend(now);
+    }
+}
+
+/// A bucket of [`SNAPSHOT_BURST`] tokens. Each snapshot spends one. One returns per [`SNAPSHOT_INTERVAL`].
+#[derive(Debug, Default)]
+struct SnapshotLimiter {
+    /// When all tokens are back. `None` before the first snapshot.
+    full_at: Option<Instant>,
+}
+
+impl SnapshotLimiter {
+    /// Returns the time from which a token is available. It may have passed. `None` also means no wait.
+    fn next_allowed(&self) -> Option<Instant> {
+        // After the first token, each of the others takes one interval to return.
+        let refill_of_others = SNAPSHOT_INTERVAL * (SNAPSHOT_BURST - 1);
+        // A time before the clock's origin has passed, so nothing waits for it.
+        self.full_at?.checked_sub(refill_of_others)
+    }
+
+    fn spend(&mut self, now: Instant) {
+        let full_at = self.full_at.map_or(now, |at| at.max(now)) + SNAPSHOT_INTERVAL;
         // Urgent snapshots can exceed the burst. With this cap, the next one waits for at most one interval.
-        self.burst_until = Some(until.min(now + SNAPSHOT_INTERVAL * (SNAPSHOT_BURST + 1)));
+        self.full_at = Some(full_at.min(now + SNAPSHOT_INTERVAL * SNAPSHOT_BURST));
     }
 }
 
@@ -146,6 +174,19 @@ mod tests {
         assert_eq!(unpublished.due(MeshSize::Large), Some(now + SNAPSHOT_INTERVAL));
         assert!(unpublished.take_due(MeshSize::Large, now + SNAPSHOT_INTERVAL).ranges);
         assert_eq!(unpublished.due(MeshSize::Large), None);
+    }
+
+    #[test]
+    fn four_snapshots_pass_and_the_fifth_waits() {
+        let (mut unpublished, start) = after_burst();
+        let now = start + SNAPSHOT_INTERVAL * SNAPSHOT_BURST;
+        for _ in 0..4 {
+            assert!(unpublished.take_due(MeshSize::Large, now).ranges);
+            unpublished.count_snapshot(now);
+            unpublished.note_ranges();
+        }
+        assert!(!unpublished.take_due(MeshSize::Large, now).ranges);
+        assert_eq!(unpublished.due(MeshSize::Large), Some(now + SNAPSHOT_INTERVAL));
     }
 
     #[test]
