@@ -58,9 +58,11 @@ mod tests {
 
     #[test]
     fn oversized_message_is_truncated_between_characters() {
-        let condition = Condition { is_true: true, reason: "X", message: "ä".repeat(MAX_MESSAGE) };
+        // The limit falls after the second of the euro sign's three bytes.
+        let kept = "a".repeat(MAX_MESSAGE - 2);
+        let condition = Condition { is_true: true, reason: "X", message: format!("{kept}€") };
         let patch = condition.patch("WeaveReady", None);
         let message = patch["status"]["conditions"][0]["message"].as_str().unwrap();
-        assert!(message.len() <= MAX_MESSAGE && message.starts_with('ä'));
+        assert_eq!(message, kept);
     }
 }
