@@ -77,6 +77,7 @@ pub enum MembersCommand {
 
 /// The state after a command. It has no effect until the caller has stored it in one transaction.
 #[derive(Debug)]
+#[must_use = "the gate refuses other changes until `commit_proposal` or `end_proposal` is called"]
 pub struct Proposal {
     /// The lists, with the change.
     pub lists: StoredLists,

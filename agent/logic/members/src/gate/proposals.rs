@@ -72,6 +72,8 @@ impl Gate {
     }
 
     /// Ends the open proposal, if there is one, without putting it in force.
+    ///
+    /// This takes no [`Proposal`], because a caller in another task must also end one that never reached it.
     pub fn end_proposal(&mut self) {
         if self.admin.has_proposal {
             self.admin.has_proposal = false;

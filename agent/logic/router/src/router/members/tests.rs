@@ -514,7 +514,7 @@ fn late_handshake_does_not_replace_the_links_vxlan_source() {
 fn open_proposal_blocks_a_command_that_signs_nothing() {
     let mut mesh = Mesh::locked(2, &[[2, 1]]);
     mesh.call(1, |router, now| {
-        router.propose_members(MembersCommand::Accept, None, now).unwrap();
+        let _open = router.propose_members(MembersCommand::Accept, None, now).unwrap();
         let second = router.propose_members(MembersCommand::Accept, None, now);
         assert_eq!(second.unwrap_err(), ChangeError::Busy);
     });
