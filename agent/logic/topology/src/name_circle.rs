@@ -12,10 +12,11 @@ pub(crate) struct NameCircle {
 }
 
 impl NameCircle {
-    /// Returns the circle of `me` and the sorted `others`.
+    /// Returns the circle of `me` and the `others`, which must be sorted, unique and without `me`.
     pub(crate) fn new(others: impl Iterator<Item = PeerName>, me: PeerName) -> Self {
         let mut names: Vec<PeerName> = others.collect();
         names.insert(names.partition_point(|&name| name < me), me);
+        debug_assert!(names.is_sorted_by(|before, after| before < after), "names are unsorted or repeated");
         Self { names }
     }
 

@@ -39,15 +39,15 @@ impl Topology {
             return Some(Obstacle::NoUdp);
         }
 
-        let is_own_end_closed = match link {
+        let has_router_here = match link {
             Some(link) => self.is_translated(link) || self.is_filtered(link),
             None => !is_same_network && is_behind_router(self.own.features()),
         };
-        let is_other_end_closed = self.is_behind_other_router(peer);
+        let has_router_there = self.is_behind_other_router(peer);
 
-        if is_own_end_closed && is_other_end_closed && !self.has_dialled_as_target(peer) {
+        if has_router_here && has_router_there && !self.has_dialled_as_target(peer) {
             Some(Obstacle::TwoNats)
-        } else if is_own_end_closed || is_other_end_closed {
+        } else if has_router_here || has_router_there {
             Some(Obstacle::Nat)
         } else {
             None
@@ -77,19 +77,19 @@ impl Topology {
             Some(link) => link.leaves_subnet() && link.peer_port != Some(PortState::Open),
             None => !self.connector.own_network().contains(&peer),
         };
-        let is_translated = match (saved.underlay, self.peers.local_address(peer)) {
+        let may_be_translated = match (saved.underlay, self.peers.local_address(peer)) {
             // The peer publishes its own address in only one family. Addresses of two families cannot be
             // compared, so a NAT is assumed wherever the peer's port may be closed.
             (Some(seen), Some(local)) if !is_same_family(seen, local) => may_be_closed,
             // Two peers behind the same NAT see each other at their own addresses.
-            (Some(seen), Some(local)) => seen != local,
+            (Some(seen), Some(local)) => !is_same_address(seen, local),
             // Nothing shows that this peer is on the same side.
             (Some(_), None) | (None, Some(_)) => true,
             // There is no address that a NAT could have translated.
             (None, None) => false,
         };
 
-        let is_nat_between = is_translated && saved.features.has(Features::BEHIND_NAT);
+        let is_nat_between = may_be_translated && saved.features.has(Features::BEHIND_NAT);
         let is_firewall_between = may_be_closed && saved.features.has(Features::BEHIND_FIREWALL);
         is_nat_between || is_firewall_between
     }
@@ -107,12 +107,7 @@ impl Topology {
         let Some(seen) = self.address_seen_by(link.peer(), self.me()) else { return Translation::Unknown };
         let Some(local) = link.local else { return Translation::Unknown };
 
-        // The scope of an IPv6 address is not on the wire.
-        if seen.ip() == local.ip() && seen.port() == local.port() {
-            Translation::Absent
-        } else {
-            Translation::Present
-        }
+        if is_same_address(seen, local) { Translation::Absent } else { Translation::Present }
     }
 
     /// Returns the UDP address that the advertisement of `witness` has for `peer`.
@@ -139,4 +134,9 @@ impl Topology {
         let Some(link) = self.links.to(peer) else { return false };
         link.direction == Direction::Outbound && self.connector.leads_to_target(link)
     }
+}
+
+/// Compares two addresses without the scope of IPv6, which is not on the wire.
+fn is_same_address(seen: SocketAddr, local: SocketAddr) -> bool {
+    seen.ip() == local.ip() && seen.port() == local.port()
 }
