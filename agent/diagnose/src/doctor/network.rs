@@ -7,7 +7,7 @@ use weave_kernel::{Netlink, names};
 use weave_nftables::IpFamily;
 use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::net;
-use weave_node::net::overlap::{self, Overlap, OverlappingRoute};
+use weave_node::net::overlap::{self, AssessedOverlap, Overlap};
 use weave_proto::local::status::NatStatus;
 
 use super::{Finding, Node, or_ok};
@@ -60,7 +60,7 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
     const CHECK: &str = "range";
     let mut found = Vec::new();
     for range in node.ranges() {
-        match overlap::overlapping_routes(node.names, range) {
+        match overlap::assess_all(node.names, range) {
             Ok(routes) if routes.is_empty() => {
                 found.push(Finding::ok(CHECK, format!("no route overlaps {range}, the range of pods")));
             }
@@ -72,7 +72,7 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
 }
 
 /// Describes a route that overlaps the pod CIDR, and how to delete it.
-fn overlap_finding(check: &'static str, node: &Node, route: &OverlappingRoute) -> Finding {
+fn overlap_finding(check: &'static str, node: &Node, route: &AssessedOverlap) -> Finding {
     let Overlap { destination, device, table, .. } = &route.overlap;
     let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
     let remedy = format!(
@@ -82,7 +82,7 @@ fn overlap_finding(check: &'static str, node: &Node, route: &OverlappingRoute) -
     if node.agent.status().is_none() {
         // Without a running agent, any overlap is a problem, because a new agent refuses to start with it.
         Finding::problem(check, route.overlap.to_string(), remedy)
-    } else if route.diverts_pods {
+    } else if route.is_sample_diverted {
         Finding::problem(check, route.to_string(), remedy)
     } else {
         Finding::warning(check, route.to_string(), remedy)

@@ -46,20 +46,21 @@ pub struct Overlap {
     pub table: u32,
 }
 
-/// A route of another program that overlaps the mesh's range, and its effect on this node.
+/// An [`Overlap`], with an estimate of its effect on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OverlappingRoute {
+pub struct AssessedOverlap {
     /// The route.
     pub overlap: Overlap,
-    /// Whether the kernel uses this route for packets to pods.
-    pub diverts_pods: bool,
+    /// Whether one sampled address of the overlap is routed away from the pods. Another route than this one
+    /// may be the cause, and other addresses may be routed differently.
+    pub is_sample_diverted: bool,
 }
 
-impl fmt::Display for OverlappingRoute {
+impl fmt::Display for AssessedOverlap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Overlap { mesh_range, destination, device, table } = &self.overlap;
         write!(f, "the route {destination}{}{} ", device_text(device.as_ref()), table_text(*table))?;
-        if self.diverts_pods {
+        if self.is_sample_diverted {
             write!(f, "takes packets for pods of the range {mesh_range} away: remove it")
         } else {
             write!(
@@ -102,42 +103,44 @@ pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, Ker
     if own.iter().any(|(key, _)| key.destination == range) { Ok(None) } else { find(names, range) }
 }
 
-/// Returns all routes of other programs that overlap the mesh's range, with their effects.
-pub fn overlapping_routes(names: &Names, mesh_range: Cidr) -> Result<Vec<OverlappingRoute>, KernelError> {
+/// Like [`find_all`], but also estimates the effect of each overlap by one route lookup.
+pub fn assess_all(names: &Names, mesh_range: Cidr) -> Result<Vec<AssessedOverlap>, KernelError> {
     let rtnetlink = Netlink::open_route()?;
     let overlaps = list_overlaps(&rtnetlink, names, mesh_range)?;
     let by_index = observe::names_by_index(&observe::devices(&rtnetlink)?);
 
-    let mut routes = Vec::new();
+    let mut assessed = Vec::new();
     for overlap in overlaps {
-        let diverts_pods = diverts_pods(&rtnetlink, names, &by_index, &overlap);
-        routes.push(OverlappingRoute { overlap, diverts_pods });
+        let is_sample_diverted = is_sample_diverted(&rtnetlink, names, &by_index, &overlap);
+        assessed.push(AssessedOverlap { overlap, is_sample_diverted });
     }
-    Ok(routes)
+    Ok(assessed)
 }
 
-/// Asks the kernel where it sends an address that is in both the route and the mesh's range.
-fn diverts_pods(
+/// Looks up one address of the overlap, and returns whether it leaves by a device that is not the agent's.
+/// If the lookup fails or yields no device, the result is inferred from the overlap alone.
+fn is_sample_diverted(
     rtnetlink: &Netlink,
     names: &Names,
     by_index: &BTreeMap<u32, String>,
     overlap: &Overlap,
 ) -> bool {
     let is_inside = overlap.destination.prefix() >= overlap.mesh_range.prefix();
+    // Of two overlapping prefixes, one contains the other. So either end of the narrower one is in both.
     let address = if is_inside { overlap.destination.first() } else { overlap.mesh_range.last() };
     let device = match rtnetlink.output_index(None, address) {
         Ok(index) => index.and_then(|index| by_index.get(&index)),
         Err(error) if is_unroutable(&error) => None,
         Err(error) => {
-            // The result only chooses the text of the warning, which must not be lost.
+            // The result only chooses the text and severity of a report, which must not be lost.
             tracing::debug!(%error, %address, "cannot find the route to an address");
             None
         }
     };
     match device {
         Some(device) => !is_own_device(names, device),
-        // An `unreachable` route or a similar one applies. It is the other program's if that one is at least as
-        // specific as the mesh's range, and has no device. Otherwise it is the agent's.
+        // Assume that an `unreachable` route or a similar one applies. It is the other program's if that one
+        // is at least as specific as the mesh's range, and has no device. Otherwise it is the agent's.
         None => is_inside && overlap.device.is_none(),
     }
 }
@@ -156,7 +159,7 @@ fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result
     })
 }
 
-/// Returns `None` unless the route is a conflict.
+/// Returns `None` if the route is outside the range, or of a kind that is ignored.
 fn parse_overlap(
     names: &Names,
     mesh_range: Cidr,

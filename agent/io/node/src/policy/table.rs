@@ -14,7 +14,9 @@ use std::sync::Arc;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{elements, list};
-use weave_nftables::{Batch, Element, IpFamily, Object, TableFamily, address_from, kind};
+use weave_nftables::{
+    Batch, Element, IpFamily, Object, TableFamily, address_from, difference as first_mismatch, kind,
+};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Ipv6Range, Names};
 
@@ -28,7 +30,8 @@ mod tests;
 #[derive(Debug)]
 pub struct PolicyTable {
     netfilter: Netlink,
-    /// The table's content after the last change. `None` if unknown.
+    /// The table's content after the last change, plus any openings that the kernel has refused: see
+    /// [`Self::add_openings`]. `None` if unknown.
     applied: Option<Ruleset>,
 }
 
@@ -115,7 +118,7 @@ impl PolicyTable {
         Ok(TableUpdate::Written)
     }
 
-    /// Returns the table's content. `None` if it is unknown.
+    /// Returns the table's content, plus any openings that the kernel has refused. `None` if it is unknown.
     pub(super) const fn applied(&self) -> Option<&Ruleset> {
         self.applied.as_ref()
     }
@@ -124,6 +127,8 @@ impl PolicyTable {
     /// range. This is much cheaper than [`Self::apply`].
     ///
     /// If the kernel refuses, they count as the table's content anyway, so that [`Self::restore`] adds them.
+    /// The engine calls that periodically. The delay is safe because openings only allow connections. If
+    /// [`Self::apply`] fails to delete a missing opening meanwhile, it replaces the whole table.
     pub(super) fn add_openings(
         &mut self,
         mut openings: BTreeSet<Opening>,
@@ -170,10 +175,10 @@ impl PolicyTable {
     /// Returns an error if the tables cannot be read or changed.
     pub fn prepare_multicast(&mut self, names: &Names) -> io::Result<()> {
         if self.has_table(TableFamily::Bridge)? {
-            Ok(())
-        } else {
-            self.netfilter.transaction(&nftables::drop_all_multicast(names))
+            return Ok(());
         }
+        self.applied = None;
+        self.netfilter.transaction(&nftables::drop_all_multicast(names))
     }
 
     /// Keeps packets of the IPv6 `range` from bypassing the policies until the next [`Self::apply`]. If the
@@ -275,7 +280,7 @@ impl PolicyTable {
                 list(&self.netfilter, kind, table_family, &[POLICY_TABLE]).map_err(io::Error::other)?,
             );
         }
-        if weave_nftables::difference(&nftables::table(ruleset, table_family).objects(), &found).is_some() {
+        if first_mismatch(&nftables::table(ruleset, table_family).objects(), &found).is_some() {
             return Ok(false);
         }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::net::channels::NodeHealth;
 use crate::net::error::Problem;
 use crate::net::observe::ObservedState;
-use crate::net::overlap::OverlappingRoute;
+use crate::net::overlap::AssessedOverlap;
 use crate::net::step::Step;
 
 /// Most warnings about the steps of one repair, and most problems of the node in the status. A large mesh has
@@ -21,7 +21,7 @@ pub(super) struct Health {
     /// Whether the last pass left nothing to do. If so, the next difference is another program's change.
     is_applied: bool,
     problems: Vec<Problem>,
-    overlapping_routes: Vec<OverlappingRoute>,
+    overlapping_routes: Vec<AssessedOverlap>,
     is_bridge_full: bool,
     complete_passes: u64,
     repairs: u64,
@@ -85,7 +85,7 @@ impl Health {
     }
 
     /// Sets the routes of other programs that overlap the range, and logs the new ones.
-    pub(super) fn set_overlapping_routes(&mut self, routes: Vec<OverlappingRoute>) {
+    pub(super) fn set_overlapping_routes(&mut self, routes: Vec<AssessedOverlap>) {
         for route in routes.iter().filter(|route| !self.overlapping_routes.contains(route)) {
             tracing::warn!(reason = %route, "found a conflicting route");
         }

@@ -96,7 +96,7 @@ impl Reconciler {
     fn find_overlapping_routes(&mut self, spec: &NodeSpec) {
         let mut found = Vec::new();
         for range in spec.pod_ranges() {
-            match overlap::overlapping_routes(spec.options.names, range) {
+            match overlap::assess_all(spec.options.names, range) {
                 Ok(routes) => found.extend(routes),
                 Err(error) => {
                     tracing::debug!(%error, "cannot list routes that overlap the range");
