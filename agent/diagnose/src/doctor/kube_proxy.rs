@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde_json::Value;
 use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
 use weave_proto::Cidr;
+use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
 
@@ -29,13 +30,13 @@ const MASQUERADE_ALL_REMEDY: &str = "remove masqueradeAll from kube-proxy's conf
 const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
-    let mut ranges = node.ranges();
-    if ranges.is_empty() {
+    if node.ranges().is_empty() {
         return vec![Finding::skipped(CHECK, "the agent has no pod CIDR yet")];
     }
-    if node.agent.status().is_some_and(|status| status.node.ipv6_only) {
-        ranges.retain(|range| range.first().is_ipv6());
-    }
+    let ranges = match node.agent.status() {
+        Some(status) => pod_cidrs(node.range, &status.node),
+        None => vec![node.range],
+    };
     match request_blocking((Ipv4Addr::LOCALHOST, PORT).into()) {
         Ok(configuration) => judge(&configuration, &ranges),
         Err(error) => {
@@ -52,19 +53,23 @@ pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, 
         // Many clusters have no kube-proxy. An empty configuration causes no problem, and clears earlier
         // ones.
         let configuration = running_configuration().await.unwrap_or_default();
-        let ipv4 = if status.borrow().node.ipv6_only { None } else { Some(range) };
-        let ipv6 = status.borrow().node.ipv6_range;
-        let pod_cidrs: Vec<Cidr> = ipv4.into_iter().chain(ipv6).collect();
-        let error = pod_cidrs.into_iter().find_map(|range| pod_cidr_error(&configuration, range));
+        let ranges = pod_cidrs(range, &status.borrow().node);
+        let error = ranges.iter().find_map(|&range| pod_cidr_error(&configuration, range));
         notes.set(ProblemKind::HiddenClients, error);
 
         // `masqueradeAll` and `detectLocalMode` may be deliberate, and do little harm without policies.
         let has_policies = policies.status().is_some_and(|status| status.policies > 0);
-        let warning = if has_policies { policy_warning(&configuration, &[range]) } else { None };
+        let warning = if has_policies { policy_warning(&configuration, &ranges) } else { None };
         notes.set(ProblemKind::KubeProxy, warning);
 
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
+}
+
+/// Returns the pod CIDRs that kube-proxy must know. Empty while an IPv6-only node has no IPv6 range.
+fn pod_cidrs(ipv4_range: Cidr, node: &NodeStatus) -> Vec<Cidr> {
+    let ipv4 = if node.ipv6_only { None } else { Some(ipv4_range) };
+    ipv4.into_iter().chain(node.ipv6_range).collect()
 }
 
 /// Returns the text of the problem if kube-proxy's clusterCIDR does not contain the pod CIDR `range`.
@@ -101,7 +106,8 @@ fn policy_warning(configuration: &Value, ranges: &[Cidr]) -> Option<String> {
 }
 
 fn node_cidr_remedy(ranges: &[Cidr]) -> String {
-    format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {}", cidr_list(ranges))
+    let cidrs = if ranges.is_empty() { "the pod CIDR".to_owned() } else { cidr_list(ranges) };
+    format!("set detectLocalMode to ClusterCIDR, and clusterCIDR to {cidrs}")
 }
 
 fn cidr_list(ranges: &[Cidr]) -> String {
@@ -154,6 +160,25 @@ fn covers(cidr: Cidr, range: Cidr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn advice_names_the_pod_cidrs_of_the_families_in_use() {
+        let node_cidr = serde_json::json!({ "detectLocalMode": "NodeCIDR" });
+        for (ipv6_only, ipv6_range, expected) in [
+            (false, None, "10.32.0.0/12"),
+            (false, Some("fd00::a20:0/108"), "10.32.0.0/12,fd00::a20:0/108"),
+            (true, Some("fd00::a20:0/108"), "fd00::a20:0/108"),
+            (true, None, "the pod CIDR"),
+        ] {
+            let ipv6_range = ipv6_range.map(|text| text.parse().unwrap());
+            let node = NodeStatus { ipv6_only, ipv6_range, ..NodeStatus::default() };
+            let ranges = pod_cidrs("10.32.0.0/12".parse().unwrap(), &node);
+
+            let warning = policy_warning(&node_cidr, &ranges).unwrap();
+            assert!(warning.ends_with(&format!("clusterCIDR to {expected}")), "{warning}");
+            assert_eq!(policy_warning(&serde_json::json!({}), &ranges), None);
+        }
+    }
 
     #[test]
     fn only_settings_that_hide_pods_cause_a_warning() {
