@@ -60,23 +60,20 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
     let before = wait_for_addresses(agent)?;
     let own = before.own;
     let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
-    let named_extra: Vec<_> = named.iter().copied().filter(|&address| address != own).collect();
-    add_or_roll_back(agent, &named_extra, &before, terminal)?;
-    if named.contains(&own) {
-        agent.execute(&Request::Expose {})?;
-    }
+    open_or_roll_back(agent, &named, &before, terminal)?;
     print(named, args, terminal)
 }
 
-/// Gives the node extra addresses. After an error, removes those again that it did not have `before`.
-fn add_or_roll_back(
+/// Adds the extra addresses among `addresses`, and then opens the node's own if it is among them. After an
+/// error, removes the extra ones again that the node did not have `before`.
+fn open_or_roll_back(
     agent: &AgentClient,
     addresses: &[IpAddr],
     before: &NodeAddresses,
     terminal: &mut Terminal<'_>,
 ) -> Result<(), ClientError> {
     let mut added = Vec::new();
-    for &address in addresses {
+    for &address in addresses.iter().filter(|&&address| address != before.own) {
         // A request that fails can still have added its address, for example if only the response is late.
         if !before.extra.contains(&address) {
             added.push(address);
@@ -85,6 +82,12 @@ fn add_or_roll_back(
             roll_back(agent, &added, terminal);
             return Err(error);
         }
+    }
+    if addresses.contains(&before.own)
+        && let Err(error) = agent.execute(&Request::Expose {})
+    {
+        roll_back(agent, &added, terminal);
+        return Err(error);
     }
     Ok(())
 }
@@ -108,24 +111,35 @@ pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Termin
         writeln!(terminal.err, "weave: this node does not have {address}; `weave ps` lists its addresses")?;
     }
 
-    close_all(agent, &present, own)?;
-    if present.contains(&own) {
+    let CloseOutcome { closed, first_error } = close_all(agent, &present, own);
+    if closed.contains(&own) {
         terminal.print_notes(dns_note(agent));
     }
-    print(present, args, terminal)
+    let printed = print(closed, args, terminal);
+    // An address that stays open matters more than a failure to print.
+    match first_error {
+        Some(error) => Err(error.into()),
+        None => printed,
+    }
 }
 
-/// Closes the node's `own` address, and removes the extra ones. Continues after an error, and returns the
-/// first.
-fn close_all(agent: &AgentClient, addresses: &[IpAddr], own: IpAddr) -> Result<(), ClientError> {
+struct CloseOutcome {
+    closed: Vec<IpAddr>,
+    first_error: Option<ClientError>,
+}
+
+/// Closes the node's `own` address, and removes the extra ones. Continues after an error.
+fn close_all(agent: &AgentClient, addresses: &[IpAddr], own: IpAddr) -> CloseOutcome {
+    let mut closed = Vec::new();
     let mut first_error = None;
     for &address in addresses {
         let request = if address == own { Request::Hide {} } else { Request::RemoveAddress { address } };
-        if let Err(error) = agent.execute(&request) {
-            first_error.get_or_insert(error);
+        match agent.execute(&request) {
+            Ok(_) => closed.push(address),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    first_error.map_or(Ok(()), Err)
+    CloseOutcome { closed, first_error }
 }
 
 /// Returns the note that hiding the node has also closed its DNS server. `None` if DNS is off.
