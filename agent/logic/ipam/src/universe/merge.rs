@@ -1,6 +1,6 @@
 //! Merges the state of another peer of the same universe, and finds what another peer lacks.
 //!
-//! A [ring](crate::ring) is a *base* plus the donations since. The base is the first split, a ring that was
+//! A [ring] is a *base* plus the donations since. The base is the first split, a ring that was
 //! imported from an earlier format of the store, or the last checkpoint.
 
 use std::collections::BTreeMap;
