@@ -110,6 +110,16 @@ pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     }
 }
 
+/// Consumes all results, and returns the first error. The status has room for one, so the others are logged.
+pub(crate) fn first_error(results: impl IntoIterator<Item = Result<()>>) -> Result<()> {
+    let mut errors = results.into_iter().filter_map(Result::err);
+    let Some(first) = errors.next() else { return Ok(()) };
+    for error in errors {
+        tracing::debug!(error = describe(&error), "another step of the flow cache has failed");
+    }
+    Err(first)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,11 +29,13 @@ mod error;
 mod ipsec;
 mod layout;
 mod notifications;
+mod permits;
 mod programs;
 mod published;
 mod shortcut;
 mod steering;
 mod uplink;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeReader, PipeWriter};
@@ -48,12 +50,12 @@ use weave_kernel::tun::Steering;
 use weave_proto::local::status::{CacheState, FlowCacheStatus, PeerTraffic, ShortcutStatus};
 use weave_proto::{Names, PeerName};
 
-use self::admission::{Admission, TICK, poll_for};
 use self::devices::has_busy_pod;
 use self::error::{Error, Result, describe};
 use self::programs::Programs;
 use self::published::Published;
 use self::shortcut::Shortcut;
+use self::worker::{TICK, Worker, poll_for};
 
 /// A flow can be busy only after its pod has sent or received this many packets. `bpf/busy.h` has the same
 /// constant.
@@ -186,7 +188,7 @@ fn run(settings: CacheSettings, published: &watch::Sender<Published>, stop_pipe:
     weave_kernel::sys::release_free_memory();
     let programs = programs?;
     let shortcut = if has_shortcut { Some(Shortcut::new(names.vxlan_port)) } else { None };
-    Admission::new(names, programs, shortcut, published)?.run(stop_pipe)
+    Worker::new(names, programs, shortcut, published)?.run(stop_pipe)
 }
 
 /// Waits until a pod is busy, or for [`LOAD_DELAY`]. Returns `Break` if the other end of `stop_pipe` is

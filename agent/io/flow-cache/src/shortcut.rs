@@ -37,7 +37,7 @@ use weave_proto::local::status::ShortcutStatus;
 
 use crate::PERMIT_LIFETIME;
 use crate::devices::{Device, Devices, Qdiscs};
-use crate::error::{Error, Result, describe};
+use crate::error::{Error, Result, describe, first_error};
 use crate::ipsec::Ipsec;
 use crate::layout::{Node, PeerEntry, ShortcutCounts};
 use crate::notifications::Notifications;
@@ -199,14 +199,9 @@ impl Shortcut {
 
     /// Ends the permits that have expired. The programs report a peer again if it is still busy.
     pub(crate) fn end_permits(&mut self, programs: &mut Programs, now: Instant) -> Result<()> {
-        let mut result = Ok(());
-        for (peer, permit) in self.permits.extract_if(.., |_, permit| permit.expires_at <= now) {
-            if permit.uplink.is_some() {
-                let removed = programs.remove_peer(peer);
-                result = result.and(removed);
-            }
-        }
-        result
+        let expired = self.permits.extract_if(.., |_, permit| permit.expires_at <= now);
+        let with_entry = expired.filter(|(_, permit)| permit.uplink.is_some());
+        first_error(with_entry.map(|(peer, _)| programs.remove_peer(peer)))
     }
 
     /// Returns the counters, and the first reason why a busy peer has no shortcut.
