@@ -1,111 +1,31 @@
-//! Lists, deletes and labels the kernel's connection tracking entries.
+//! Access to the kernel's connection tracking by netlink.
 //!
-//! The kernel keeps an entry for minutes (UDP) or days (established TCP). If another pod gets the address in
-//! this time, packets of the old connections count as replies. They bypass network policies, and address
-//! translations for the old pod apply to the new one. So the agent deletes the entries when it removes a pod.
-//!
-//! An entry belongs to a pod if the pod's address is the source in one of its two directions. In the reply
-//! direction this is also true if a Service's address was translated to the pod's.
-//!
-//! The rules that close the agents' ports to pods see only the first packet of a connection. So the agent
-//! deletes connections to these ports when it adds the rules, and the next packet of such a connection counts
-//! as the first one.
+//! This file has the read-only queries. Its submodules delete entries, label them, and prepare a
+//! [`Connection`] for packets that bypass the tracking.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST};
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use rustix::io::Errno;
-use weave_nftables::uapi::{IPPROTO_UDP, NFPROTO_IPV4};
+use weave_nftables::uapi::NFPROTO_IPV4;
 use weave_nftables::{IpFamily, Message};
 
 pub use self::connection::Connection;
+pub use self::delete::{delete_entries, delete_udp_entries, delete_untranslated};
 pub use self::entry::Tuple;
-use self::entry::{
-    SUBSYSTEM, change, for_each_entry, has_label, ignore_expired, list_all, read_number, request_for, tuples,
-};
+use self::entry::{SUBSYSTEM, for_each_entry, list_all, tuples};
+pub use self::label::{LabelChanges, set_label};
 pub use self::open::{OpenConnection, for_each_open};
-use crate::uapi::{
-    CTA_FILTER, CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS, CTA_IP_V4_SRC, CTA_LABELS, CTA_LABELS_MASK,
-    CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET,
-    IPCTNL_MSG_CT_GET_STATS, IPCTNL_MSG_CT_NEW, IPS_SEEN_REPLY, IPS_SRC_NAT,
-};
-use crate::{Netlink, errno};
+use crate::Netlink;
+use crate::uapi::IPCTNL_MSG_CT_GET_STATS;
 
 mod connection;
+mod delete;
 mod entry;
+mod label;
 mod open;
 mod timeout;
-
-/// The flag in a filter to compare the source address. Only net/netfilter/nf_internals.h defines it.
-const CTA_FILTER_F_CTA_IP_SRC: u32 = 1;
-
-/// For up to this number of addresses, the kernel filters the entries, and searches its table twice per
-/// address. For more addresses, the agent requests all entries once.
-const MAX_FILTERED_ADDRESSES: usize = 2;
-
-/// Deletes the entries of these addresses, and returns their number.
-pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::Result<usize> {
-    // Kernels before 5.8 ignore the filter and list all entries.
-    delete_matching(netfilter, &lists_for(addresses), |direction| addresses.contains(&direction.source))
-}
-
-/// Returns requests for lists that together have at least the entries of these addresses.
-fn lists_for(addresses: &BTreeSet<IpAddr>) -> Vec<Vec<u8>> {
-    let mut requests = Vec::new();
-    let mut ipv4 = Vec::new();
-    for address in addresses {
-        if let IpAddr::V4(address) = address {
-            ipv4.push(*address);
-        }
-    }
-
-    if ipv4.len() <= MAX_FILTERED_ADDRESSES {
-        for &address in &ipv4 {
-            requests.push(list_from(Direction::Original, address));
-            requests.push(list_from(Direction::Reply, address));
-        }
-    } else {
-        requests.push(list_all(IpFamily::V4));
-    }
-
-    // The filter of some kernels inverts the comparison of IPv6 addresses, so these entries are listed
-    // without one.
-    if addresses.iter().any(IpAddr::is_ipv6) {
-        requests.push(list_all(IpFamily::V6));
-    }
-    requests
-}
-
-/// Deletes the entries of UDP with one of these ports, and returns their number.
-pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Result<usize> {
-    delete_matching(netfilter, &[list_all(IpFamily::V4), list_all(IpFamily::V6)], |direction| {
-        direction.protocol == IPPROTO_UDP
-            && (ports.contains(&direction.source_port) || ports.contains(&direction.destination_port))
-    })
-}
-
-/// Deletes the entries that have had neither source NAT nor a reply, if `needs_nat` returns true for their
-/// client and their server.
-pub fn delete_untranslated(
-    netfilter: &Netlink,
-    needs_nat: impl Fn(IpAddr, IpAddr) -> bool,
-) -> io::Result<()> {
-    let mut deletions = Vec::new();
-    for family in [IpFamily::V4, IpFamily::V6] {
-        for_each_entry(netfilter, &list_all(family), |entry| {
-            let Some((original, replies)) = tuples(entry) else { return };
-            let Some(status) = read_number(entry, CTA_STATUS) else { return };
-            let has_reply_or_nat = status & (IPS_SEEN_REPLY | IPS_SRC_NAT) != 0;
-            if !has_reply_or_nat && needs_nat(original.source, replies.source) {
-                deletions.push(deletion(entry, original));
-            }
-        })?;
-    }
-    change(netfilter, &deletions)
-}
 
 /// Calls `on_entry` with the original direction and the direction of the replies of each tracked connection.
 pub fn for_each_connection(netfilter: &Netlink, mut on_entry: impl FnMut(Tuple, Tuple)) -> io::Result<()> {
@@ -117,27 +37,6 @@ pub fn for_each_connection(netfilter: &Netlink, mut on_entry: impl FnMut(Tuple, 
         })?;
     }
     Ok(())
-}
-
-/// Requests lists of entries, and deletes those for which `matches` returns true in one of the two
-/// directions.
-fn delete_matching(
-    netfilter: &Netlink,
-    requests: &[Vec<u8>],
-    matches: impl Fn(Tuple) -> bool,
-) -> io::Result<usize> {
-    let mut deletions = BTreeSet::new();
-    for request in requests {
-        for_each_entry(netfilter, request, |entry| {
-            let Some((original, replies)) = tuples(entry) else { return };
-            if matches(original) || matches(replies) {
-                deletions.insert(deletion(entry, original));
-            }
-        })?;
-    }
-    let deletions: Vec<Vec<u8>> = deletions.into_iter().collect();
-    change(netfilter, &deletions)?;
-    Ok(deletions.len())
 }
 
 /// Sends a request without an effect. It fails if the kernel cannot list connections by netlink.
@@ -167,111 +66,4 @@ pub fn translated_destination(
 
     let translated = SocketAddr::new(replies.source, replies.source_port);
     Ok(if translated == destination { None } else { Some(translated) })
-}
-
-/// The result of [`set_label`].
-#[derive(Debug, Clone, Copy)]
-pub struct LabelChanges {
-    /// The number of connections that lacked the label. Each has it now, or no longer has an entry.
-    pub labelled: usize,
-    /// The number of connections that lost it.
-    pub cleared: usize,
-}
-
-/// Sets a label on the connections for which `is_labelled` returns true, and clears it on all others.
-/// `is_labelled` gets the original direction and that of the replies.
-///
-/// An entry that needs the label but has no room for it is deleted. An entry has room only if a rule that
-/// uses labels existed when its connection began.
-pub fn set_label(
-    netfilter: &Netlink,
-    family: IpFamily,
-    label: [u8; 16],
-    mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
-) -> io::Result<LabelChanges> {
-    let mut to_label = Vec::new();
-    let mut to_clear = Vec::new();
-    for_each_entry(netfilter, &list_all(family), |entry| {
-        let Some((original, replies)) = tuples(entry) else { return };
-        match (is_labelled(original, replies), has_label(entry, label)) {
-            (true, false) => {
-                to_label.push(Labelling {
-                    request: label_change(entry, original, label, LabelAction::Set),
-                    deletion: deletion(entry, original),
-                });
-            }
-            (false, true) => to_clear.push(label_change(entry, original, label, LabelAction::Clear)),
-            (true, true) | (false, false) => {}
-        }
-    })?;
-
-    let changes = LabelChanges { labelled: to_label.len(), cleared: to_clear.len() };
-    change(netfilter, &to_clear)?;
-    label_or_delete(netfilter, to_label)?;
-    Ok(changes)
-}
-
-/// The request that labels an entry, and the one that deletes it instead.
-struct Labelling {
-    request: Vec<u8>,
-    deletion: Vec<u8>,
-}
-
-/// Labels entries, and deletes those that have no room for labels.
-fn label_or_delete(netfilter: &Netlink, entries: Vec<Labelling>) -> io::Result<()> {
-    let (requests, deletions): (Vec<_>, Vec<_>) =
-        entries.into_iter().map(|entry| (entry.request, entry.deletion)).unzip();
-
-    let mut without_room = Vec::new();
-    for (result, deletion) in netfilter.requests(&requests)?.into_iter().zip(deletions) {
-        match result {
-            Err(error) if errno(&error) == Some(Errno::NOSPC) => without_room.push(deletion),
-            other => ignore_expired(other)?,
-        }
-    }
-    change(netfilter, &without_room)
-}
-
-#[derive(Clone, Copy)]
-enum Direction {
-    Original,
-    Reply,
-}
-
-/// Requests the entries that have this source address in one direction.
-fn list_from(direction: Direction, address: Ipv4Addr) -> Vec<u8> {
-    let (tuple, original_flags, reply_flags) = match direction {
-        Direction::Original => (CTA_TUPLE_ORIG, CTA_FILTER_F_CTA_IP_SRC, 0),
-        Direction::Reply => (CTA_TUPLE_REPLY, 0, CTA_FILTER_F_CTA_IP_SRC),
-    };
-    let mut message = Message::new(SUBSYSTEM | IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, NFPROTO_IPV4);
-    message.nest(tuple, |tuple| tuple.nest(CTA_TUPLE_IP, |ip| ip.bytes(CTA_IP_V4_SRC, &address.octets())));
-    message.nest(CTA_FILTER, |filter| {
-        filter.bytes(CTA_FILTER_ORIG_FLAGS, &original_flags.to_ne_bytes());
-        filter.bytes(CTA_FILTER_REPLY_FLAGS, &reply_flags.to_ne_bytes());
-    });
-    message.finish()
-}
-
-/// Returns the request that deletes exactly this entry, by its original direction, zone and ID.
-fn deletion(entry: &[u8], original: Tuple) -> Vec<u8> {
-    request_for(entry, original, IPCTNL_MSG_CT_DELETE).finish()
-}
-
-#[derive(Clone, Copy)]
-enum LabelAction {
-    Set,
-    Clear,
-}
-
-/// Returns the request that changes one label of an entry, and keeps its other labels.
-fn label_change(entry: &[u8], original: Tuple, label: [u8; 16], action: LabelAction) -> Vec<u8> {
-    let value = match action {
-        LabelAction::Set => label,
-        LabelAction::Clear => [0; 16],
-    };
-    let mut message = request_for(entry, original, IPCTNL_MSG_CT_NEW);
-    message.bytes(CTA_LABELS, &value);
-    message.bytes(CTA_LABELS_MASK, &label);
-    message.finish()
 }
