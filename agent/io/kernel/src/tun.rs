@@ -192,12 +192,14 @@ impl Queue {
     ///
     /// Fails if the kernel refuses even those for TCP. Kernels before 6.2 always refuse those for UDP.
     fn enable_offloads(&self) -> io::Result<()> {
-        let set = |offloads| sys::tun_set_offload(self.as_fd(), offloads);
-        let result = set(TCP_OFFLOADS | UDP_OFFLOADS).or_else(|_| set(TCP_OFFLOADS));
-        if result.is_err() {
-            set(NO_OFFLOADS)?;
+        if sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS | UDP_OFFLOADS).is_ok() {
+            return Ok(());
         }
-        result
+        let Err(refusal) = sys::tun_set_offload(self.as_fd(), TCP_OFFLOADS) else { return Ok(()) };
+        match sys::tun_set_offload(self.as_fd(), NO_OFFLOADS) {
+            Ok(()) => Err(refusal),
+            Err(error) => Err(io::Error::new(refusal.kind(), format!("{refusal}; turn them off: {error}"))),
+        }
     }
 
     /// Reads one packet with its virtio header.
