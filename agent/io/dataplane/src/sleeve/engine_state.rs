@@ -20,11 +20,14 @@ use weave_sleeve::encapsulate::Encapsulator;
 use weave_sleeve::prefix_table::PrefixTable;
 use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
 
+pub(super) use self::probes::ProbeRequest;
 use super::counters::{PeerCounters, SessionCounts};
-use super::endpoint::{Egress, Endpoint, EndpointWriter, JoinedRecords, NextHop, SendVia};
+use super::endpoint::{Egress, Endpoint, NextHop, SendVia};
 use super::session_state::{InitialPorts, SessionState};
-use super::socket::{Destination, SendOutcome, Socket};
+use super::socket::Destination;
 use super::table::{PeerSlot, ReceiveSession, RelayRoute, SendRoute, Table};
+
+mod probes;
 
 /// How to reach a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,15 +60,6 @@ pub(super) struct EngineState {
     pub(super) encapsulator: Encapsulator,
     /// Whether the packet threads need a new table.
     changed: bool,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct ProbeRequest<'a> {
-    pub(super) session: u32,
-    pub(super) egress: &'a Egress,
-    pub(super) content: &'a [u8],
-    /// Length of the datagram in bytes.
-    pub(super) len: usize,
 }
 
 /// An endpoint, and the relay header for records through a relay.
@@ -198,57 +192,6 @@ impl EngineState {
         true
     }
 
-    /// Sends a probe. Returns true if it was sent.
-    pub(super) fn probe(&mut self, probe: ProbeRequest<'_>, socket: &Socket) -> bool {
-        let ProbeRequest { session: index, egress, content, len } = probe;
-        let Some(session) = self.sessions.get(&index) else { return false };
-        let Some(ResolvedEgress { endpoint, relay_header }) = self.resolve_egress(session, egress) else {
-            return false;
-        };
-        let relay_bytes = relay_header.map(RelayHeader::to_bytes);
-        let prefix: &[u8] = match &relay_bytes {
-            Some(header) => header,
-            None => &[],
-        };
-        let Some(params) = session.probe_params(len, prefix) else {
-            return false;
-        };
-
-        let mut out = EndpointWriter::new(socket, &endpoint, &session.status.count);
-        // A probe that cannot be encrypted counts as lost. The router repeats it.
-        if self.encapsulator.push_probe(content, len, &params, &mut out).is_err() {
-            return false;
-        }
-        let is_sent = out.outcome() == SendOutcome::Accepted;
-
-        if let Some(session) = self.sessions.get_mut(&index) {
-            session.on_probe_sealed();
-        }
-        is_sent
-    }
-
-    /// Sends probes of `len` bytes each by UDP, as one batch. Sends none if one cannot be encrypted, because
-    /// a partial batch would look like a faulty NIC.
-    pub(super) fn probe_in_batch(
-        &mut self,
-        index: u32,
-        contents: &[impl AsRef<[u8]>],
-        len: usize,
-        socket: &Socket,
-    ) {
-        let Some(session) = self.sessions.get_mut(&index) else { return };
-        let mut records = JoinedRecords::default();
-        for content in contents {
-            let Some(params) = session.probe_params(len, &[]) else { return };
-            if self.encapsulator.push_probe(content.as_ref(), len, &params, &mut records).is_err() {
-                return;
-            }
-            session.on_probe_sealed();
-        }
-        let endpoint = Endpoint::Udp(session.destination());
-        endpoint.send(socket, &[records.batch(len)], &session.status.count);
-    }
-
     pub(super) fn session_counts(&self, index: u32) -> Option<SessionCounts> {
         self.sessions.get(&index).map(SessionState::counts)
     }
@@ -315,22 +258,22 @@ impl EngineState {
     }
 
     fn resolve_egress(&self, session: &SessionState, egress: &Egress) -> Option<ResolvedEgress> {
-        let direct = |endpoint| Some(ResolvedEgress { endpoint, relay_header: None });
-        match egress {
-            Egress::Udp => direct(Endpoint::Udp(session.destination())),
+        let endpoint = match egress {
+            Egress::Udp => Endpoint::Udp(session.destination()),
             &Egress::UdpPort(port) => {
-                direct(Endpoint::Udp(Destination { port, address: session.remote[port].udp()? }))
+                Endpoint::Udp(Destination { port, address: session.remote[port].udp()? })
             }
-            Egress::Quic(quic) => direct(Endpoint::Quic(quic.clone())),
+            Egress::Quic(quic) => Endpoint::Quic(quic.clone()),
             Egress::Relay(next) => {
                 let RelayRoute { endpoint, receiver, .. } = self.direct_hop(*next)?;
                 let to = session.peer;
                 let from = self.name;
                 // Probes use the first queue. `send_route` makes a header for each of the others.
                 let relay_header = RelayHeader { hops_left: MAX_HOPS, queue: 0, receiver, to, from };
-                Some(ResolvedEgress { endpoint, relay_header: Some(relay_header) })
+                return Some(ResolvedEgress { endpoint, relay_header: Some(relay_header) });
             }
-        }
+        };
+        Some(ResolvedEgress { endpoint, relay_header: None })
     }
 
     /// Returns the route of relay frames to `peer`, directly or through one other relay.

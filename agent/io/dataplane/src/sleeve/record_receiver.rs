@@ -1,11 +1,11 @@
-//! Decrypts received records and writes their packets to the device. Forwards relay frames for other peers.
+//! Decrypts received records and writes their packets to the device.
 //!
 //! A *run* is a buffer with several datagrams of the same length, as UDP GRO returns them. Runs come from a
 //! UDP socket ([`super::inbound`]) or a QUIC connection ([`super::quic`]).
 //!
 //! A datagram is either a record or a *relay frame*: a record behind a header that names its final receiver.
-//! To *open* a record is to decrypt it. Consecutive packets of a flow are *coalesced*: written to `weave-tun`
-//! as one GSO packet. An *epoch* is one generation of a session's keys.
+//! [`relay`] handles those frames. To *open* a record is to decrypt it. Consecutive packets of a flow are
+//! *coalesced*: written to `weave-tun` as one GSO packet. An *epoch* is one generation of a session's keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,10 +15,9 @@ use weave_kernel::tun::Queue;
 use weave_os::sync::lock;
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, Record};
 use weave_sleeve::ecn::Ecn;
-use weave_sleeve::encapsulate::Batch;
 use weave_sleeve::header::{Header, OVERHEAD};
 use weave_sleeve::keys::AuthenticationFailed;
-use weave_sleeve::relay::{HopLimitExceeded, RELAY_LEN, RelayHeader};
+use weave_sleeve::relay::RelayHeader;
 use weave_sleeve::replay::Replayed;
 
 use super::counters::Counters;
@@ -27,6 +26,8 @@ use super::endpoint::RecordSource;
 use super::shared::{Event, Shared, Worker};
 use super::socket::Socket;
 use super::table::{ReceiveQueue, ReceiveSession, Table};
+
+mod relay;
 
 /// The properties that all datagrams of a run share.
 #[derive(Debug, Clone, Copy)]
@@ -48,12 +49,6 @@ pub(super) struct RecordReceiver {
     decapsulator: Decapsulator,
     coalescing: Coalescing,
     delivered: DeliveredCounts,
-}
-
-/// A relay frame from a peer with a session.
-struct AcceptedFrame<'t> {
-    header: RelayHeader,
-    previous_hop: &'t ReceiveSession,
 }
 
 /// Where the records of one batch come from. They share a key and a replay window.
@@ -144,55 +139,6 @@ impl RecordReceiver {
     #[inline]
     pub(super) fn take_delivered(&mut self) -> DeliveredCounts {
         std::mem::take(&mut self.delivered)
-    }
-
-    /// Handles relay frames. Consecutive frames with the same next hop are handled together.
-    fn receive_relay_frames(&mut self, table: &Table, frames: &mut [u8], info: &RunInfo) {
-        let segment = info.segment;
-        let mut rest = frames;
-        while !rest.is_empty() {
-            let first_len = segment.min(rest.len());
-            let Ok(header) = RelayHeader::parse(&rest[..first_len]) else {
-                self.shared.count.relay_refused.increment();
-                rest = &mut rest[first_len..];
-                continue;
-            };
-            let len = leading_len(rest, segment, |frame| has_same_next_hop(&header, frame)).max(first_len);
-            let (run, behind) = rest.split_at_mut(len);
-            rest = behind;
-
-            let Some(frame) = accept_frame(table, header, &info.source) else {
-                self.shared.count.relay_refused.add(len.div_ceil(segment) as u64);
-                continue;
-            };
-            if frame.header.to == self.shared.name {
-                let info = RunInfo { source: RecordSource::Relay(frame.previous_hop.peer), ..*info };
-                let records = run.chunks(segment).filter_map(|frame| frame.get(RELAY_LEN..));
-                self.receive_records(table, records, &info);
-            } else {
-                self.forward(table, run, &frame, info);
-            }
-        }
-    }
-
-    /// Forwards frames with the same next hop.
-    fn forward(&self, table: &Table, run: &mut [u8], frame: &AcceptedFrame<'_>, info: &RunInfo) {
-        let AcceptedFrame { header, previous_hop } = frame;
-        let count = &previous_hop.status.count;
-        let frames = run.len().div_ceil(info.segment) as u64;
-        let Some(route) = table.relay_route(header.to) else { return count.relay_no_route.add(frames) };
-        let leads_back = route.next == previous_hop.peer || route.next == header.from;
-        if leads_back {
-            return count.relay_loops.add(frames);
-        }
-        if let Err(HopLimitExceeded) = rewrite_headers(run, info.segment, route.receiver) {
-            return count.relay_loops.add(frames);
-        }
-
-        count.relayed.add(frames);
-        route.status.relayed.fetch_add(frames, Ordering::Relaxed);
-        let batch = Batch { datagrams: run, segment: info.segment, traffic_class: info.traffic_class };
-        route.endpoint.send(&self.socket, &[batch], &route.status.count);
     }
 
     /// Decrypts records.
@@ -337,37 +283,6 @@ impl RecordReceiver {
             self.shared.on_roamed(session, port, from);
         }
     }
-}
-
-/// Finds the session with the peer that sent a relay frame. `None` if the frame names no session, or does not
-/// come from the address or connection of the session's peer.
-fn accept_frame<'t>(
-    table: &'t Table,
-    header: RelayHeader,
-    source: &RecordSource,
-) -> Option<AcceptedFrame<'t>> {
-    let session = table.session(header.receiver)?;
-    let is_from_peer = match source {
-        RecordSource::Udp(port, from) => session.remote[*port] == (*from).into(),
-        RecordSource::Quic(peer) => session.peer == *peer,
-        RecordSource::Relay(_) => false,
-    };
-    if is_from_peer { Some(AcceptedFrame { header, previous_hop: session }) } else { None }
-}
-
-/// Returns whether `frame` goes where the one with the header `first` does. False if it is malformed.
-#[inline]
-fn has_same_next_hop(first: &RelayHeader, frame: &[u8]) -> bool {
-    RelayHeader::parse(frame).is_ok_and(|header| first.has_same_next_hop(&header))
-}
-
-/// Prepares each frame of a run for the next hop, which knows its session by `receiver`.
-#[inline]
-fn rewrite_headers(run: &mut [u8], segment: usize, receiver: u32) -> Result<(), HopLimitExceeded> {
-    for frame in run.chunks_mut(segment) {
-        RelayHeader::forward_in_place(frame, receiver)?;
-    }
-    Ok(())
 }
 
 /// Returns the length of the first datagrams of a run for which `holds` returns true, in bytes.
