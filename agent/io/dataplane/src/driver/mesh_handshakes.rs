@@ -369,12 +369,14 @@ impl PeerHandshake {
         let state = running.tls.read_flight(flight);
         // If reading failed, the answer is an alert.
         let answer = self.next_flight().map(|message| (self.unlinked.name, message));
-        let mut completed = None;
-        match state {
-            Ok(HandshakeState::NeedsFlight) => {}
-            Ok(HandshakeState::Complete) => completed = self.complete(),
-            Err(error) => self.fail(&error),
-        }
+        let completed = match state {
+            Ok(HandshakeState::NeedsFlight) => None,
+            Ok(HandshakeState::Complete) => self.complete(),
+            Err(error) => {
+                self.fail(&error);
+                None
+            }
+        };
         Progress { answer, completed }
     }
 

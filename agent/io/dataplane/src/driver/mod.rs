@@ -27,18 +27,22 @@ mod link_sessions;
 mod mesh_handshakes;
 mod mesh_sessions;
 mod messages;
+mod offload_rounds;
 mod offload_test;
 mod offloads;
 mod probe_packet;
 mod probes;
 mod publish;
 mod quic;
+mod received_probes;
 mod stats;
 mod tcp_probe;
 mod traffic;
+mod transport_state;
 mod tunnel;
 mod underlay_mtu;
 mod vxlan_prober;
+mod vxlan_state;
 mod vxlan_traffic;
 
 use std::collections::BTreeMap;
@@ -74,6 +78,7 @@ pub use self::tunnel::{Tunnel, TunnelError};
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
 use self::underlay_mtu::UnderlayMtu;
 use self::vxlan_prober::{ReceivedProbe, VxlanProbers};
+use self::vxlan_state::ReportedVxlan;
 use self::vxlan_traffic::VxlanTraffic;
 use super::sleeve::{Event, PeerConfig};
 
@@ -134,7 +139,7 @@ pub struct Driver {
     /// How many tests have turned UDP segmentation off, and have not reverted that.
     udp_turn_offs: u32,
     reported_transports: BTreeMap<(PeerName, Transport), TransportEvent>,
-    reported_vxlan: publish::ReportedVxlan,
+    reported_vxlan: ReportedVxlan,
     engine_peers: Vec<PeerConfig>,
     /// Whether changes have to be published.
     is_dirty: bool,
@@ -198,7 +203,7 @@ impl Driver {
             offload_tests: OffloadTests::new(first_nonce, Instant::now()),
             udp_turn_offs: 0,
             reported_transports: BTreeMap::new(),
-            reported_vxlan: publish::ReportedVxlan::default(),
+            reported_vxlan: ReportedVxlan::default(),
             engine_peers: Vec::new(),
             is_dirty: false,
             underlay_checked: Instant::now(),

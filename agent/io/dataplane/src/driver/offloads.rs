@@ -1,10 +1,10 @@
-//! Carries out the [tests of offloads](super::offload_test), and reports their results.
+//! Carries out what the [tests of offloads](super::offload_test) decide: turns faulty offloads off or on
+//! again, and warns the operator. [`super::offload_rounds`] sends the probes of the tests.
 //!
-//! A test sends *rounds* of probes: some that need the NIC's offloads, and a *control* that needs none. The
-//! probes of a round share a nonce, and each has its number in the field `len`.
+//! VXLAN has its offloads on its device. Encrypted tunnels have UDP segmentation on their sockets, which end
+//! with the agent. So a file in the run directory tells the next agent that segmentation must stay off.
 
 use std::net::IpAddr;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -14,17 +14,10 @@ use weave_node::net::offload::OffloadSwitch;
 use weave_paths::Method;
 use weave_proto::PeerName;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_sleeve::header::OVERHEAD;
 use weave_state_files::run_dir::NO_UDP_OFFLOAD;
 
 use super::Driver;
-use super::offload_test::{CHECKSUMMED, CONTROL, OffloadAction, SEGMENT_LEN, SEGMENTED, TestedPath};
-use super::probe_packet::{PROBE_LEN, ProbePacket};
-use crate::sleeve::Egress;
-
-/// By so many bytes the control is shorter than the other probes in QUIC. That leaves room for an
-/// acknowledgement in its packet.
-const QUIC_CONTROL_MARGIN: usize = 64;
+use super::offload_test::{OffloadAction, TestedPath};
 
 /// The changes that the tests have caused.
 pub(super) struct OffloadFixes {
@@ -125,15 +118,6 @@ impl Driver {
         }
     }
 
-    /// Sends a round, and stops at the first error. The control goes last: if it were answered while another
-    /// probe was never sent, the NIC would look faulty.
-    fn send_vxlan_round(&mut self, peer: PeerName, underlay: IpAddr, nonce: u64) -> io::Result<()> {
-        let prober = self.probers.towards(underlay);
-        prober.send_in_tcp(peer, &requests(nonce, CHECKSUMMED))?;
-        prober.send_in_tcp(peer, &requests(nonce, SEGMENTED))?;
-        prober.send(peer, ProbePacket::request(nonce, CONTROL), SEGMENT_LEN)
-    }
-
     fn run_udp_action(&mut self, path: TestedPath, action: OffloadAction, fixes: &OffloadFixes) {
         match action {
             OffloadAction::SendRound { nonce } if path.method == Method::Quic => {
@@ -149,30 +133,7 @@ impl Driver {
         }
     }
 
-    fn send_udp_round(&self, peer: PeerName, nonce: u64) {
-        let Ok(tunnel) = &self.tunnel else { return };
-        let Some((session, _)) = self.sessions.session_for(peer) else { return };
-        for numbers in [CHECKSUMMED, SEGMENTED, CONTROL..CONTROL + 1] {
-            tunnel.engine.probe_in_batch(session, &requests(nonce, numbers), SEGMENT_LEN + OVERHEAD);
-        }
-    }
-
-    /// quinn sends consecutive packets of one length as a batch. So each probe is too long to share a packet
-    /// with another. The control goes first and is a little shorter, which keeps it out of the batch.
-    fn send_quic_round(&self, peer: PeerName, nonce: u64) {
-        let Some((session, _)) = self.sessions.session_for(peer) else { return };
-        let Some(quic) = self.quic_connection(peer) else { return };
-        // More than half of a packet, with room to spare if the MTU shrinks.
-        let len = quic.max_datagram() * 2 / 3;
-        let egress = Egress::Quic(quic.clone());
-
-        let control = ProbePacket::request(nonce, CONTROL);
-        self.send_in_session(session, &egress, control, len.saturating_sub(QUIC_CONTROL_MARGIN));
-        for number in CHECKSUMMED.chain(SEGMENTED) {
-            self.send_in_session(session, &egress, ProbePacket::request(nonce, number), len);
-        }
-    }
-
+    /// Turns UDP segmentation off on all sockets, and warns about the NIC that `nic` describes.
     fn turn_udp_offload_off(&mut self, nic: &str, fixes: &OffloadFixes) {
         self.udp_turn_offs += 1;
         self.apply_udp_offload();
@@ -204,10 +165,6 @@ impl Driver {
             quic.dialer.set_gso(uses_gso);
         }
     }
-}
-
-fn requests(nonce: u64, numbers: Range<u32>) -> Vec<[u8; PROBE_LEN]> {
-    numbers.map(|number| ProbePacket::request(nonce, number).to_bytes()).collect()
 }
 
 /// Names the NIC towards an address, as warnings show it.

@@ -45,6 +45,34 @@ pub(super) enum Kind {
     KeyConfirmation,
 }
 
+/// How long a probe packet is made before it is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Padding {
+    /// The packet is as short as possible, so it tests only whether the path works.
+    None,
+    /// The packet is filled up to this many bytes, to test the path MTU or the offloads.
+    UpTo(usize),
+}
+
+impl Padding {
+    /// Returns the padding that the field [`ProbePacket::len`] of a request stands for.
+    pub(super) fn for_len(len: u32) -> Self {
+        match len {
+            0 => Self::None,
+            // No IP packet is longer.
+            _ => Self::UpTo(len.min(u16::MAX.into()) as usize),
+        }
+    }
+
+    /// Returns the length of a probe packet with this padding, in bytes.
+    pub(super) fn total_len(self) -> usize {
+        match self {
+            Self::None => PROBE_LEN,
+            Self::UpTo(len) => len.max(PROBE_LEN),
+        }
+    }
+}
+
 /// A probe packet without its padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProbePacket {

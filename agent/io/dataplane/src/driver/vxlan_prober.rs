@@ -23,7 +23,7 @@ use weave_kernel::sys;
 use weave_proto::PeerName;
 use weave_sleeve::vnet::{VNET_LEN, VnetHeader};
 
-use super::probe_packet::{PROBE_LEN, ProbePacket};
+use super::probe_packet::{PROBE_LEN, Padding, ProbePacket};
 use super::tcp_probe;
 
 /// Number of bytes that are read of a frame. All probes in TCP fit, also if GRO has merged them.
@@ -129,12 +129,12 @@ impl VxlanProber {
         Ok(())
     }
 
-    /// Sends a probe packet to a peer, in a frame with `len` bytes of payload.
+    /// Sends a probe packet to a peer, as the payload of one frame.
     ///
     /// # Errors
     /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
-    pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, len: usize) -> io::Result<()> {
-        self.send_frame(to, VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(packet, len))
+    pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, padding: Padding) -> io::Result<()> {
+        self.send_frame(to, VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(packet, padding))
     }
 
     /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments
@@ -147,17 +147,17 @@ impl VxlanProber {
         to: PeerName,
         vtep: SocketAddr,
         packet: ProbePacket,
-        len: usize,
+        padding: Padding,
     ) -> io::Result<()> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         // This datagram bypasses the VXLAN device, so the kernel does not apply that device's MTU.
-        if len > sys::device_mtu(socket.as_fd(), self.device)? as usize {
+        if padding.total_len() > sys::device_mtu(socket.as_fd(), self.device)? as usize {
             return Err(rustix::io::Errno::MSGSIZE.into());
         }
         sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
 
         let header = self.header(to, EtherType(PROBE_ETHERTYPE));
-        let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &header, &padded(packet, len)].concat();
+        let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &header, &padded(packet, padding)].concat();
         socket.send_to(&datagram, vtep)?;
         Ok(())
     }
@@ -239,9 +239,9 @@ impl VxlanProber {
     }
 }
 
-fn padded(packet: ProbePacket, len: usize) -> Vec<u8> {
+fn padded(packet: ProbePacket, padding: Padding) -> Vec<u8> {
     let mut payload = packet.to_bytes().to_vec();
-    payload.resize(len.max(PROBE_LEN), 0);
+    payload.resize(padding.total_len(), 0);
     payload
 }
 
