@@ -2,8 +2,8 @@
 //!
 //! Addresses have three sources: the operator's targets, the addresses at which other peers see a peer, and
 //! the last known addresses of lost peers. After each change the module [`intents`] turns them into
-//! [`DialIntent`]s. The [`AddressBook`] keeps the state of each address, and [`schedule`] starts the
-//! attempts.
+//! dial intents. The [`AddressBook`] keeps the state of each address, [`schedule`] starts the attempts, and
+//! [`outcomes`] records their results.
 //!
 //! * **One link per peer.** An address is not dialled while there is a link with the peer that it led to
 //!   last. So a second address of a neighbour is dialled once, found to be a duplicate, and not dialled again
@@ -16,16 +16,19 @@
 //! * **Few attempts at once.** Peers that start together dial a few others each, in random order. Most of the
 //!   others dial them in the meantime.
 //! * **Limits.** Links that keep the mesh connected are always dialled, others only below the connection
-//!   limit: [`crate::link_limit`]. A peer at that limit is *full*. A large mesh has few links: [`sparse`].
+//!   limit: [`crate::link_limit`]. A peer at that limit is *full*. A large mesh has few links:
+//!   [`crate::sparse`].
 
 mod discovery;
 mod events;
 mod intents;
 mod introductions;
 mod limits;
+mod outcomes;
 mod rests;
 mod schedule;
 mod second_family;
+mod target_list;
 mod targets;
 
 use std::collections::BTreeSet;
@@ -35,21 +38,20 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 use weave_proto::PeerName;
-use weave_proto::peer::{Features, RefusalCode, is_large_mesh};
+use weave_proto::peer::Features;
 
 use self::introductions::IntroductionQueue;
 pub(crate) use self::introductions::needs_introduction;
-use crate::address_book::{AddressBook, AddressSource, DialIntent, DialPriority};
+use crate::address_book::AddressBook;
 use crate::backoff::Backoff;
 use crate::demand::is_hidden;
 use crate::families::Families;
-use crate::links::Link;
 use crate::mesh_snapshot::MeshView;
 use crate::rounds::Rounds;
-use crate::sparse::{self, Sparse};
-use crate::target_resolver::{LookupError, TargetResolver};
+use crate::sparse::Sparse;
+use crate::target_resolver::TargetResolver;
 use crate::tcp_targets::TcpTargets;
-use crate::{Config, DialId, Direction, Notice, Output, Reason, Target};
+use crate::{Config, Output, Reason, Target};
 
 /// How long the peer with the larger name waits for the other one to dial. A connection takes milliseconds if
 /// the network allows it.
@@ -158,13 +160,6 @@ impl Connector {
         &self.families
     }
 
-    /// Returns the operator's targets, those for UDP first.
-    pub(crate) fn targets(&self) -> Vec<Target> {
-        let mut targets = self.resolver.targets();
-        targets.extend(self.tcp.iter().map(|(target, _)| target.clone()));
-        targets
-    }
-
     /// Makes the next [`Self::plan`] compute again which addresses to dial. Call it when the [`MeshView`] has
     /// changed.
     pub(crate) const fn invalidate(&mut self) {
@@ -177,148 +172,6 @@ impl Connector {
         self.is_hidden = is_hidden(features);
         self.addresses.end_rests();
         self.invalidate();
-    }
-
-    /// Removes all other targets, and adds these as [`Self::add_targets`] does.
-    pub(crate) fn replace_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        let wanted: BTreeSet<Target> = targets.into_iter().collect();
-        self.retain_targets(|target| wanted.contains(target));
-        self.add_targets(wanted, now);
-    }
-
-    /// Adds targets, and forgets the earlier failures of those that were known.
-    pub(crate) fn add_targets(&mut self, targets: impl IntoIterator<Item = Target>, now: Instant) {
-        self.invalidate();
-        let distinct: BTreeSet<Target> = targets.into_iter().collect();
-        for target in distinct {
-            if target.is_tcp() {
-                self.tcp.add(target);
-                continue;
-            }
-            for addr in self.resolver.addresses_of(&target) {
-                self.addresses.reset_backoff(addr, now);
-            }
-            self.resolver.add(target, now);
-        }
-    }
-
-    /// Exempts targets from the sample of a large mesh, unless there are more of them than fit into a sample.
-    pub(crate) fn exempt_from_sample(&mut self, targets: &[Target]) {
-        if targets.len() <= sparse::SAMPLE_SIZE {
-            self.exempt_targets.extend(targets.iter().cloned());
-        }
-    }
-
-    /// Removes targets. Their links stay up.
-    pub(crate) fn remove_targets(&mut self, targets: &[Target]) {
-        self.invalidate();
-        self.retain_targets(|target| !targets.contains(target));
-    }
-
-    fn retain_targets(&mut self, keep: impl Fn(&Target) -> bool) {
-        self.resolver.retain(&keep);
-        self.tcp.retain(&keep);
-        self.exempt_targets.retain(keep);
-    }
-
-    pub(crate) fn on_resolved(
-        &mut self,
-        target: &Target,
-        found: Result<Vec<SocketAddr>, LookupError>,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) -> Option<Output> {
-        self.invalidate();
-        self.resolver.on_resolved(target, found, rng, now)
-    }
-
-    /// Notes that this peer accepts a link. `dial` is the attempt that led to it, if this peer dialled.
-    pub(crate) fn on_link(&mut self, dial: Option<DialId>, link: &Link, rng: &mut impl Rng, now: Instant) {
-        self.invalidate();
-        self.sparse.on_link(now);
-        if link.is_tcp() {
-            if let Some(dial) = dial {
-                self.tcp.on_link(dial, link.peer(), rng, now);
-            }
-            // UDP may have failed only because the other agent was down.
-            self.addresses.skip_backoff(link.peer(), now);
-            return;
-        }
-
-        // If the dialled address differs from the link's, both lead to this peer.
-        if let Some(dial) = dial
-            && let Some(dialled) = self.addresses.take_dial(dial)
-        {
-            self.addresses.on_link(dialled, link.peer(), now);
-        }
-        self.addresses.on_link(link.addr, link.peer(), now);
-    }
-
-    /// Notes that the other peer accepts a link too.
-    pub(crate) const fn on_link_confirmed(&mut self) {
-        self.full_peer_pause.backoff.reset();
-        self.invalidate();
-    }
-
-    /// Notes that the last link with a peer has ended.
-    pub(crate) fn on_link_lost(&mut self, link: &Link, reason: &Reason, rng: &mut impl Rng, now: Instant) {
-        self.invalidate();
-        if self.leads_to_target(link) {
-            // This peer may have moved, so the addresses at which the target has seen it are in doubt.
-            self.families.request_check();
-        }
-        self.addresses.on_link_lost(link, reason, rng, now);
-    }
-
-    /// Notes that an attempt has failed. Returns a notice for a TCP target. Others come with the next
-    /// [`Self::plan`].
-    pub(crate) fn on_dial_failed(
-        &mut self,
-        dial: DialId,
-        reason: Reason,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) -> Option<Output> {
-        let Some(addr) = self.addresses.take_dial(dial) else {
-            // The attempt has used TCP, or has timed out before. `TcpTargets` ignores the latter.
-            self.invalidate();
-            return self.tcp.on_dial_failed(dial, reason, rng, now);
-        };
-        self.on_failure(addr, reason, rng, now);
-        None
-    }
-
-    /// Notes that the peer at this address accepts no link, or does not answer. The next [`Self::plan`]
-    /// reports it, if the address is a needed target and the reason is new.
-    pub(crate) fn on_failure(&mut self, addr: SocketAddr, reason: Reason, rng: &mut impl Rng, now: Instant) {
-        if self.addresses.is_new_error(addr, &reason) {
-            self.unreported.push(addr);
-        }
-        self.delay_next_attempt(addr, reason, rng, now);
-    }
-
-    /// Delays the next attempt at an address after a refusal of either peer, or another failure. Reports
-    /// nothing.
-    pub(crate) fn delay_next_attempt(
-        &mut self,
-        addr: SocketAddr,
-        reason: Reason,
-        rng: &mut impl Rng,
-        now: Instant,
-    ) {
-        self.invalidate();
-        if reason.refusal_code() == Some(RefusalCode::Limit) {
-            self.full_peer_pause.begin(rng, now);
-        }
-
-        // The address is unneeded if another one has led to a link meanwhile.
-        if let Some(entry) = self.addresses.entry(addr)
-            && let DialIntent { peer: Some(peer), needs_introduction: true, priority, .. } = entry.intent
-            && priority != DialPriority::Unneeded
-        {
-            self.rounds.on_failure(peer, now);
-        }
-        self.addresses.on_failure(addr, reason, rng, now);
     }
 
     /// Ends the attempts that have timed out, and starts the dials and lookups that are due. Returns these,
@@ -375,37 +228,8 @@ impl Connector {
         timers.into_iter().flatten().min()
     }
 
-    /// Describes the failure at an address. `None` if it is no target, or if no further link with its peer is
-    /// needed.
-    fn failure_notice(&self, addr: SocketAddr, now: Instant) -> Option<Output> {
-        let entry = self.addresses.entry(addr)?;
-        let is_needed = !matches!(entry.intent.priority, DialPriority::Spare | DialPriority::Unneeded);
-        if entry.intent.source != AddressSource::Target || !is_needed {
-            return None;
-        }
-        let text = entry.last_error.as_ref()?.text.clone();
-        let retry = self.dial_time(entry).map(|due| due.saturating_duration_since(now));
-        Some(Output::Notify(Notice::DialFailed { addr, text, retry }))
-    }
-
     /// Returns whether pods have traffic with a peer across NAT, a firewall or TCP, which has no link by UDP.
     pub(crate) fn lacks_busy_link(&self, view: MeshView<'_>) -> bool {
         self.sparse.busy().iter().any(|peer| !view.links.has_udp(peer))
-    }
-
-    /// Returns whether a link leads to one of the operator's targets.
-    pub(crate) fn leads_to_target(&self, link: &Link) -> bool {
-        if link.is_tcp() {
-            // Only targets are ever dialled by TCP.
-            link.direction == Direction::Outbound
-        } else {
-            self.addresses.is_target(link.addr)
-        }
-    }
-
-    /// Returns whether a link leads to a TCP target, or to one of few UDP targets. A long list of targets,
-    /// such as all Nodes of Kubernetes, does not show that the operator wants a link with any particular one.
-    pub(crate) fn leads_to_chosen_target(&self, link: &Link) -> bool {
-        self.leads_to_target(link) && (link.is_tcp() || !is_large_mesh(self.sparse.target_count()))
     }
 }

@@ -7,17 +7,19 @@
 //!   inform them. So a full mesh needs no news at all.
 //! * **Compare.** On each new link, a peer sends a [`Digest`] of the versions that it has. The receiver sends
 //!   its newer advertisements and requests the older ones. So one exchange makes both peers equal. At
-//!   intervals, a [`Summary`], which is a hash of the digest, checks that they still are.
+//!   intervals, a *summary*, which is a hash of the digest, checks that they still are.
 
-use std::cmp::Ordering;
+mod digests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rand::Rng;
 use rand::seq::IteratorRandom;
 use weave_proto::PeerName;
-use weave_proto::peer::{Advertisement, Digest, Message, Summary, VersionStamp};
+use weave_proto::peer::{Advertisement, Digest, Message, VersionStamp};
 
+pub(crate) use self::digests::{compare, digest, summary};
 use crate::backoff::with_jitter;
 use crate::peers::MAX_REPORTED;
 use crate::{LinkId, Output};
@@ -43,50 +45,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// difference is found within a few rounds in a mesh of any size.
 pub(crate) const fn fan_out(neighbours: usize) -> usize {
     if neighbours == 0 { 0 } else { 1 + neighbours.ilog2() as usize / 2 }
-}
-
-/// The advertisements that two peers must exchange.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Difference {
-    /// Newer at the other peer, or missing here.
-    pub(crate) wanted: Vec<PeerName>,
-    /// Newer here, or missing at the other peer.
-    pub(crate) offered: Vec<PeerName>,
-}
-
-/// Compares a digest with the advertisements that this peer offers to others (`ours`). `find` also finds
-/// those that it no longer offers.
-pub(crate) fn compare<'a>(
-    theirs: &[VersionStamp],
-    ours: impl Iterator<Item = &'a Advertisement>,
-    find: impl Fn(PeerName) -> Option<&'a Advertisement>,
-) -> Difference {
-    let mut difference = Difference::default();
-    for stamp in theirs {
-        match find(stamp.name).map(|known| stamp.cmp(&known.stamp())) {
-            None | Some(Ordering::Greater) => difference.wanted.push(stamp.name),
-            Some(Ordering::Equal) => {}
-            Some(Ordering::Less) => difference.offered.push(stamp.name),
-        }
-    }
-
-    let listed: BTreeSet<PeerName> = theirs.iter().map(|stamp| stamp.name).collect();
-    difference.offered.extend(ours.map(|own| own.name).filter(|name| !listed.contains(name)));
-    difference
-}
-
-/// Returns the digest of these advertisements and of the allocator's state.
-pub(crate) fn digest<'a>(advertisements: impl Iterator<Item = &'a Advertisement>, ipam: u64) -> Digest {
-    let mut stamps: Vec<VersionStamp> = advertisements.map(Advertisement::stamp).collect();
-    stamps.sort();
-    Digest { advertisements: stamps, ipam }
-}
-
-pub(crate) fn summary(digest: &Digest) -> Summary {
-    Summary {
-        advertisements: digest.advertisements.iter().map(VersionStamp::hash).fold(0, u64::wrapping_add),
-        ipam: digest.ipam,
-    }
 }
 
 /// An advertisement that was requested because of an announcement.

@@ -66,6 +66,7 @@ mod target_resolver;
 mod tcp_targets;
 #[cfg(test)]
 mod testing;
+mod tie_breakers;
 mod topology;
 mod views;
 

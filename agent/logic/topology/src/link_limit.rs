@@ -19,17 +19,16 @@
 //! So the limit is soft. If the mesh is split all the same, rule 3 joins it again.
 
 use std::cmp::Reverse;
-use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use weave_proto::hash::mix;
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::{Nickname, PeerName};
 
 use crate::backoff::with_jitter;
 use crate::mesh_snapshot::{MeshSnapshot, MeshView};
+use crate::tie_breakers::tie_breaker;
 
 /// The minimum age of a link that is closed because of the limit. In this time, a new peer learns of the
 /// others and links with its neighbours in the circle.
@@ -93,10 +92,12 @@ pub(crate) struct ShedPolicy<'a> {
 /// Returns the peers whose links to close now: rule 4. Peers with many links come first.
 pub(crate) fn links_to_close(
     me: PeerName,
-    ShedPolicy { limit, may_close, salt }: ShedPolicy<'_>,
-    MeshView { links, snapshot, .. }: MeshView<'_>,
+    policy: ShedPolicy<'_>,
+    view: MeshView<'_>,
     now: Instant,
 ) -> Vec<PeerName> {
+    let ShedPolicy { limit, may_close, salt } = policy;
+    let MeshView { links, snapshot, .. } = view;
     let surplus = links.count().saturating_sub(limit.get());
     if surplus == 0 || !has_circle_links(me, snapshot) {
         return Vec::new();
@@ -128,24 +129,6 @@ pub(crate) fn refusal(me: PeerName, nickname: &Nickname, links: usize) -> Refusa
              connected through others"
         ),
     }
-}
-
-/// Returns a pseudorandom number for a peer. It depends only on the salt and the peer.
-pub(crate) fn tie_breaker(salt: u64, peer: PeerName) -> u64 {
-    hash(salt, &peer.mac())
-}
-
-/// Returns a pseudorandom number for an address at which no peer is known.
-pub(crate) fn address_tie_breaker(salt: u64, addr: SocketAddr) -> u64 {
-    let port = u64::from(addr.port());
-    match addr.ip() {
-        IpAddr::V4(ip) => hash(salt ^ port, &ip.octets()),
-        IpAddr::V6(ip) => hash(salt ^ port, &ip.octets()),
-    }
-}
-
-fn hash(salt: u64, bytes: &[u8]) -> u64 {
-    mix(bytes.iter().fold(salt, |bits, &byte| bits.rotate_left(8) ^ u64::from(byte)))
 }
 
 #[cfg(test)]

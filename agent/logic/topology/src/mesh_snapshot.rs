@@ -155,7 +155,12 @@ impl MeshSnapshot {
         let mut work = 0;
         while work < LINKS_PER_STEP {
             let Some(peer) = update.unread.pop_first() else { break };
-            work += self.apply_advertisement(me, peer, peers, &mut update);
+            let reported = self.reported_neighbours(peer, me, peers);
+            let relinked = self.apply_links(peer, &reported, peers);
+            // The peer counts too, because it may have no links.
+            work += 1 + reported.len() + relinked.len();
+            update.changed.extend(relinked);
+            update.changed.insert(peer);
         }
 
         if !update.unread.is_empty() {
@@ -199,15 +204,8 @@ impl MeshSnapshot {
         changed
     }
 
-    /// Applies a peer's advertisement to the graph. Returns the work done, for [`LINKS_PER_STEP`]: one for
-    /// each link that was read or changed, and one for the peer, which may have no links.
-    fn apply_advertisement(
-        &mut self,
-        me: PeerName,
-        peer: PeerName,
-        peers: &Peers,
-        update: &mut Update,
-    ) -> usize {
+    /// Returns the sorted neighbours that the advertisement of `peer` lists. Empty if it has been dropped.
+    fn reported_neighbours(&self, peer: PeerName, me: PeerName, peers: &Peers) -> Vec<PeerName> {
         let links = peers.advertisement(peer).map_or(&[][..], |theirs| &theirs.links);
         // `set_links` needs sorted names. The links are sorted already, because an advertisement with
         // unsorted ones is refused on receipt: see `peers::defect_of_links`.
@@ -218,15 +216,17 @@ impl MeshSnapshot {
             let sorted_position = reported.partition_point(|&other| other < me);
             reported.insert(sorted_position, me);
         }
+        reported
+    }
 
-        let relinked = self.graph.set_links(peer, &reported, |&other| {
+    /// Sets the links of `peer` to the `reported` ones that the other end reports too. Returns the other ends
+    /// of the links that were added or removed.
+    fn apply_links(&mut self, peer: PeerName, reported: &[PeerName], peers: &Peers) -> Vec<PeerName> {
+        let relinked = self.graph.set_links(peer, reported, |&other| {
             peers.advertisement(other).is_some_and(|theirs| link_to(theirs, peer).is_some())
         });
-        let work = 1 + reported.len() + relinked.len();
-        update.changed.extend(relinked);
-        update.changed.insert(peer);
         self.addresses.invalidate(self.graph.neighbours(peer));
-        work
+        relinked
     }
 
     fn delay_next_update(&mut self, peers: &Peers, now: Instant) {

@@ -19,6 +19,7 @@
 //! advertisements of peers that have never been reachable are dropped soon. [`ordering`] decides which
 //! advertisement of a peer is kept.
 
+mod advertised_links;
 mod ordering;
 mod report_limits;
 
@@ -26,16 +27,16 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
-use weave_proto::peer::{AdvertisedLink, Advertisement, AnnouncementNumber};
+use weave_proto::peer::{Advertisement, AnnouncementNumber};
 use weave_proto::{PeerName, PeerUid};
 
+pub(crate) use self::advertised_links::{defect_of_links, link_to};
 use self::ordering::compare;
 pub(crate) use self::ordering::{MergeOutcome, is_invented, outranks};
 pub(crate) use self::report_limits::MAX_REPORTED;
 use self::report_limits::ReportedWeights;
 use crate::saved_peers::SavedPeers;
-use crate::{AdvertisementDefect, PeerView, SavedPeer};
+use crate::{PeerView, SavedPeer};
 
 /// How long an unreachable peer is listed. An agent restarts in a few seconds, a node in about a minute.
 pub(crate) const UNREACHABLE_GRACE: Duration = Duration::from_secs(60);
@@ -52,25 +53,6 @@ const UNSEEN_OFFERED: Duration = Duration::from_secs(1);
 
 /// Less than the number of any announcement of new pods, because a peer counts these from 1.
 const BEFORE_FIRST_ANNOUNCEMENT: AnnouncementNumber = AnnouncementNumber { uid: PeerUid(0), count: 0 };
-
-/// Returns what is wrong with the links of an advertisement. `None` if they are valid.
-pub(crate) fn defect_of_links(advertisement: &Advertisement) -> Option<AdvertisementDefect> {
-    if advertisement.links.len() > MAX_ADVERTISED_LINKS {
-        Some(AdvertisementDefect::TooManyLinks)
-    } else if !advertisement.links.is_sorted_by(|one, next| one.peer < next.peer) {
-        Some(AdvertisementDefect::UnsortedLinks)
-    } else if advertisement.links.iter().any(|link| link.peer == advertisement.name) {
-        Some(AdvertisementDefect::LinkToItself)
-    } else {
-        None
-    }
-}
-
-/// Returns the advertisement's link with `peer`. Its links must be sorted: see [`defect_of_links`].
-pub(crate) fn link_to(advertisement: &Advertisement, peer: PeerName) -> Option<&AdvertisedLink> {
-    let at = advertisement.links.binary_search_by_key(&peer, |link| link.peer).ok()?;
-    advertisement.links.get(at)
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reachability {
@@ -258,18 +240,25 @@ impl Peers {
         matches!(reachability, Some(Reachability::Unreachable { .. }))
     }
 
-    pub(crate) fn set_reachable(&mut self, name: PeerName, is_reachable: bool, now: Instant) {
+    /// Notes that links lead to a peer. If that is new, saves the peer and ends the search for it.
+    pub(crate) fn mark_reachable(&mut self, name: PeerName, now: Instant) {
         let Some(entry) = self.entries.get_mut(&name) else { return };
-        if is_reachable == (entry.reachability == Reachability::Reachable) {
+        if entry.reachability == Reachability::Reachable {
             return;
         }
-        if is_reachable {
-            entry.reachability = Reachability::Reachable;
-            self.saved.update(&entry.advertisement, now);
-        } else {
-            entry.reachability = Reachability::Unreachable { since: now };
+        entry.reachability = Reachability::Reachable;
+        self.saved.update(&entry.advertisement, now);
+        self.saved.end_search(name);
+    }
+
+    /// Notes that no links lead to a peer. If it was reachable, starts the search for it.
+    pub(crate) fn mark_unreachable(&mut self, name: PeerName, now: Instant) {
+        let Some(entry) = self.entries.get_mut(&name) else { return };
+        if entry.reachability != Reachability::Reachable {
+            return;
         }
-        self.saved.set_reachable(name, is_reachable, now);
+        entry.reachability = Reachability::Unreachable { since: now };
+        self.saved.start_search(name, now);
         self.next_expiry = earlier(self.next_expiry, entry.expires_at());
     }
 

@@ -1,5 +1,5 @@
-//! What is stored about other peers. The data plane needs their addresses even when their advertisements are
-//! gone.
+//! Keeps the last known addresses of other peers, and decides when to store them and for how long to dial
+//! them. The data plane needs these addresses even when the peers' advertisements are gone.
 //!
 //! An unreachable peer is *searched for*: it is dialled at its last known address. After `SEARCH_TIMEOUT`, it
 //! is *given up*.
@@ -91,7 +91,7 @@ impl SavedPeers {
         }
     }
 
-    /// Adds or updates a peer from its advertisement. A new one is searched for until it is set reachable.
+    /// Adds or updates a peer from its advertisement. A new one is searched for until [`Self::end_search`].
     pub(crate) fn update(&mut self, advertisement: &Advertisement, now: Instant) {
         let old = self.peers.get(&advertisement.name);
         let peer = SavedPeer {
@@ -141,11 +141,17 @@ impl SavedPeers {
         }
     }
 
-    /// Starts or ends the search for a peer.
-    pub(crate) fn set_reachable(&mut self, name: PeerName, is_reachable: bool, now: Instant) {
+    /// Ends the search for a peer, because it is reachable.
+    pub(crate) fn end_search(&mut self, name: PeerName) {
         if let Some(entry) = self.peers.get_mut(&name) {
-            let lost = SearchState::Until(now + SEARCH_TIMEOUT);
-            entry.search = if is_reachable { SearchState::Reachable } else { lost };
+            entry.search = SearchState::Reachable;
+        }
+    }
+
+    /// Starts the search for a peer that has become unreachable.
+    pub(crate) fn start_search(&mut self, name: PeerName, now: Instant) {
+        if let Some(entry) = self.peers.get_mut(&name) {
+            entry.search = SearchState::Until(now + SEARCH_TIMEOUT);
         }
     }
 

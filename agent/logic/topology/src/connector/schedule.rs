@@ -11,7 +11,7 @@ use weave_proto::PeerName;
 use super::Connector;
 use crate::address_book::{AddressEntry, DialPriority};
 use crate::rounds::QUIET_TIME;
-use crate::{Output, link_limit, sparse};
+use crate::{Output, link_limit, sparse, tie_breakers};
 
 /// The maximum number of attempts at the same time. A handshake takes a millisecond of CPU time, so this many
 /// finish long before the first one times out.
@@ -95,8 +95,8 @@ impl Connector {
         for (addr, entry) in self.addresses.entries() {
             let Some(due) = self.dial_time(entry) else { continue };
             let tie_breaker = match entry.peer {
-                Some(peer) => link_limit::tie_breaker(self.salt, peer),
-                None => link_limit::address_tie_breaker(self.salt, addr),
+                Some(peer) => tie_breakers::tie_breaker(self.salt, peer),
+                None => tie_breakers::address_tie_breaker(self.salt, addr),
             };
             let priority = entry.intent.priority;
             let has_known_peer = entry.peer.is_some();

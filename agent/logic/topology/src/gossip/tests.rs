@@ -2,6 +2,7 @@ use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use super::digests::Difference;
 use super::*;
 use crate::testing::{advertisement, name, now};
 

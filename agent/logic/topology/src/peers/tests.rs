@@ -1,7 +1,10 @@
 use proptest::prelude::*;
+use weave_proto::peer::AdvertisedLink;
+use weave_proto::peer::topology::MAX_ADVERTISED_LINKS;
 
 use super::report_limits::MAX_REPORTED_PER_NEIGHBOUR;
 use super::*;
+use crate::AdvertisementDefect;
 use crate::testing::{advertisement, key, name, now};
 
 /// A neighbour that reports other peers.
@@ -92,10 +95,10 @@ fn unreachable_peer_departs_and_its_advertisement_is_dropped_later() {
     let start = now();
     let mut peers = Peers::default();
     peers.merge(advertisement(1, 1, 1, &[]), OTHER, start);
-    peers.set_reachable(name(1), true, start);
+    peers.mark_reachable(name(1), start);
     assert!(peers.expire(start + UNSEEN_LIFETIME).is_empty());
     assert_eq!(peers.next_expiry(), None);
-    peers.set_reachable(name(1), false, start);
+    peers.mark_unreachable(name(1), start);
     assert!(peers.expire(start + UNREACHABLE_GRACE / 2).is_empty());
     assert_eq!(peers.active().count(), 1);
     assert_eq!(peers.expire(start + UNREACHABLE_GRACE).len(), 1);
@@ -133,7 +136,7 @@ fn made_up_peers_leave_room_for_a_mesh_and_for_neighbours() {
         );
     }
     for peer in peers.take_relinked() {
-        peers.set_reachable(peer, true, start);
+        peers.mark_reachable(peer, start);
     }
     assert_eq!(peers.merge(advertisement(2, 1, 1, &[]), name(7), start), MergeOutcome::Crowded);
     assert_eq!(
@@ -143,7 +146,7 @@ fn made_up_peers_leave_room_for_a_mesh_and_for_neighbours() {
     );
 
     let lost = made_up(5, 0).name;
-    peers.set_reachable(lost, false, start);
+    peers.mark_unreachable(lost, start);
     assert_eq!(peers.merge(advertisement(2, 1, 1, &[]), name(7), start), MergeOutcome::Newer);
     assert_eq!(peers.advertisement(lost), None);
     assert_eq!(peers.take_given_up(), [lost]);
@@ -177,11 +180,11 @@ fn departed_peer_returns_with_its_old_advertisement() {
     let start = now();
     let mut peers = Peers::default();
     peers.merge(advertisement(1, 1, 7, &[]), OTHER, start);
-    peers.set_reachable(name(1), true, start);
-    peers.set_reachable(name(1), false, start);
+    peers.mark_reachable(name(1), start);
+    peers.mark_unreachable(name(1), start);
     peers.expire(start + UNREACHABLE_GRACE);
     assert!(!peers.is_reachable(name(1)) && peers.active().count() == 0);
-    peers.set_reachable(name(1), true, start + UNREACHABLE_GRACE);
+    peers.mark_reachable(name(1), start + UNREACHABLE_GRACE);
     assert_eq!(peers.active().count(), 1);
     assert!(peers.is_reachable(name(1)));
 }

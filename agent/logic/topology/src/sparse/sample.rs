@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use weave_proto::PeerName;
 
 use super::SAMPLE_SIZE;
-use crate::link_limit::{address_tie_breaker, tie_breaker};
+use crate::tie_breakers::{address_tie_breaker, tie_breaker};
 
 /// How long a peer keeps its sample while it reaches less than half of the mesh.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);

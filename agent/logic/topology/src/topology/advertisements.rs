@@ -1,9 +1,8 @@
-//! Handles the gossip of neighbours: advertisements, news, digests and summaries.
+//! Handles the advertisements that neighbours send, and passes new ones on.
 //!
 //! A received advertisement is checked, stored if it is newer, and announced to the neighbours that may lack
 //! it. Its *stamp* says which is newer: first the UID, which grows with each start of an agent, then the
-//! version. *News*, *digests* and *summaries* carry only stamps or their hash, so that a neighbour can find
-//! out what it lacks (`gossip.rs`).
+//! version. *News* carries only stamps, so that a neighbour can request what it lacks (`gossip.rs`).
 //!
 //! An *announcer* is a neighbour that has sent news of an advertisement. This peer requests the advertisement
 //! from the first announcer. If that one sends nothing usable, it asks the next.
@@ -11,15 +10,14 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Advertisement, Digest, Message, RefusalCode, Summary, VersionStamp};
+use weave_proto::peer::{Advertisement, Message, VersionStamp};
 
 use super::Topology;
-use crate::hello::CLONE_REMEDY;
-use crate::identity_conflicts::ConflictAction;
+use super::keys::KeyConflict;
 use crate::links::Link;
-use crate::peers::{MAX_REPORTED, MergeOutcome, defect_of_links, is_invented};
+use crate::peers::{MergeOutcome, defect_of_links, is_invented};
 use crate::routes::SortedNames;
-use crate::{AdvertisementDefect, LinkId, Notice, Output, Reason, RejectedGossip, gossip};
+use crate::{AdvertisementDefect, LinkId, Output, RejectedGossip};
 
 impl Topology {
     /// Handles each advertisement, also after a rejected one. Returns only the last error, so that one
@@ -103,8 +101,8 @@ impl Topology {
             self.members.note_early_advertisement(name, link);
             return Ok(());
         }
-        if let Some(known_key) = self.other_key(name, key) {
-            self.report_rival(name, known_key, key, received.nickname);
+        if let Some(bound) = self.other_key(name, key) {
+            self.report_rival(KeyConflict { name, bound, rival: key }, received.nickname);
             return Ok(());
         }
 
@@ -185,98 +183,7 @@ impl Topology {
         links.into_iter().map(|link| link.id).collect()
     }
 
-    /// Handles an advertisement with this peer's name that another peer has sent.
-    fn on_own_advertisement(&mut self, received: &Advertisement, now: Instant) {
-        if received.key != self.key() {
-            self.report_rival(self.me(), self.key(), received.key, received.nickname.clone());
-            return;
-        }
-
-        let oldest_link = self.links.oldest_age(now);
-        match self.conflicts.on_received(received, self.own.advertisement(), oldest_link, now) {
-            ConflictAction::Ignore => {}
-            ConflictAction::Publish(uid) => {
-                self.own.raise_uid(uid);
-                if self.hello.uid != uid {
-                    self.hello.uid = uid;
-                    self.outputs.push_back(Output::Hello(self.hello.clone()));
-                }
-                self.publish_own_advertisement();
-            }
-            ConflictAction::GiveUp => {
-                let host = &received.nickname;
-                let me = self.me();
-                let text = format!(
-                    "another running agent, on {host}, has this peer's identity {me}; {CLONE_REMEDY}"
-                );
-                self.report_duplicate_identity(text, now);
-            }
-        }
-    }
-
-    /// Notes that another agent runs with this peer's identity.
-    pub(super) fn report_duplicate_identity(&mut self, text: String, now: Instant) {
-        let is_new = self.conflicts.note_duplicate(text.clone(), now);
-        if is_new {
-            self.outputs.push_back(Output::Notify(Notice::DuplicateIdentity(text)));
-        }
-    }
-
-    /// Learns from a refusal that another agent runs with this peer's identity.
-    pub(super) fn note_identity_refusal(&mut self, reason: &Reason, now: Instant) {
-        if reason.refusal_code() == Some(RefusalCode::NameCollision) {
-            self.report_duplicate_identity(reason.text.clone(), now);
-        }
-    }
-
-    /// Requests the announced advertisements that this peer lacks. Reads at most [`MAX_REPORTED`] stamps,
-    /// because no more advertisements could be stored.
-    pub(super) fn on_news(&mut self, link: LinkId, stamps: &[VersionStamp], now: Instant) {
-        for &stamp in stamps.iter().take(MAX_REPORTED) {
-            if self.advertisement(stamp.name).is_none_or(|known| known.stamp() < stamp) {
-                self.gossip.on_news(link, stamp, now);
-            }
-        }
-    }
-
-    pub(super) fn summary(&self, now: Instant) -> Summary {
-        let offered = self.peers.offered(now).chain([self.own.advertisement()]);
-        gossip::summary(&gossip::digest(offered, self.ipam_digest))
-    }
-
-    pub(super) fn on_summary(&mut self, link: LinkId, theirs: Summary, now: Instant) {
-        let ours = self.summary(now);
-        if theirs != ours {
-            self.comparisons.on_difference();
-        }
-        if theirs.advertisements != ours.advertisements {
-            self.gossip.queue_digest(link);
-        }
-        if theirs.ipam != ours.ipam {
-            self.outputs.push_back(Output::IpamDiffers { link });
-        }
-    }
-
-    /// Requests the advertisements that are newer at the neighbour, up to [`MAX_REPORTED`], and queues those
-    /// that are newer here.
-    pub(super) fn on_digest(&mut self, link: LinkId, digest: &Digest, now: Instant) {
-        let offered = self.peers.offered(now).chain([self.own.advertisement()]);
-        let mut difference =
-            gossip::compare(&digest.advertisements, offered, |name| self.advertisement(name));
-        difference.wanted.truncate(MAX_REPORTED);
-        if !difference.wanted.is_empty() {
-            self.outputs
-                .push_back(Output::Send { link, message: Message::AdvertisementRequest(difference.wanted) });
-        }
-        for name in difference.offered {
-            self.gossip.queue_advertisement(link, name);
-        }
-
-        if digest.ipam != self.ipam_digest {
-            self.outputs.push_back(Output::IpamDiffers { link });
-        }
-    }
-
+    /// Queues this peer's advertisement on all links in use, and makes an update of the graph due.
     pub(super) fn publish_own_advertisement(&mut self) {
         for link in self.links.in_use() {
             self.gossip.queue_advertisement(link.id, self.hello.name);

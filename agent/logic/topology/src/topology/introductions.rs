@@ -38,15 +38,37 @@ const FIRST_TTL: u8 = 2;
 const LAST_TTL: u8 = 7;
 /// The two peers take turns, so each TTL is used in two steps.
 const STEPS_PER_TTL: u8 = 2;
-/// The step with which a peer begins an introduction.
-const FIRST_STEP: u8 = 0;
-/// The step in which the first peer dials.
-const DIAL_STEP: u8 = STEPS_PER_TTL * (LAST_TTL - FIRST_TTL + 1);
-/// The step in which the other peer dials.
-const LAST_STEP: u8 = DIAL_STEP + 1;
 /// Limits the steps of all introductions, whoever has asked for them. The burst is enough if both ends begin
 /// for all pairs of a small mesh at once.
 const STEP_LIMIT: RateLimit = RateLimit { per_second: 20, burst: 512 };
+
+/// One turn of one peer in an introduction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Step(u8);
+
+impl Step {
+    /// Returns the other peer's step after this one. `None` at the end, and for a number beyond it.
+    fn next(self) -> Option<Self> {
+        if self < Self::LAST { Some(Self(self.0 + 1)) } else { None }
+    }
+
+    /// Returns the TTL of this step's punches. `None` if the peer dials in this step.
+    fn punch_ttl(self) -> Option<u8> {
+        if self < Self::FIRST_DIAL { Some(FIRST_TTL + self.0 / STEPS_PER_TTL) } else { None }
+    }
+
+    /// Returns whether this is the first step of the peer that takes it.
+    const fn is_first_turn(self) -> bool {
+        self.0 < STEPS_PER_TTL
+    }
+
+    /// The step with which a peer begins an introduction.
+    const FIRST: Self = Self(0);
+    /// The step in which the first peer dials.
+    const FIRST_DIAL: Self = Self(STEPS_PER_TTL * (LAST_TTL - FIRST_TTL + 1));
+    /// The step in which the other peer dials.
+    const LAST: Self = Self(Self::FIRST_DIAL.0 + 1);
+}
 
 /// Makes the punches of introductions, at a limited rate.
 #[derive(Debug)]
@@ -62,8 +84,7 @@ impl HolePuncher {
     }
 
     /// Returns the punches of a step: for the link, and for sleeve.
-    const fn punches(&self, step: u8, to: SocketAddr) -> [Punch; 2] {
-        let ttl = FIRST_TTL + step / STEPS_PER_TTL;
+    const fn punches(&self, to: SocketAddr, ttl: u8) -> [Punch; 2] {
         [Punch { from_port: self.port, to, ttl }, sleeve_punch(to, ttl)]
     }
 }
@@ -72,22 +93,23 @@ impl Topology {
     /// Takes the first step of the introductions that the connector needs.
     pub(super) fn begin_introductions(&mut self, now: Instant) {
         for peer in self.connector.take_introductions() {
-            self.take_step(peer, FIRST_STEP, now);
+            self.take_step(peer, Step::FIRST, now);
         }
     }
 
     /// Takes the step after the one that a peer has taken.
-    pub(super) fn on_introduction(&mut self, from: PeerName, step: u8, now: Instant) {
-        if step == FIRST_STEP {
+    pub(super) fn on_introduction(&mut self, from: PeerName, introduction: Introduction, now: Instant) {
+        let taken = Step(introduction.step);
+        if taken == Step::FIRST {
             self.connector.join_round(now);
         }
-        if step < LAST_STEP {
-            self.take_step(from, step + 1, now);
+        if let Some(step) = taken.next() {
+            self.take_step(from, step, now);
         }
     }
 
     /// Punches or dials, as the step demands, and passes the turn to the other peer.
-    fn take_step(&mut self, peer: PeerName, step: u8, now: Instant) {
+    fn take_step(&mut self, peer: PeerName, step: Step, now: Instant) {
         // Without an address, this peer cannot open its NAT. It begins an introduction itself once it has
         // one.
         let Some(addresses) = self.snapshot.addresses(peer) else { return };
@@ -95,17 +117,17 @@ impl Topology {
             return;
         }
         if let Err(wait) = self.hole_puncher.steps.take(1, now) {
-            tracing::trace!(%peer, step, ?wait, "dropping an introduction above the rate limit");
+            tracing::trace!(%peer, step = step.0, ?wait, "dropping an introduction above the rate limit");
             return;
         }
 
-        if step < DIAL_STEP {
+        if let Some(ttl) = step.punch_ttl() {
             // A public peer has nothing to open, and its punches could reach a nested NAT before the other
             // peer's do.
             if self.has_router_in_any_family() {
                 let unseen = self.connector.families().unseen(peer, addresses);
                 for &addr in addresses.iter().chain(&unseen) {
-                    self.outputs.extend(self.hole_puncher.punches(step, addr).map(Output::Punch));
+                    self.outputs.extend(self.hole_puncher.punches(addr, ttl).map(Output::Punch));
                 }
             }
             self.connector.on_introduction_step(peer, now);
@@ -116,17 +138,17 @@ impl Topology {
     }
 
     /// Tells the other peer that this one has taken `step`.
-    fn pass_turn(&mut self, peer: PeerName, step: u8) {
+    fn pass_turn(&mut self, peer: PeerName, step: Step) {
         // In its first turn, each peer sends its addresses in both families, so that the other punches to
         // both.
-        if step < STEPS_PER_TTL
+        if step.is_first_turn()
             && let Some(own) = self.connector.families().own
         {
             self.send_routed(peer, RoutedBody::Reachability(Reachability::SenderAt(own)));
         }
-        if step < LAST_STEP {
+        if step.next().is_some() {
             // If the message is lost, another introduction follows later.
-            self.send_routed(peer, RoutedBody::Introduction(Introduction { step }));
+            self.send_routed(peer, RoutedBody::Introduction(Introduction { step: step.0 }));
         }
     }
 

@@ -47,6 +47,16 @@ impl Phase {
     }
 }
 
+/// Two keys with one name.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct KeyConflict {
+    pub(super) name: PeerName,
+    /// The key to which the name is bound.
+    pub(super) bound: PeerKey,
+    /// The key that is refused.
+    pub(super) rival: PeerKey,
+}
+
 /// The keys that the Nodes and the ring list, and the rivals that have appeared.
 #[derive(Debug)]
 pub(super) struct Keys {
@@ -118,16 +128,14 @@ impl Topology {
                 continue;
             }
 
-            let is_replaced = name != self.me() && phase.may_replace_key_of(name);
-            let refused = if is_replaced { proved } else { listed };
-            let must_report = self.keys.note_rival(name, refused);
-            if must_report {
-                self.outputs.push_back(Output::Notify(Notice::NodeKey { name, proved, listed, refused }));
-            }
-
-            if is_replaced {
-                self.forget_rival(name, proved, listed, now);
+            if name != self.me() && phase.may_replace_key_of(name) {
+                let conflict = KeyConflict { name, bound: listed, rival: proved };
+                self.report_once(conflict, Notice::NodeKey { name, proved, listed, refused: proved });
+                self.forget_rival(conflict, now);
                 forgotten.push(name);
+            } else {
+                let conflict = KeyConflict { name, bound: proved, rival: listed };
+                self.report_once(conflict, Notice::NodeKey { name, proved, listed, refused: listed });
             }
         }
 
@@ -135,9 +143,10 @@ impl Topology {
         forgotten
     }
 
-    /// Closes the links with a peer that has `proved` another key than the `listed` one, and forgets it.
-    fn forget_rival(&mut self, name: PeerName, proved: PeerKey, listed: PeerKey, now: Instant) {
-        let text = format!("a Node lists the key {listed} for the name {name}, not {proved}");
+    /// Closes the links with a peer that has proved the rival of a key that a Node lists, and forgets it.
+    fn forget_rival(&mut self, conflict: KeyConflict, now: Instant) {
+        let KeyConflict { name, bound, rival } = conflict;
+        let text = format!("a Node lists the key {bound} for the name {name}, not {rival}");
         self.close_all(name, &Refusal { code: RefusalCode::NameCollision, text }, now);
         self.peers.forget(name);
         self.reports.add_peers([name]);
@@ -191,16 +200,17 @@ impl Topology {
         self.keys.other_listed_key(name, claimed)
     }
 
-    pub(super) fn report_rival(
-        &mut self,
-        name: PeerName,
-        known: PeerKey,
-        claimed: PeerKey,
-        nickname: Nickname,
-    ) {
-        let must_report = self.keys.note_rival(name, claimed);
+    /// Reports an advertisement with a rival's key. `nickname` is the one in that advertisement.
+    pub(super) fn report_rival(&mut self, conflict: KeyConflict, nickname: Nickname) {
+        let KeyConflict { name, bound, rival } = conflict;
+        self.report_once(conflict, Notice::NameCollision { name, known: bound, claimed: rival, nickname });
+    }
+
+    /// Notes a rival, and outputs the notice if the rival is new and among the first [`MAX_RIVALS`].
+    fn report_once(&mut self, conflict: KeyConflict, notice: Notice) {
+        let must_report = self.keys.note_rival(conflict.name, conflict.rival);
         if must_report {
-            self.outputs.push_back(Output::Notify(Notice::NameCollision { name, known, claimed, nickname }));
+            self.outputs.push_back(Output::Notify(notice));
         }
     }
 

@@ -22,7 +22,7 @@ use crate::ReasonKind;
 use crate::gossip;
 use crate::sparse::{MAX_UNANSWERED_DIALS, UNANSWERED_PERIOD};
 use crate::testing::{Named, addr, advertisement, key, link_up, name, now, signed};
-use crate::{Direction, connector};
+use crate::{Direction, Notice, connector};
 
 /// An event, which may be impossible in practice.
 #[derive(Debug, Clone)]

@@ -85,7 +85,7 @@ impl Topology {
             }
         };
         match body {
-            RoutedBody::Introduction(introduction) => self.on_introduction(from, introduction.step, now),
+            RoutedBody::Introduction(introduction) => self.on_introduction(from, introduction, now),
             RoutedBody::Reachability(message) => self.on_reachability(link, from, message, now),
             RoutedBody::Handshake(message) => self.outputs.push_back(Output::Handshake { from, message }),
             RoutedBody::RosterCheck(check) => self.outputs.push_back(Output::RosterCheck { from, check }),

@@ -105,7 +105,11 @@ impl Topology {
 
     /// Takes a peer's reachability and address from the new snapshot.
     fn apply_snapshot_to_peer(&mut self, peer: PeerName, now: Instant) {
-        self.peers.set_reachable(peer, self.snapshot.graph().is_reachable(peer), now);
+        if self.snapshot.graph().is_reachable(peer) {
+            self.peers.mark_reachable(peer, now);
+        } else {
+            self.peers.mark_unreachable(peer, now);
+        }
         if self.depends_on_unpublished_link(peer) {
             self.own.mark_new_links_needed();
         }
