@@ -10,6 +10,7 @@
 //! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its
 //! owner, because pods run on while their agent is down. An empty directory starts no exchange.
 
+mod receive;
 mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +20,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
 use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
-use weave_proto::peer::{DirectoryMessage, GossipVersion, MAX_PEERS, Signer, VersionStamp};
+use weave_proto::peer::{DirectoryMessage, GossipVersion, Signer, VersionStamp};
 use weave_topology::{LinkId, Topology};
 
 use self::schedule::{Comparison, Comparisons, NewsQueue, OwnListingTimer};
@@ -30,8 +31,6 @@ use crate::Output;
 const EMPTY_SUMMARY: u64 = 0;
 /// The most entries of all other peers: two per pod of the largest Kubernetes cluster.
 const MAX_ENTRIES: usize = 300_000;
-/// The most announced listings that are awaited: those of a whole mesh, and as many that a neighbour invents.
-const MAX_WANTED: usize = 2 * MAX_PEERS;
 
 /// The parts of the router that a directory uses.
 pub(super) struct Mesh<'a> {
@@ -152,11 +151,11 @@ impl<C: Replicated> DirectoryState<C> {
     /// Sets what this peer lists. It must be valid.
     pub(super) fn set_own(&mut self, mesh: &mut Mesh<'_>, entries: C) {
         self.own_entries = Some(entries);
-        self.sign_listing(mesh);
+        self.renew_own_listing(mesh);
     }
 
     /// Makes a new own listing if the entries or this peer's UID have changed.
-    fn sign_listing(&mut self, mesh: &mut Mesh<'_>) {
+    fn renew_own_listing(&mut self, mesh: &mut Mesh<'_>) {
         let uid = mesh.topology.own_advertisement().uid;
         let Some(entries) = &self.own_entries else { return };
         let last = self.listings.get(&self.me).map(|peer| &peer.listing);
@@ -173,7 +172,7 @@ impl<C: Replicated> DirectoryState<C> {
             self.signer.sign(&listing_text(VersionStamp { name: self.me, uid, version }, entries));
         let listing = Arc::new(Listing { owner: self.me, uid, version, entries: entries.clone(), signature });
         self.own_timer.on_new_listing();
-        self.set_listed(mesh, self.me, Some(ListedPeer { listing, unreachable_since: None }));
+        self.store_and_report(mesh, self.me, Some(ListedPeer { listing, unreachable_since: None }));
     }
 
     /// Sends what is due: all versions on new links, the own listing, news, and a summary.
@@ -182,7 +181,7 @@ impl<C: Replicated> DirectoryState<C> {
 
         if self.comparisons.due() <= now {
             // This peer's UID may have changed since its last listing.
-            self.sign_listing(mesh);
+            self.renew_own_listing(mesh);
             self.send_summary(mesh);
             self.comparisons.restart_timer(now);
         }
@@ -234,105 +233,6 @@ impl<C: Replicated> DirectoryState<C> {
         }
     }
 
-    /// Handles the message of a neighbour. Returns an error if it has a listing that is rejected.
-    pub(super) fn handle_message(
-        &mut self,
-        mesh: &mut Mesh<'_>,
-        link: LinkId,
-        message: DirectoryMessage<C>,
-        now: Instant,
-    ) -> Result<(), ListingError> {
-        match message {
-            DirectoryMessage::Listing(listing) if self.is_listable(mesh, listing.owner) => {
-                return self.on_listing(mesh, link, *listing, now);
-            }
-            // The owner is not known yet. Its listing is requested again when it is.
-            DirectoryMessage::Listing(listing) => self.on_news(mesh, link, &[listing.stamp()]),
-            DirectoryMessage::News(versions) => self.on_news(mesh, link, &versions),
-            DirectoryMessage::Request(owners) => {
-                for owner in BTreeSet::from_iter(owners) {
-                    self.send_listing(mesh, link, owner);
-                }
-            }
-            DirectoryMessage::Summary(hash) => self.on_summary(mesh, link, hash),
-        }
-        Ok(())
-    }
-
-    /// Starts an exchange of versions if a neighbour's summary differs from this peer's.
-    fn on_summary(&mut self, mesh: &mut Mesh<'_>, link: LinkId, hash: u64) {
-        if hash == self.summary() {
-            return;
-        }
-        if self.versions().next().is_some() {
-            self.comparisons.on_difference();
-            self.send_versions(mesh, link);
-        } else {
-            // This peer has no versions to reply with, and starts no comparison itself. Its empty summary
-            // makes the neighbour send all versions.
-            mesh.send::<C>(link, DirectoryMessage::Summary(EMPTY_SUMMARY));
-        }
-    }
-
-    /// Notes the announced versions that this peer lacks, and requests those whose owners it knows.
-    fn on_news(&mut self, mesh: &mut Mesh<'_>, link: LinkId, versions: &[VersionStamp]) {
-        let mut requests = Vec::new();
-        for &version in versions {
-            if version.name == self.me {
-                // A neighbour has a listing of this peer. If this run has made none, `sign_listing` below
-                // replaces it.
-                self.has_earlier_listing = true;
-                continue;
-            }
-            let is_new = match self.wanted.get(&version.name) {
-                Some(wanted) => version > wanted.version,
-                None => self.wanted.len() < MAX_WANTED,
-            };
-            if is_new && self.lacks(version) {
-                self.wanted.insert(version.name, Wanted { version, announced_on: link });
-                if self.is_listable(mesh, version.name) {
-                    requests.push(version.name);
-                }
-            }
-        }
-
-        if !requests.is_empty() {
-            mesh.send::<C>(link, DirectoryMessage::Request(requests));
-        }
-        self.sign_listing(mesh);
-    }
-
-    fn on_listing(
-        &mut self,
-        mesh: &mut Mesh<'_>,
-        link: LinkId,
-        listing: Listing<C>,
-        now: Instant,
-    ) -> Result<(), ListingError> {
-        let owner = listing.owner;
-        let version = listing.stamp();
-        if !self.lacks(version) {
-            return Ok(());
-        }
-        self.check(mesh, &listing)?;
-
-        if self.wanted.get(&owner).is_some_and(|wanted| wanted.version <= version) {
-            self.wanted.remove(&owner);
-        }
-        let unreachable_since = self.unreachable_since(mesh, owner, now);
-        self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
-
-        // Skip the owner's neighbours, which get the listing from the owner. Do not skip those of the sender:
-        // it may have left some of them out.
-        let sender = mesh.topology.peer_of(link);
-        for other in mesh.topology.uninformed_links(&[owner]) {
-            if mesh.topology.peer_of(other) != sender {
-                self.news.push(other, version);
-            }
-        }
-        Ok(())
-    }
-
     /// Returns an error if the owner has not signed a listing, or if the directory has no room for it.
     fn check(&self, mesh: &Mesh<'_>, listing: &Listing<C>) -> Result<(), ListingError> {
         let text = listing_text(listing.stamp(), &listing.entries);
@@ -366,7 +266,11 @@ impl<C: Replicated> DirectoryState<C> {
             return;
         }
         let unreachable_since = self.unreachable_since(mesh, owner, now);
-        self.set_listed(mesh, owner, Some(ListedPeer { listing: Arc::new(listing), unreachable_since }));
+        self.store_and_report(
+            mesh,
+            owner,
+            Some(ListedPeer { listing: Arc::new(listing), unreachable_since }),
+        );
     }
 
     /// Updates the directory for a peer that may have become known, reachable, unreachable or forgotten.
@@ -382,10 +286,10 @@ impl<C: Replicated> DirectoryState<C> {
         let Some(listed) = self.listings.get(&peer) else { return };
         let unreachable_since = self.unreachable_since(mesh, peer, now);
         if !is_listable {
-            self.set_listed(mesh, peer, None);
+            self.store_and_report(mesh, peer, None);
         } else if unreachable_since != listed.unreachable_since {
             let listing = Arc::clone(&listed.listing);
-            self.set_listed(mesh, peer, Some(ListedPeer { listing, unreachable_since }));
+            self.store_and_report(mesh, peer, Some(ListedPeer { listing, unreachable_since }));
         }
     }
 
@@ -402,8 +306,8 @@ impl<C: Replicated> DirectoryState<C> {
         peer != self.me && mesh.topology.known_peer(peer).is_some()
     }
 
-    /// Replaces or removes the listing of a peer, and reports that.
-    fn set_listed(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
+    /// Replaces the listing of a peer, or removes it for `None`, and outputs the change.
+    fn store_and_report(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
         if let Some(old) = self.listings.remove(&peer)
             && peer != self.me
         {

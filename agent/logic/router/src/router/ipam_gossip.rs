@@ -1,4 +1,4 @@
-//! Sends changes of the allocator's state to the neighbours.
+//! Exchanges the allocator's state with the neighbours: merges what they send, and sends them the changes.
 //!
 //! The state has the *ring*, which says who owns each range of addresses. A *donation* is a signed transfer
 //! of a range from its *giver* to another peer.
@@ -21,7 +21,7 @@ use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::{IpamState, Message};
 use weave_topology::LinkId;
 
-use super::keys::givers;
+use super::signers::givers;
 use super::{ModuleOutput, Router};
 use crate::Output;
 
@@ -41,6 +41,15 @@ const LARGE_DONATIONS_INTERVAL: Duration = Duration::from_millis(500);
 enum Lacking {
     Donations(Vec<Donation>),
     WholeState,
+}
+
+/// What is known of the state of a neighbour that is behind.
+#[derive(Debug)]
+enum NeighbourState {
+    /// It needs only the difference from this state.
+    Known(Box<IpamState>),
+    /// It needs the whole state.
+    Unknown,
 }
 
 /// One sending of changes to the neighbours.
@@ -68,8 +77,8 @@ enum ChangeSource {
 #[derive(Debug, Default)]
 struct Backlog {
     source: ChangeSource,
-    /// The neighbours that lack a part of this state, with their state if it is known.
-    behind: BTreeMap<PeerName, Option<IpamState>>,
+    /// The neighbours that lack a part of this state.
+    behind: BTreeMap<PeerName, NeighbourState>,
     /// The donations that each neighbour has sent, and need not get.
     received_from: BTreeMap<PeerName, BTreeSet<Donation>>,
 }
@@ -84,23 +93,31 @@ pub(crate) struct IpamGossip {
 }
 
 impl IpamGossip {
-    /// Notes a change of the state. `learned_from` is `None` if this peer has made it.
-    pub(crate) fn mark_changed(&mut self, learned_from: Option<PeerName>) {
-        let source = &mut self.backlog.source;
-        match (learned_from, &mut *source) {
-            (None, _) => *source = ChangeSource::Local,
-            (Some(peer), ChangeSource::Unchanged) => *source = ChangeSource::Peers(BTreeSet::from([peer])),
-            (Some(peer), ChangeSource::Peers(peers)) => {
+    /// Notes that this peer has changed the state.
+    pub(crate) fn mark_changed_locally(&mut self) {
+        self.backlog.source = ChangeSource::Local;
+    }
+
+    /// Notes a change of the state that this peer has received from `peer`.
+    pub(crate) fn mark_changed_by(&mut self, peer: PeerName) {
+        match &mut self.backlog.source {
+            ChangeSource::Unchanged => self.backlog.source = ChangeSource::Peers(BTreeSet::from([peer])),
+            ChangeSource::Peers(peers) => {
                 peers.insert(peer);
             }
-            (Some(_), ChangeSource::Local) => {}
+            ChangeSource::Local => {}
         }
     }
 
-    /// Notes that a neighbour lacks a part of the state. If its link breaks first, the next one begins with a
-    /// comparison. If `their_state` is known, the neighbour may get only that part.
-    pub(crate) fn mark_behind(&mut self, peer: PeerName, their_state: Option<IpamState>) {
-        self.backlog.behind.insert(peer, their_state);
+    /// Notes that a neighbour lacks an unknown part of the state. If its link breaks before the next round,
+    /// the next link begins with a comparison.
+    pub(crate) fn mark_behind(&mut self, peer: PeerName) {
+        self.backlog.behind.insert(peer, NeighbourState::Unknown);
+    }
+
+    /// Like [`Self::mark_behind`], but the neighbour may get only what `their_state` lacks.
+    fn mark_behind_with(&mut self, peer: PeerName, their_state: IpamState) {
+        self.backlog.behind.insert(peer, NeighbourState::Known(Box::new(their_state)));
     }
 
     /// Forgets what was sent on a closed link, because it may not have arrived.
@@ -114,6 +131,7 @@ impl IpamGossip {
 }
 
 impl Router {
+    /// Merges a neighbour's state, unless a [rival key](super::keys) has signed it.
     pub(crate) fn on_ipam_state(&mut self, from: PeerName, state: IpamState, now: Instant) {
         if let Err(rival) = self.check_ring(from, &state, now) {
             self.note_rejected(from, &rival);
@@ -123,18 +141,25 @@ impl Router {
         let result = self.ipam.handle_gossip(from, state.clone(), now);
         self.note_if_rejected(from, result);
 
-        // If the allocator finds the sender behind, keep its state, so that it gets only what it lacks.
-        while let Some(output) = self.poll_modules() {
-            if matches!(output, ModuleOutput::Ipam(weave_ipam::Output::GossipTo { peer, .. }) if peer == from)
-            {
-                self.ipam_gossip.mark_behind(from, Some(state));
-                break;
-            }
-            self.on_module_output(output, now);
-        }
+        self.answer_ipam_state(from, state, now);
         self.run_until_idle(now);
     }
 
+    /// Handles the outputs that follow a received state, up to the one with which the allocator finds the
+    /// sender behind. That output lacks the sender's state, with which the reply can be only a difference.
+    fn answer_ipam_state(&mut self, from: PeerName, their_state: IpamState, now: Instant) {
+        while let Some(output) = self.poll_modules() {
+            if let ModuleOutput::Ipam(weave_ipam::Output::GossipTo { peer, .. }) = &output
+                && *peer == from
+            {
+                self.ipam_gossip.mark_behind_with(from, their_state);
+                return;
+            }
+            self.on_module_output(output, now);
+        }
+    }
+
+    /// Merges a neighbour's donations, unless a [rival key](super::keys) has signed one.
     pub(crate) fn on_donations(&mut self, from: PeerName, donations: &[Donation], now: Instant) {
         if let Err(rival) = self.check_signers(&givers(donations), now) {
             self.note_rejected(from, &rival);
@@ -151,7 +176,7 @@ impl Router {
                 let room = MAX_DONATIONS.saturating_sub(received.len());
                 received.extend(donations.iter().take(room));
             }
-            Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from, None),
+            Ok(Added::Unusable) => self.ipam_gossip.mark_behind(from),
             Err(error) => self.note_rejected(from, &error),
         }
     }
@@ -186,18 +211,23 @@ impl Router {
         let links = self.links_to_inform(&source);
         for (peer, link) in self.topology.links().collect::<Vec<_>>() {
             let lacking = match behind.remove(&peer) {
-                Some(their_state) => self.lacking_in(their_state),
+                Some(NeighbourState::Known(their_state)) => self.lacking_in(&their_state),
+                Some(NeighbourState::Unknown) => Lacking::WholeState,
                 None if links.contains(&link) => since_last_round.clone(),
                 None => continue,
             };
-            self.send_lacking(link, lacking, &received_from.remove(&peer).unwrap_or_default());
+            // A neighbour without an entry has sent no donations.
+            let received = received_from.remove(&peer).unwrap_or_default();
+            self.send_lacking(link, lacking, &received);
         }
     }
 
     /// Notes a new round. Returns what a neighbour with the state of the last one lacks.
     fn begin_round(&mut self, now: Instant) -> Lacking {
-        let last_round = self.ipam_gossip.last_round.take();
-        let lacking = self.lacking_in(last_round.map(|round| round.state));
+        let lacking = match &self.ipam_gossip.last_round {
+            Some(last_round) => self.lacking_in(&last_round.state),
+            None => Lacking::WholeState,
+        };
         let had_only_donations = matches!(&lacking, Lacking::Donations(new) if !new.is_empty());
         self.ipam_gossip.last_round =
             Some(Round { sent_at: now, state: self.ipam.state(), had_only_donations });
@@ -215,9 +245,9 @@ impl Router {
         }
     }
 
-    /// Returns what a peer with this `state` lacks. If its state is unknown, it needs the whole one.
-    fn lacking_in(&self, state: Option<IpamState>) -> Lacking {
-        match state.and_then(|state| self.ipam.donations_since(&state)) {
+    /// Returns what a peer with this `state` lacks.
+    fn lacking_in(&self, state: &IpamState) -> Lacking {
+        match self.ipam.donations_since(state) {
             Some(donations) => Lacking::Donations(donations),
             None => Lacking::WholeState,
         }

@@ -17,8 +17,9 @@ impl Router {
             Event::Persist(ops) => {
                 self.outputs.push_back(Output::Persist(ops.into_iter().map(StoreOp::Ipam).collect()));
             }
-            Event::Gossip { received_from, .. } => self.ipam_gossip.mark_changed(received_from),
-            Event::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer, None),
+            Event::Gossip { received_from: Some(peer), .. } => self.ipam_gossip.mark_changed_by(peer),
+            Event::Gossip { received_from: None, .. } => self.ipam_gossip.mark_changed_locally(),
+            Event::GossipTo { peer, .. } => self.ipam_gossip.mark_behind(peer),
             Event::Directed { to, body } => {
                 let message = IpamUnicast { src: self.me, dst: to, hops_left: IpamUnicast::MAX_HOPS, body };
                 if let Err(error) = self.topology.send_unicast(message, Message::Directed) {

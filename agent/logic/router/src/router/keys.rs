@@ -11,15 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use weave_proto::peer::IpamState;
-use weave_proto::peer::checkpoint::Base;
-use weave_proto::peer::ipam::{Donation, IpamPhase, Removal};
 use weave_proto::{PeerKey, PeerName};
 
 use super::Router;
+use super::signers::{SignedBy, signers};
 use crate::{Output, StoreOp};
-
-/// A peer that is said to have signed, and the key in that signature.
-pub(super) type SignedBy = (PeerName, PeerKey);
 
 /// The most names that a warning lists.
 pub(super) const MAX_NAMED: usize = 16;
@@ -78,7 +74,7 @@ impl Router {
         let digest = self.ipam.digest();
         if self.ring_rivals.searched_digest != Some(digest) {
             self.ring_rivals.searched_digest = Some(digest);
-            let keys = signers(&self.ipam.state()).into_iter().map(|(_, key)| key).collect();
+            let keys = signers(&self.ipam.state()).into_iter().map(|signer| signer.key).collect();
             self.topology.set_ring_keys(&keys);
             self.ring_rivals.note_accepted(self.topology.rivals_in_ring());
         }
@@ -102,7 +98,7 @@ impl Router {
 
     /// Returns an error if a rival is among the signers, and is not tolerated.
     pub(super) fn check_signers(&self, signers: &[SignedBy], now: Instant) -> Result<(), RivalSignature> {
-        for &(name, key) in signers {
+        for &SignedBy { name, key } in signers {
             if self.topology.is_rival(name, key) && !self.tolerates_rival(name, key, now) {
                 return Err(RivalSignature(name));
             }
@@ -129,36 +125,6 @@ impl Router {
         self.publish_unlinked_peers(&BTreeSet::from([peer]));
         self.outputs.push_back(Output::CloseSessions(peer));
     }
-}
-
-/// Returns the givers of donations.
-pub(super) fn givers(donations: &[Donation]) -> Vec<SignedBy> {
-    donations.iter().map(|donation| (donation.giver, donation.signature.key)).collect()
-}
-
-/// Returns the signers of all signatures in a state.
-pub(super) fn signers(state: &IpamState) -> Vec<SignedBy> {
-    let Some(universe) = state.universe_state() else { return Vec::new() };
-    let mut signers = givers(&universe.donations);
-    for removal in universe.removals.values() {
-        // The allocator ignores removals that are not decided.
-        if let Removal::Decided(decision) = removal {
-            signers.extend(decision.acknowledged.iter().map(|(peer, signature)| (*peer, signature.key)));
-        }
-    }
-
-    let IpamPhase::Checkpointed(state) = &state.phase else { return signers };
-    if let Base::Checkpoint(signed) = &state.base {
-        signers.extend(signed.signatures.iter().map(|(peer, signature)| (*peer, signature.key)));
-        signers.extend(givers(&signed.evidence));
-    }
-    for (peer, opinion) in &state.opinions {
-        signers.push((*peer, opinion.signature.key));
-        if let Some(approval) = opinion.stance.approval {
-            signers.push((*peer, approval.key));
-        }
-    }
-    signers
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use weave_proto::peer::{Features, IpamState};
 use weave_proto::{AddressRange, Nickname, PeerName};
 
 use super::Router;
-use super::keys::signers;
+use super::signers::signers;
 use crate::{OutsideMachines, StoreOp};
 
 /// What a cluster stores about the machines outside it.
@@ -53,6 +53,13 @@ pub enum RosterStep {
     Write(Box<Roster>),
     /// This peer has not adopted the roster's ring. It must remove no peer, and try again in a second.
     Behind,
+}
+
+/// Whether the allocator has the ring of a roster.
+enum RingMerge {
+    /// It has applied the ring, now or earlier, possibly without invalid parts.
+    Applied,
+    NotApplied,
 }
 
 /// The sources that say which peers are outside.
@@ -109,15 +116,19 @@ impl Router {
         if let Some(roster) = stored {
             self.outside.add_listed(roster);
         }
-        self.roster_checks.set_saved(stored.map(|roster| roster.addresses.clone()).unwrap_or_default());
-        self.pass_outside_peers(now);
-        let is_merged = match stored {
-            Some(roster) => self.merge_ring(&roster.ring, now),
-            None => true,
+        let saved_addresses = match stored {
+            Some(roster) => roster.addresses.clone(),
+            // Without a roster, the cluster has stored no machine's addresses.
+            None => BTreeMap::new(),
         };
+        self.roster_checks.set_saved(saved_addresses);
+        self.pass_outside_peers(now);
+
+        let merge = stored.map(|roster| self.merge_ring(&roster.ring, now));
         self.run_until_idle(now);
-        if !is_merged {
-            return RosterStep::Behind;
+        match merge {
+            Some(RingMerge::Applied) | None => {}
+            Some(RingMerge::NotApplied) => return RosterStep::Behind,
         }
 
         let outside = self.outside.all();
@@ -163,26 +174,26 @@ impl Router {
         Roster { addresses, nicknames, ring }
     }
 
-    /// Merges the roster's ring, unless a [rival key](super::keys) has signed it. Returns true if the
-    /// allocator has applied it, now or earlier. Invalid parts are left out.
-    fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> bool {
+    /// Merges the roster's ring, unless a [rival key](super::keys) has signed it.
+    fn merge_ring(&mut self, ring: &IpamState, now: Instant) -> RingMerge {
         let digest = weave_ipam::digest(ring);
         if self.outside.merged == Some(digest) {
-            return true;
+            return RingMerge::Applied;
         }
         if let Err(error) = self.check_signers(&signers(ring), now) {
             tracing::debug!(%error, "ignoring the roster's ring");
-            return false;
+            return RingMerge::NotApplied;
         }
 
         let merged = self.ipam.handle_copy(ring.clone(), now);
         if let Some(error) = &merged.rejection {
             tracing::debug!(%error, "ignoring a part of the roster's ring");
         }
-        if merged.is_applied {
-            self.outside.merged = Some(digest);
+        if !merged.is_applied {
+            return RingMerge::NotApplied;
         }
-        merged.is_applied
+        self.outside.merged = Some(digest);
+        RingMerge::Applied
     }
 
     /// Notes whether a peer, or this one, says that it is outside.

@@ -9,12 +9,13 @@
 //!   neighbour.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_paths::PeerInfo;
 use weave_proto::peer::{EncryptionTerms, Message};
 use weave_proto::{AddressRange, Cidr, PeerName};
-use weave_topology::{LinkId, Watch};
+use weave_topology::{LinkId, SavedPeer, Watch};
 
 use super::Router;
 use super::mesh_size::MeshSize;
@@ -133,12 +134,10 @@ impl Router {
             return None;
         }
         let peer = self.topology.known_peer(name)?;
-        // The address of a removed peer may be another node's or a pod's by now.
-        let is_still_its_own = |address| self.ipam.owner_of(address).is_none_or(|owner| owner == name);
         Some(PeerInfo {
             features: peer.features,
             underlay: peer.underlay.map(|addr| addr.ip()),
-            overlay: peer.overlay.filter(|&address| is_still_its_own(address)),
+            overlay: self.usable_overlay_address(peer),
             ranges: self.ranges_of(name).into(),
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_sparse(peer),
@@ -148,6 +147,17 @@ impl Router {
         })
     }
 
+    /// Returns a peer's own address in the overlay, unless another peer owns it. The address of a removed
+    /// peer may be another node's or a pod's by now.
+    fn usable_overlay_address(&self, peer: &SavedPeer) -> Option<IpAddr> {
+        let address = peer.overlay?;
+        match self.ipam.owner_of(address) {
+            Some(owner) if owner != peer.name => None,
+            Some(_) | None => Some(address),
+        }
+    }
+
+    /// Returns the last published ranges of a peer, as networks.
     pub(super) fn ranges_of(&self, peer: PeerName) -> Vec<Cidr> {
         let Some(ranges) = self.published.ranges.get(&peer) else { return Vec::new() };
         ranges.iter().flat_map(|range| range.cidrs()).collect()

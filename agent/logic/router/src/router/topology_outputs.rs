@@ -7,7 +7,8 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Message, PodAddress, SpaceMessage};
 use weave_topology::LinkId;
 
-use super::{Router, keys};
+use super::Router;
+use super::signers::signers;
 use crate::{Notice, Output, StoreOp};
 
 impl Router {
@@ -96,7 +97,7 @@ impl Router {
             return;
         }
         if let SpaceMessage::Granted { state, .. } = &message
-            && let Err(rival) = self.check_signers(&keys::signers(state), now)
+            && let Err(rival) = self.check_signers(&signers(state), now)
         {
             self.note_rejected(from, &rival);
             return;

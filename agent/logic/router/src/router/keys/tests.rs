@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use weave_ipam::Notary;
 use weave_proto::codec::advertisement_text;
-use weave_proto::peer::checkpoint::{CheckpointState, Stance};
+use weave_proto::peer::checkpoint::{Base, CheckpointState, Stance};
+use weave_proto::peer::ipam::{Donation, IpamPhase};
 use weave_proto::peer::{
     Advertisement, AdvertisementSignature, Hello, IpamUnicast, Message, Signer as _, SpaceMessage, Summary,
 };

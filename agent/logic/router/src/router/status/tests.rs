@@ -7,7 +7,7 @@ use weave_proto::peer::{
     AdvertisedLink, Advertisement, AdvertisementSignature, Features, Hello, Message, SUPPORTED_VERSIONS,
     Signer as _,
 };
-use weave_proto::{Cidr, PeerKey, PeerUid};
+use weave_proto::{Cidr, Nickname, PeerKey, PeerUid};
 use weave_simnet::Named;
 use weave_topology::{Direction, LinkId, LinkUp, SavedPeer};
 
