@@ -42,12 +42,19 @@ impl Drop for HandshakeGuard {
     }
 }
 
+/// How this peer reaches the one that it dials.
+pub(super) enum DialRoute {
+    /// By a TCP connection with this target.
+    Tcp(Target),
+    Udp,
+}
+
 /// Which peer has opened a connection, and how.
 enum Origin {
     /// The other peer has dialled.
     Accepted,
-    /// This peer has dialled. `tcp_target` is `None` for UDP.
-    Dialled { dial: DialId, tcp_target: Option<Target> },
+    /// This peer has dialled.
+    Dialled { dial: DialId, route: DialRoute },
 }
 
 impl Origin {
@@ -142,14 +149,13 @@ impl ConnectionAttempt {
         }
     }
 
-    /// Dials `addr`, and runs the link. If the endpoint is on a TCP connection, `tcp_target` is the other end
-    /// of that.
+    /// Dials `addr`, and runs the link. `endpoint` must be the one for `route`.
     pub(super) async fn dial(
         self,
         dial: DialId,
         endpoint: quinn::Endpoint,
         addr: SocketAddr,
-        tcp_target: Option<Target>,
+        route: DialRoute,
     ) {
         let config = endpoint::client_config(Arc::clone(&self.trust.client));
         let established = match endpoint::connect(&endpoint, config, addr) {
@@ -157,7 +163,7 @@ impl ConnectionAttempt {
             Err(error) => Err(Failure::Dial(error)),
         };
         match established.map_err(|failure| failure.into_reason(self.protocol)) {
-            Ok(link) => self.run(link, Origin::Dialled { dial, tcp_target }).await,
+            Ok(link) => self.run(link, Origin::Dialled { dial, route }).await,
             Err(reason) => self.shared.send(PeerEvent::DialFailed { dial, reason }).await,
         }
     }
@@ -244,7 +250,7 @@ impl ConnectionAttempt {
             return shared.send(origin.failure_event(up.addr, reason)).await;
         }
 
-        if let Origin::Dialled { tcp_target: Some(target), .. } = origin {
+        if let Origin::Dialled { route: DialRoute::Tcp(target), .. } = origin {
             lock(&shared.tcp_links).insert(link, TcpLink { target, addr: up.addr, key: up.key });
         }
         let sent = shared.events.send(PeerEvent::LinkUp(Box::new(up))).await;

@@ -20,7 +20,7 @@ use weave_proto::PeerKey;
 use weave_topology::{DialId, Reason, Target};
 
 use super::admission::{Admission, Validation, Verdict};
-use super::attempt::{ConnectionAttempt, HandshakeGuard};
+use super::attempt::{ConnectionAttempt, DialRoute, HandshakeGuard};
 use super::data::DataAttempt;
 use super::endpoint::{self, Protocol};
 use super::event::PeerEvent;
@@ -162,7 +162,7 @@ impl ConnectionManager {
     fn on_dial(&mut self, dial: DialId, addr: SocketAddr) {
         let attempt = self.attempt(Protocol::Udp);
         let endpoint = self.endpoint.clone();
-        self.tasks.spawn(attempt.dial(dial, endpoint, addr, None));
+        self.tasks.spawn(attempt.dial(dial, endpoint, addr, DialRoute::Udp));
     }
 
     fn on_dial_tcp(&mut self, dial: DialId, target: Target) {
@@ -217,7 +217,7 @@ async fn accept_tcp(listener: Option<&TcpListener>) -> (TcpStream, SocketAddr) {
 async fn dial_link_by_tcp(attempt: ConnectionAttempt, dial: DialId, target: Target, proxy: ProxySettings) {
     match dial_tcp(&target, &proxy, &attempt.trust).await {
         Ok(TcpEndpoint { endpoint, carrier, addr }) => {
-            carrier.run_beside(attempt.dial(dial, endpoint, addr, Some(target))).await;
+            carrier.run_beside(attempt.dial(dial, endpoint, addr, DialRoute::Tcp(target))).await;
         }
         Err(reason) => attempt.shared.send(PeerEvent::DialFailed { dial, reason }).await,
     }
@@ -243,7 +243,7 @@ struct TcpEndpoint {
 
 async fn dial_tcp(target: &Target, proxy: &ProxySettings, trust: &Trust) -> Result<TcpEndpoint, Reason> {
     let stream = tcp::dial(target, proxy, trust).await?;
-    let addr = stream.remote;
+    let addr = stream.remote_addr();
     let (endpoint, carrier) = stream.into_client_endpoint().map_err(|error| error.to_string())?;
     Ok(TcpEndpoint { endpoint, carrier, addr })
 }

@@ -5,13 +5,14 @@
 
 mod error;
 mod logins;
+mod response;
 
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use url::Url;
 use weave_proto::Cidr;
@@ -20,14 +21,7 @@ use zeroize::Zeroizing;
 
 pub use self::error::TunnelError;
 pub use self::logins::ProxyLogins;
-use self::logins::{SUCCESS, is_refusal};
-
-/// The longest header of a proxy's response, in bytes.
-const MAX_RESPONSE: u64 = 16 * 1024;
-/// The most fields in that header. A proxy sends only a few.
-const MAX_HEADER_FIELDS: usize = 64;
-/// The HTTP status with which a proxy refuses a target.
-const FORBIDDEN: u16 = 403;
+use self::response::{Status, read_status};
 
 /// Why [`ProxySettings::connect`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -161,17 +155,11 @@ impl Proxy {
         let host = url.host_str().ok_or(ProxyUrlError::NoHost)?;
         let port = url.port_or_known_default().ok_or(ProxyUrlError::NoHost)?;
 
-        let mut credentials = None;
-        if !url.username().is_empty() {
-            let login = Zeroizing::new(format!("{}:{}", url.username(), url.password().unwrap_or_default()));
-            let decoded = Zeroizing::new(Vec::from_iter(percent_decode_str(&login)));
-            credentials = Some(Zeroizing::new(STANDARD.encode(&*decoded)));
-        }
-        Ok(Self { authority: format!("{host}:{port}"), credentials })
+        Ok(Self { authority: format!("{host}:{port}"), credentials: basic_credentials(&url) })
     }
 
     /// Sends CONNECT, and returns the status of the response.
-    async fn request(&self, to: &str) -> Result<(u16, TcpStream), TunnelError> {
+    async fn request(&self, to: &str) -> Result<(Status, TcpStream), TunnelError> {
         let mut stream = TcpStream::connect(&self.authority).await?;
         let mut request = Zeroizing::new(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n"));
         if let Some(credentials) = &self.credentials {
@@ -190,32 +178,23 @@ impl Proxy {
             if self.credentials.is_some() { logins.attempt(request).await? } else { request.await? };
 
         match status {
-            _ if SUCCESS.contains(&status) => Ok(stream),
-            _ if is_refusal(status) => Err(TunnelError::LoginRequired { status }),
-            FORBIDDEN => Err(TunnelError::Forbidden { to }),
-            _ => Err(TunnelError::Status { status, to }),
+            Status::TunnelOpen => Ok(stream),
+            Status::LoginRefused(status) => Err(TunnelError::LoginRequired { status }),
+            Status::Forbidden => Err(TunnelError::Forbidden { to }),
+            Status::Other(status) => Err(TunnelError::Status { status, to }),
         }
     }
 }
 
-/// Reads the header of a response, and returns its status. No byte of the tunnel is lost, because in TLS the
-/// client sends first.
-async fn read_status(stream: &mut TcpStream) -> Result<u16, TunnelError> {
-    let mut reader = BufReader::new(stream.take(MAX_RESPONSE));
-    let mut header = Vec::new();
-    while reader.read_until(b'\n', &mut header).await? > 0 {
-        let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
-        let mut response = httparse::Response::new(&mut fields);
-        match (response.parse(&header), response.code) {
-            (Ok(httparse::Status::Complete(_)), Some(status)) => return Ok(status),
-            (Ok(_), _) => {}
-            (Err(error), _) => {
-                tracing::debug!(%error, "the proxy's response is not HTTP");
-                break;
-            }
-        }
+/// Returns the URL's user and password, encoded for the scheme Basic. `None` if the URL has no user.
+fn basic_credentials(url: &Url) -> Option<Zeroizing<String>> {
+    if url.username().is_empty() {
+        return None;
     }
-    Err(TunnelError::NoResponse)
+    // A user without a password logs in with an empty one.
+    let login = Zeroizing::new(format!("{}:{}", url.username(), url.password().unwrap_or_default()));
+    let decoded = Zeroizing::new(Vec::from_iter(percent_decode_str(&login)));
+    Some(Zeroizing::new(STANDARD.encode(&*decoded)))
 }
 
 #[cfg(test)]

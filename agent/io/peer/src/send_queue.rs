@@ -99,79 +99,6 @@ pub struct SendQueue {
     dropped: u64,
 }
 
-/// The waiting requests and news, either about advertisements or about listings.
-#[derive(Debug, Default)]
-struct VersionQueue {
-    requested: BTreeSet<PeerName>,
-    news: BTreeMap<PeerName, VersionStamp>,
-}
-
-impl VersionQueue {
-    /// Adds as many names as there is room for, so the set never exceeds [`MAX_PEERS`].
-    fn push_request(&mut self, names: Vec<PeerName>) {
-        for name in names {
-            if self.requested.len() < MAX_PEERS {
-                self.requested.insert(name);
-            }
-        }
-    }
-
-    /// Replaces the stamps of known peers, and adds those of others up to [`MAX_PEERS`].
-    fn push_news(&mut self, stamps: Vec<VersionStamp>) {
-        for stamp in stamps {
-            if self.news.len() < MAX_PEERS || self.news.contains_key(&stamp.name) {
-                self.news.insert(stamp.name, stamp);
-            }
-        }
-    }
-
-    fn pop_request(&mut self) -> Option<Vec<PeerName>> {
-        if self.requested.is_empty() {
-            return None;
-        }
-        Some(take(&mut self.requested).into_iter().collect())
-    }
-
-    fn pop_news(&mut self, policy: NewsPolicy) -> Option<Vec<VersionStamp>> {
-        if policy == NewsPolicy::HoldBack || self.news.is_empty() {
-            return None;
-        }
-        Some(take(&mut self.news).into_values().collect())
-    }
-}
-
-/// The waiting messages about a directory.
-#[derive(Debug, Default)]
-struct DirectoryQueue<C> {
-    listings: BTreeMap<PeerName, Box<Listing<C>>>,
-    versions: VersionQueue,
-    summary: Option<u64>,
-}
-
-impl<C> DirectoryQueue<C> {
-    fn push(&mut self, message: DirectoryMessage<C>) {
-        match message {
-            DirectoryMessage::Listing(listing) => {
-                let replaces_older = self.listings.contains_key(&listing.owner);
-                if replaces_older || self.listings.len() < MAX_PEERS {
-                    self.listings.insert(listing.owner, listing);
-                }
-            }
-            DirectoryMessage::Request(names) => self.versions.push_request(names),
-            DirectoryMessage::News(stamps) => self.versions.push_news(stamps),
-            DirectoryMessage::Summary(hash) => self.summary = Some(hash),
-        }
-    }
-
-    fn pop(&mut self, policy: NewsPolicy) -> Option<DirectoryMessage<C>> {
-        let request = self.versions.pop_request().map(DirectoryMessage::Request);
-        request
-            .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
-            .or_else(|| self.versions.pop_news(policy).map(DirectoryMessage::News))
-            .or_else(|| self.summary.take().map(DirectoryMessage::Summary))
-    }
-}
-
 impl SendQueue {
     /// Adds a message and drops those that it replaces. Ignores `Hello` and `Refusal`, which links send
     /// directly, and the kinds that are always inside `Routed`.
@@ -325,6 +252,79 @@ impl SendQueue {
             advertisements.push(next.remove());
         }
         if advertisements.is_empty() { None } else { Some(advertisements) }
+    }
+}
+
+/// The waiting requests and news, either about advertisements or about listings.
+#[derive(Debug, Default)]
+struct VersionQueue {
+    requested: BTreeSet<PeerName>,
+    news: BTreeMap<PeerName, VersionStamp>,
+}
+
+impl VersionQueue {
+    /// Adds as many names as there is room for, so the set never exceeds [`MAX_PEERS`].
+    fn push_request(&mut self, names: Vec<PeerName>) {
+        for name in names {
+            if self.requested.len() < MAX_PEERS {
+                self.requested.insert(name);
+            }
+        }
+    }
+
+    /// Replaces the stamps of known peers, and adds those of others up to [`MAX_PEERS`].
+    fn push_news(&mut self, stamps: Vec<VersionStamp>) {
+        for stamp in stamps {
+            if self.news.len() < MAX_PEERS || self.news.contains_key(&stamp.name) {
+                self.news.insert(stamp.name, stamp);
+            }
+        }
+    }
+
+    fn pop_request(&mut self) -> Option<Vec<PeerName>> {
+        if self.requested.is_empty() {
+            return None;
+        }
+        Some(take(&mut self.requested).into_iter().collect())
+    }
+
+    fn pop_news(&mut self, policy: NewsPolicy) -> Option<Vec<VersionStamp>> {
+        if policy == NewsPolicy::HoldBack || self.news.is_empty() {
+            return None;
+        }
+        Some(take(&mut self.news).into_values().collect())
+    }
+}
+
+/// The waiting messages about a directory.
+#[derive(Debug, Default)]
+struct DirectoryQueue<C> {
+    listings: BTreeMap<PeerName, Box<Listing<C>>>,
+    versions: VersionQueue,
+    summary: Option<u64>,
+}
+
+impl<C> DirectoryQueue<C> {
+    fn push(&mut self, message: DirectoryMessage<C>) {
+        match message {
+            DirectoryMessage::Listing(listing) => {
+                let replaces_older = self.listings.contains_key(&listing.owner);
+                if replaces_older || self.listings.len() < MAX_PEERS {
+                    self.listings.insert(listing.owner, listing);
+                }
+            }
+            DirectoryMessage::Request(names) => self.versions.push_request(names),
+            DirectoryMessage::News(stamps) => self.versions.push_news(stamps),
+            DirectoryMessage::Summary(hash) => self.summary = Some(hash),
+        }
+    }
+
+    fn pop(&mut self, policy: NewsPolicy) -> Option<DirectoryMessage<C>> {
+        let request = self.versions.pop_request().map(DirectoryMessage::Request);
+        request
+            .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
+            .or_else(|| self.versions.pop_news(policy).map(DirectoryMessage::News))
+            .or_else(|| self.summary.take().map(DirectoryMessage::Summary))
     }
 }
 

@@ -23,6 +23,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 use weave_topology::{Reason, Target};
 
 pub(super) use self::carrier::Carrier;
+use self::carrier::{Role, StreamEnds};
 use super::endpoint;
 use super::proxy::ProxySettings;
 use super::reason::explain_tls;
@@ -37,9 +38,7 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A TCP connection whose other end has the cluster secret.
 pub(super) struct SecuredStream {
     stream: TlsStream<TcpStream>,
-    local: SocketAddr,
-    /// The other end of the TCP connection, which may be a proxy.
-    pub(super) remote: SocketAddr,
+    ends: StreamEnds,
 }
 
 /// Connects to a TCP target.
@@ -102,17 +101,22 @@ impl SecuredStream {
         tcp.set_nodelay(true)?;
         let local = endpoint::canonical(tcp.local_addr()?);
         let remote = endpoint::canonical(tcp.peer_addr()?);
-        Ok(Self { stream, local, remote })
+        Ok(Self { stream, ends: StreamEnds { local, remote } })
+    }
+
+    /// Returns the other end of the TCP connection, which may be a proxy.
+    pub(super) const fn remote_addr(&self) -> SocketAddr {
+        self.ends.remote
     }
 
     /// Returns a QUIC endpoint on this stream that only dials, and the carrier that must run for it.
     pub(super) fn into_client_endpoint(self) -> io::Result<(quinn::Endpoint, Carrier)> {
-        Carrier::open(self.stream, self.local, self.remote, None)
+        Carrier::open(self.stream, self.ends, Role::Client)
     }
 
     /// Returns a QUIC endpoint on this stream that accepts connections, and the carrier that must run for it.
     pub(super) fn into_server_endpoint(self, trust: &Trust) -> io::Result<(quinn::Endpoint, Carrier)> {
         let server = endpoint::server_config(Arc::clone(&trust.server));
-        Carrier::open(self.stream, self.local, self.remote, Some(server))
+        Carrier::open(self.stream, self.ends, Role::Server(Box::new(server)))
     }
 }

@@ -1,13 +1,6 @@
 //! The join token: everything that a node needs to join a mesh, as one argument of a command.
 //!
-//! ```text
-//!   weave-join-  base64url( checksum | text )
-//!   text     = universe, in hexadecimal \n UDP addresses, separated by blanks \n secrets, one per line
-//!              [ #outside \n ] [ #options OPTIONS \n ] [ #invitation ADMIN-KEY SEED \n ] [ # TCP targets ]
-//!   checksum = the first four bytes of SHA-256(text)
-//! ```
-//!
-//! The last four lines are comments among the secrets, so an agent skips those that it does not know.
+//! A token is a prefix and a [`payload`] in base64url. This module finds it in what the operator has pasted.
 //!
 //! A *locked* mesh admits only the nodes on its signed member list. Its token is an *invitation*, and begins
 //! with `weave-invite-`, so that an agent without member lists refuses it.
@@ -15,14 +8,15 @@
 //! The *universe* identifies a mesh by the initial allocation of its pod CIDR. A node that already belongs to
 //! a mesh compares its own with the token's.
 
-use std::fmt::{self, Write as _};
+mod payload;
+
+use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use weave_proto::PeerKey;
-use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_proto::peer::UniverseId;
 use weave_topology::Target;
 use zeroize::{Zeroize as _, Zeroizing};
@@ -34,24 +28,9 @@ const INVITATION_PREFIX: &str = "weave-invite-";
 /// The first characters of a token, and those of an invitation.
 pub const PREFIXES: [&str; 2] = [PREFIX, INVITATION_PREFIX];
 
-/// The beginning of the line with the TCP targets.
-const TCP_LINE: &str = "# ";
-/// The line of a token for machines outside a cluster.
-const OUTSIDE_LINE: &str = "#outside";
-/// The beginning of the line with the options of the mesh.
-const OPTIONS_LINE: &str = "#options ";
-/// The beginning of the line with the keys of an invitation.
-const INVITATION_LINE: &str = "#invitation ";
-
 /// The fewest characters after [`PREFIX`] with which a text counts as a token. A shorter piece of a token has
 /// no secret in it, and a file name such as `weave-join-token.txt` stays below the limit.
 const MIN_LEN: usize = 32;
-
-/// The bytes of the checksum, which detects typing errors and tokens that are cut off.
-const CHECKSUM_LEN: usize = 4;
-
-/// The capacity for a token's text. A string that grows would leave copies of the secrets in freed memory.
-const USUAL_TEXT_LEN: usize = 2048;
 
 /// What a node must know to join a mesh. Its `Debug` form does not show the secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -166,8 +145,11 @@ impl FromStr for JoinToken {
         }
 
         let (kind, encoded) = find_encoded(&text)?;
-        // The operator can only copy a damaged token again, and a detailed error could quote its secrets.
-        let mut token = decode(encoded).ok_or_else(|| kind.damaged())?;
+        let mut token = payload::decode(encoded).map_err(|part| {
+            // The part does not help the operator, who can only copy the token again.
+            tracing::debug!(?part, "join token is invalid");
+            kind.damaged()
+        })?;
         // The tokens of 0.2.0 have no options, but their commands can have some.
         let words: Vec<_> = token.options.split_whitespace().chain(options_before_token(command)).collect();
         token.options = words.join(" ");
@@ -217,102 +199,9 @@ fn options_before_token(command: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).skip_while(|word| !word.starts_with("--")).collect()
 }
 
-/// Returns `None` if the encoding, the checksum or the content is invalid.
-fn decode(base64: &str) -> Option<JoinToken> {
-    let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(base64).ok()?);
-    let (expected, content) = bytes.split_first_chunk()?;
-    if *expected == checksum(content) { parse(content) } else { None }
-}
-
-/// Parses the text of the module's diagram. `None` if any part is invalid: the cause could quote a secret.
-fn parse(text: &[u8]) -> Option<JoinToken> {
-    let mut lines = std::str::from_utf8(text).ok()?.splitn(3, '\n');
-    let universe = lines.next()?;
-    let udp = lines.next()?;
-    let secrets = lines.next()?;
-
-    let extensions = Extensions::find(secrets);
-    let targets = udp.split_whitespace().chain(extensions.tcp_targets);
-    let invitation = match extensions.invitation {
-        Some(keys) => Some(parse_invitation(keys)?),
-        None => None,
-    };
-
-    Some(JoinToken {
-        invitation,
-        universe: UniverseId(u64::from_str_radix(universe, 16).ok()?),
-        peers: targets.map(str::parse).collect::<Result<_, _>>().ok()?,
-        secrets: Secrets::from_lines(secrets, "the join token").ok()?,
-        is_outside: extensions.is_outside,
-        options: extensions.options.unwrap_or_default().to_owned(),
-    })
-}
-
-/// The optional parts of a token, which are comments among its secrets.
-#[derive(Default)]
-struct Extensions<'a> {
-    is_outside: bool,
-    options: Option<&'a str>,
-    invitation: Option<&'a str>,
-    tcp_targets: Vec<&'a str>,
-}
-
-impl<'a> Extensions<'a> {
-    /// Skips the secrets, and the comments of later versions.
-    fn find(lines: &'a str) -> Self {
-        let mut found = Self::default();
-        for line in lines.lines() {
-            if line == OUTSIDE_LINE {
-                found.is_outside = true;
-            } else if let Some(options) = line.strip_prefix(OPTIONS_LINE) {
-                found.options.get_or_insert(options);
-            } else if let Some(keys) = line.strip_prefix(INVITATION_LINE) {
-                found.invitation.get_or_insert(keys);
-            } else if let Some(targets) = line.strip_prefix(TCP_LINE) {
-                found.tcp_targets.extend(targets.split_whitespace());
-            }
-        }
-        found
-    }
-}
-
-fn parse_invitation(keys: &str) -> Option<InvitationKeys> {
-    let (admin_key, seed) = keys.split_once(' ')?;
-    Some(InvitationKeys { admin_key: PeerKey(bytes_from_hex(admin_key)?), seed: bytes_from_hex(seed)? })
-}
-
-fn checksum(text: &[u8]) -> [u8; CHECKSUM_LEN] {
-    let digest = digest(&SHA256, text);
-    std::array::from_fn(|at| digest.as_ref()[at])
-}
-
-fn join_targets(targets: &[&Target]) -> String {
-    Vec::from_iter(targets.iter().map(ToString::to_string)).join(" ")
-}
-
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (tcp, udp): (Vec<_>, Vec<_>) = self.peers.iter().partition(|target| target.is_tcp());
-        let mut text = Zeroizing::new(String::with_capacity(USUAL_TEXT_LEN));
-        writeln!(text, "{:x}", self.universe.0)?;
-        writeln!(text, "{}", join_targets(&udp))?;
-        text.push_str(&self.secrets.to_lines());
-        if self.is_outside {
-            writeln!(text, "{OUTSIDE_LINE}")?;
-        }
-        if !self.options.is_empty() {
-            writeln!(text, "{OPTIONS_LINE}{}", self.options)?;
-        }
-        if let Some(InvitationKeys { admin_key, seed }) = &self.invitation {
-            let seed = Zeroizing::new(bytes_to_hex(seed));
-            writeln!(text, "{INVITATION_LINE}{} {}", bytes_to_hex(&admin_key.0), *seed)?;
-        }
-        if !tcp.is_empty() {
-            write!(text, "{TCP_LINE}{}", join_targets(&tcp))?;
-        }
-
-        let bytes = Zeroizing::new([&checksum(text.as_bytes())[..], text.as_bytes()].concat());
-        let encoded = Zeroizing::new(URL_SAFE_NO_PAD.encode(&*bytes));
+        let encoded = payload::encode(self)?;
         let prefix = if self.invitation.is_some() { INVITATION_PREFIX } else { PREFIX };
         write!(f, "{prefix}{}", *encoded)
     }

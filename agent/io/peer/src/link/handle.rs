@@ -1,4 +1,7 @@
-//! Lets other tasks queue messages for a link, and close it.
+//! Connects a link's task with other tasks.
+//!
+//! Through a [`LinkHandle`], they queue messages, request probes, export secrets and close the link. The
+//! link's task takes the queued messages through [`Outgoing`].
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -96,37 +99,11 @@ impl LinkHandle {
         Some(secret)
     }
 
-    /// Waits for the next message to send. News are held back until `pause_end`. Sending the last of them
-    /// starts a new pause.
-    pub(super) async fn next_message(&self, pause_end: &mut Instant) -> Message {
-        loop {
-            let now = Instant::now();
-            let news = if *pause_end <= now { NewsPolicy::Send } else { NewsPolicy::HoldBack };
-            let Popped { message, had_news, has_news } = self.pop(news);
-            if had_news && !has_news {
-                *pause_end = now + self.news_pause();
-            }
-            if let Some(message) = message {
-                return message;
-            }
-            tokio::select! {
-                () = self.queued.notified() => {}
-                () = sleep_until(*pause_end), if has_news => {}
-            }
-        }
-    }
-
     fn pop(&self, news: NewsPolicy) -> Popped {
         let mut queue = lock(&self.queue);
         let had_news = queue.has_news();
         let message = queue.pop_next(news);
         Popped { message, had_news, has_news: queue.has_news() }
-    }
-
-    /// Returns how long to hold back news, by [`NEWS_PAUSE_FACTOR`].
-    fn news_pause(&self) -> Duration {
-        let load_delay = self.connection.rtt().saturating_sub(self.connection.min_rtt());
-        (load_delay * NEWS_PAUSE_FACTOR).min(MAX_NEWS_PAUSE)
     }
 
     /// Returns the number of messages that the full queue has dropped.
@@ -142,6 +119,43 @@ impl LinkHandle {
             }
             self.refused.notified().await;
         }
+    }
+}
+
+/// Takes the messages of a link from its queue, and holds back news during pauses.
+pub(super) struct Outgoing<'a> {
+    handle: &'a LinkHandle,
+    pause_end: Instant,
+}
+
+impl<'a> Outgoing<'a> {
+    pub(super) fn new(handle: &'a LinkHandle) -> Self {
+        Self { handle, pause_end: Instant::now() }
+    }
+
+    /// Waits for the next message to send. Sending the last of the queued news starts a new pause.
+    pub(super) async fn next_message(&mut self) -> Message {
+        loop {
+            let now = Instant::now();
+            let news = if self.pause_end <= now { NewsPolicy::Send } else { NewsPolicy::HoldBack };
+            let Popped { message, had_news, has_news } = self.handle.pop(news);
+            if had_news && !has_news {
+                self.pause_end = now + self.news_pause();
+            }
+            if let Some(message) = message {
+                return message;
+            }
+            tokio::select! {
+                () = self.handle.queued.notified() => {}
+                () = sleep_until(self.pause_end), if has_news => {}
+            }
+        }
+    }
+
+    /// Returns how long to hold back news, by [`NEWS_PAUSE_FACTOR`].
+    fn news_pause(&self) -> Duration {
+        let load_delay = self.handle.connection.rtt().saturating_sub(self.handle.connection.min_rtt());
+        (load_delay * NEWS_PAUSE_FACTOR).min(MAX_NEWS_PAUSE)
     }
 }
 

@@ -14,7 +14,7 @@ use weave_proto::{RateLimit, TokenBucket};
 use weave_reporting::recorder::recorder;
 use weave_topology::{LinkId, Reason};
 
-use super::handle::LinkHandle;
+use super::handle::{LinkHandle, Outgoing};
 use crate::event::PeerEvent;
 use crate::reason::{Stage, closed_locally, explain, printable, refused};
 
@@ -149,9 +149,9 @@ impl MessageWriter {
 
     /// Writes the queued messages and waits for more.
     pub(super) async fn run(&mut self, handle: &LinkHandle) -> LinkEnd {
-        let mut pause_end = Instant::now();
+        let mut outgoing = Outgoing::new(handle);
         loop {
-            let message = handle.next_message(&mut pause_end).await;
+            let message = outgoing.next_message().await;
             let frame = match self.encoder.encode(&message) {
                 Ok(frame) => frame,
                 Err(error) => {

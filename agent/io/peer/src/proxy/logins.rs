@@ -3,7 +3,6 @@
 //! A proxy often checks passwords at a directory, which locks the account after about ten failures. If all
 //! nodes share that account, one node with an old password would cut off all others.
 
-use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use weave_os::sync::lock;
 
 use super::error::TunnelError;
+use super::response::Status;
 
 /// The delays after refusals in a row. The first is short, because a proxy also refuses while its directory
 /// is down. The last one repeats. It exceeds the half hour after which directories usually forget failures.
@@ -22,11 +22,6 @@ const DELAYS: [Duration; 3] =
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this time after an accepted login, others run side by side.
 const ACCEPTANCE_LIFETIME: Duration = Duration::from_secs(10);
-
-/// The HTTP statuses with which a proxy opens a tunnel.
-pub(super) const SUCCESS: Range<u16> = 200..300;
-const UNAUTHORIZED: u16 = 401;
-const PROXY_AUTHENTICATION_REQUIRED: u16 = 407;
 
 /// The results of the logins at the proxy. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -72,8 +67,8 @@ impl ProxyLogins {
     /// has recently.
     pub(super) async fn attempt<T>(
         &self,
-        request: impl Future<Output = Result<(u16, T), TunnelError>>,
-    ) -> Result<(u16, T), TunnelError> {
+        request: impl Future<Output = Result<(Status, T), TunnelError>>,
+    ) -> Result<(Status, T), TunnelError> {
         let turn = self.turn.lock().await;
         self.check_delay()?;
         let is_accepted = self.was_recently_accepted();
@@ -81,7 +76,7 @@ impl ProxyLogins {
         let mut login = pin!(async {
             let (status, stream) = request.await?;
             self.handle_status(status);
-            if is_refusal(status) {
+            if let Status::LoginRefused(_) = status {
                 // This refusal has begun a delay, which the error names.
                 self.check_delay()?;
             }
@@ -104,17 +99,20 @@ impl ProxyLogins {
         matches!(*lock(&self.last), Some(LastLogin::Accepted(at)) if at.elapsed() < ACCEPTANCE_LIFETIME)
     }
 
-    fn handle_status(&self, status: u16) {
+    fn handle_status(&self, status: Status) {
         let mut last = lock(&self.last);
         let at = Instant::now();
-        if is_refusal(status) {
-            let step = match *last {
-                Some(LastLogin::Refused(earlier)) => earlier.next_step(),
-                Some(LastLogin::Accepted(_)) | None => 0,
-            };
-            *last = Some(LastLogin::Refused(RefusedLogin { at, status, step }));
-        } else if SUCCESS.contains(&status) {
-            *last = Some(LastLogin::Accepted(at));
+        match status {
+            Status::LoginRefused(code) => {
+                let step = match *last {
+                    Some(LastLogin::Refused(earlier)) => earlier.next_step(),
+                    Some(LastLogin::Accepted(_)) | None => 0,
+                };
+                *last = Some(LastLogin::Refused(RefusedLogin { at, status: code, step }));
+            }
+            Status::TunnelOpen => *last = Some(LastLogin::Accepted(at)),
+            // These say nothing about the password.
+            Status::Forbidden | Status::Other(_) => {}
         }
     }
 
@@ -129,11 +127,6 @@ impl ProxyLogins {
     }
 }
 
-/// Returns whether a status asks for a login. tinyproxy answers a wrong password with 401.
-pub(super) const fn is_refusal(status: u16) -> bool {
-    matches!(status, UNAUTHORIZED | PROXY_AUTHENTICATION_REQUIRED)
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -143,11 +136,11 @@ mod tests {
     #[tokio::test]
     async fn refused_password_is_sent_once_per_growing_delay() {
         let (logins, sent) = (ProxyLogins::default(), Cell::new(0));
-        let login = async |status| {
+        let login = async |code: u16| {
             let request = async {
                 sent.set(sent.get() + 1);
                 tokio::task::yield_now().await;
-                Ok((status, ()))
+                Ok((Status::from(code), ()))
             };
             logins.clone().attempt(request).await.map_err(|error| error.to_string())
         };
@@ -159,7 +152,7 @@ mod tests {
                 *at -= Duration::from_secs(seconds);
             }
         }
-        assert_eq!(login(200).await, Ok((200, ())));
+        assert_eq!(login(200).await, Ok((Status::TunnelOpen, ())));
         assert!(login(401).await.unwrap_err().contains("waits 30 s"));
     }
 
@@ -169,7 +162,7 @@ mod tests {
         tokio::select! {
             biased;
             _ = logins.attempt::<()>(std::future::pending()) => unreachable!(),
-            other = timeout(TURN_TIMEOUT * 30, logins.attempt(async { Ok((200, ())) })) => assert!(other.unwrap().is_ok()),
+            other = timeout(TURN_TIMEOUT * 30, logins.attempt(async { Ok((Status::TunnelOpen, ())) })) => assert!(other.unwrap().is_ok()),
         }
     }
 }

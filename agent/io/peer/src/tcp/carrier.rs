@@ -29,6 +29,22 @@ const DATAGRAMS_PER_WRITE: usize = 16;
 /// Size of the buffer for reading, in bytes.
 const READ_BUFFER: usize = 64 << 10;
 
+/// The addresses of a TCP connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StreamEnds {
+    pub(super) local: SocketAddr,
+    /// It may be the address of a proxy.
+    pub(super) remote: SocketAddr,
+}
+
+/// What the QUIC endpoint on a stream does.
+pub(super) enum Role {
+    /// It only dials.
+    Client,
+    /// It accepts connections with these settings.
+    Server(Box<quinn::ServerConfig>),
+}
+
 /// Moves datagrams between a QUIC endpoint and its TCP connection.
 pub(crate) struct Carrier {
     endpoint: quinn::Endpoint,
@@ -38,17 +54,19 @@ pub(crate) struct Carrier {
 }
 
 impl Carrier {
-    /// Returns a QUIC endpoint on a stream between these addresses, and its carrier. With `server`, the
-    /// endpoint accepts connections.
+    /// Returns a QUIC endpoint on a stream, and its carrier.
     pub(super) fn open(
         stream: TlsStream<TcpStream>,
-        local: SocketAddr,
-        remote: SocketAddr,
-        server: Option<quinn::ServerConfig>,
+        ends: StreamEnds,
+        role: Role,
     ) -> io::Result<(quinn::Endpoint, Self)> {
+        let server = match role {
+            Role::Client => None,
+            Role::Server(config) => Some(*config),
+        };
         let (outgoing, to_write) = mpsc::channel(QUEUE_LEN);
         let (received, incoming) = mpsc::channel(QUEUE_LEN);
-        let socket = Arc::new(QueueSocket { local, remote, outgoing, incoming: Mutex::new(incoming) });
+        let socket = Arc::new(QueueSocket { ends, outgoing, incoming: Mutex::new(incoming) });
 
         let mut config = quinn::EndpointConfig::default();
         config.max_udp_payload_size(MAX_DATAGRAM).map_err(io::Error::other)?;
@@ -138,11 +156,10 @@ async fn write_datagrams(
     Ok(())
 }
 
-/// The socket of a QUIC endpoint on TCP. All its datagrams go to `remote`, and come from there.
+/// The socket of a QUIC endpoint on TCP. All its datagrams go to the remote end, and come from there.
 #[derive(Debug)]
 struct QueueSocket {
-    local: SocketAddr,
-    remote: SocketAddr,
+    ends: StreamEnds,
     outgoing: mpsc::Sender<Vec<u8>>,
     incoming: Mutex<mpsc::Receiver<Vec<u8>>>,
 }
@@ -176,13 +193,13 @@ impl AsyncUdpSocket for QueueSocket {
             // quinn's buffers hold `MAX_DATAGRAM` bytes, so nothing is cut off.
             let len = datagram.len().min(buffer.len());
             buffer[..len].copy_from_slice(&datagram[..len]);
-            *meta = RecvMeta { addr: self.remote, len, stride: len, ..RecvMeta::default() };
+            *meta = RecvMeta { addr: self.ends.remote, len, stride: len, ..RecvMeta::default() };
         }
         Poll::Ready(Ok(count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.local)
+        Ok(self.ends.local)
     }
 }
 
