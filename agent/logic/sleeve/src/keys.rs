@@ -17,89 +17,20 @@
 //! epoch reveal no records of earlier ones. No two queues use the same key and nonce, because both the key
 //! and the nonce depend on the queue.
 
-use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN};
-use aws_lc_rs::aead::{Nonce, UnboundKey};
+use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use zeroize::Zeroize;
 
+pub use self::suite::Suite;
 use crate::header::{HEADER_LEN, TAG_LEN};
+
+mod suite;
 
 const SECRET_LEN: usize = 32;
 const SALT: &[u8] = b"weave sleeve 1";
 
 /// Where the counter begins in the nonce, after the queue.
 const NONCE_COUNTER_OFFSET: usize = size_of::<u32>();
-
-// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of
-// any size (section 6.6). These limits are half as high, because the peer may confirm the current epoch late.
-const MAX_SHORT_RECORD_LEN: usize = 1 << 11;
-const RECORD_LIMIT: u64 = 1 << 27;
-const LONG_RECORD_LIMIT: u64 = 1 << 22;
-
-/// An AEAD cipher.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Suite {
-    /// The fastest on processors with AES instructions.
-    Aes128Gcm = 1,
-    /// 10 % slower than AES-128. Some regulations require it.
-    Aes256Gcm = 2,
-    /// For processors without AES instructions. There, it is the fastest, and the only one without timing
-    /// side channels.
-    ChaCha20Poly1305 = 3,
-}
-
-impl Suite {
-    /// Returns the suites that this node offers to its peers, best first.
-    pub const fn offered(has_aes_instructions: bool) -> &'static [Self] {
-        if has_aes_instructions {
-            &[Self::Aes128Gcm, Self::Aes256Gcm, Self::ChaCha20Poly1305]
-        } else {
-            &[Self::ChaCha20Poly1305]
-        }
-    }
-
-    /// Selects a suite that is in both offers. Both peers get the same result.
-    ///
-    /// For each common suite, take the worse of its two ranks. The suite whose worse rank is best is
-    /// selected. If two are equal, it is the one with the lower number.
-    pub fn agreed(mine: &[Self], theirs: &[Self]) -> Option<Self> {
-        let common = mine.iter().copied().filter(|suite| theirs.contains(suite));
-        common.min_by_key(|&suite| {
-            let worse_rank = suite.rank_in(mine).max(suite.rank_in(theirs));
-            (worse_rank, suite)
-        })
-    }
-
-    fn rank_in(self, offer: &[Self]) -> Option<usize> {
-        offer.iter().position(|&offered| offered == self)
-    }
-
-    /// Returns the suite with this number on the wire.
-    pub const fn from_number(number: u8) -> Option<Self> {
-        match number {
-            1 => Some(Self::Aes128Gcm),
-            2 => Some(Self::Aes256Gcm),
-            3 => Some(Self::ChaCha20Poly1305),
-            _ => None,
-        }
-    }
-
-    /// Returns after how many records a key is replaced.
-    pub const fn record_limit(self, record_len: usize) -> u64 {
-        match self {
-            Self::Aes128Gcm | Self::Aes256Gcm if record_len > MAX_SHORT_RECORD_LEN => LONG_RECORD_LIMIT,
-            Self::Aes128Gcm | Self::Aes256Gcm | Self::ChaCha20Poly1305 => RECORD_LIMIT,
-        }
-    }
-
-    fn algorithm(self) -> &'static Algorithm {
-        match self {
-            Self::Aes128Gcm => &AES_128_GCM,
-            Self::Aes256Gcm => &AES_256_GCM,
-            Self::ChaCha20Poly1305 => &CHACHA20_POLY1305,
-        }
-    }
-}
 
 /// The role of a peer in the QUIC connection. The two directions have different keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -197,11 +197,11 @@ impl Session {
         let SessionConfig { suite, send_queues, remote_index, record_len, .. } = self.config;
         // The key should be replaced at half of the cipher's hard limit. The rest is for a late confirmation.
         let end = suite.record_limit(record_len) * 2;
-        let sealing_key = |queue| {
+        let mut keys = Vec::with_capacity(send_queues.get().into());
+        for queue in 0..send_queues.get() {
             let id = KeyId { receiver: remote_index, queue, epoch: low_byte(epoch) };
-            SealingKey::new(self.sending.queue_key(queue), id, end)
-        };
-        let keys = (0..send_queues.get()).map(sealing_key).collect();
+            keys.push(SealingKey::new(self.sending.queue_key(queue), id, end));
+        }
         self.outputs.push_back(Output::Seal(SealEpoch { epoch, keys }));
     }
 
