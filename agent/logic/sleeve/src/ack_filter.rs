@@ -34,7 +34,7 @@ const TCP_TIMESTAMP: usize = 24;
 /// headers of `newer`.
 #[inline]
 pub(crate) fn supersedes(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
-    let ip_len = if inner.v4 { Ipv4Header::MIN_LEN } else { Ipv6Header::LEN };
+    let ip_len = if inner.is_ipv4() { Ipv4Header::MIN_LEN } else { Ipv6Header::LEN };
     let are_bare_headers = inner.transport == Transport::Tcp
         && inner.header_len == newer.len()
         && inner.claimed_len == newer.len()
@@ -62,7 +62,7 @@ fn is_pure_ack(tcp: &[u8]) -> bool {
 
 /// Returns true if the IP headers differ only in the identification and the checksum of IPv4.
 fn same_ip_flow(inner: &InnerHeaders, newer: &[u8], older: &[u8]) -> bool {
-    if !inner.v4 {
+    if !inner.is_ipv4() {
         return newer.get(..Ipv6Header::LEN) == older.get(..Ipv6Header::LEN);
     }
     newer.get(..IPV4_ID) == older.get(..IPV4_ID)

@@ -147,7 +147,9 @@ impl Encapsulator {
         let lent = TunPacket { bytes: &mut *packet.bytes, ..packet };
         let mut segmenter = match Segmenter::new(lent, params.capacity()) {
             Ok(segmenter) => segmenter,
-            Err(SegmentError::TooLong) if !inner.v4 => return self.push_fragments(packet, params, out),
+            Err(SegmentError::TooLong) if !inner.is_ipv4() => {
+                return self.push_fragments(packet, params, out);
+            }
             Err(error) => return Err(error.into()),
         };
         if segmenter.segments() > 1 {

@@ -45,6 +45,15 @@ pub(crate) const TCP_CWR: u8 = 0x80;
 /// headers, and TCP with all options.
 pub(crate) const MAX_HEADERS_LEN: usize = 160;
 
+/// The version of an IP header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IpVersion {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
 /// The transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
@@ -73,8 +82,8 @@ impl Transport {
 /// if it is shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InnerHeaders {
-    /// Whether the packet is IPv4. Otherwise it is IPv6.
-    pub v4: bool,
+    /// The version of the IP header.
+    pub version: IpVersion,
     /// The transport protocol.
     pub transport: Transport,
     /// Length of the IP headers, with options and extensions.
@@ -99,7 +108,7 @@ enum AddressField {
 
 /// What the IP headers of a packet say.
 struct IpLayer<'a> {
-    v4: bool,
+    version: IpVersion,
     claimed_len: usize,
     /// `None` for a fragment, because its transport header is not used.
     protocol: Option<IpNumber>,
@@ -111,7 +120,7 @@ impl<'a> IpLayer<'a> {
     fn parse(packet: &'a [u8]) -> Result<Self, MalformedPacket> {
         if let Ok(ip) = Ipv4HeaderSlice::from_slice(packet) {
             return Ok(Self {
-                v4: true,
+                version: IpVersion::V4,
                 claimed_len: usize::from(ip.total_len()),
                 protocol: if ip.is_fragmenting_payload() { None } else { Some(ip.protocol()) },
                 payload: &packet[ip.slice().len()..],
@@ -125,7 +134,7 @@ impl<'a> IpLayer<'a> {
         let (extensions, protocol, payload, _) =
             Ipv6ExtensionsSlice::from_slice_lax(ip.next_header(), &packet[Ipv6Header::LEN..]);
         Ok(Self {
-            v4: false,
+            version: IpVersion::V6,
             claimed_len: Ipv6Header::LEN + usize::from(ip.payload_length()),
             protocol: if extensions.is_fragmenting_payload() { None } else { Some(protocol) },
             payload,
@@ -142,7 +151,7 @@ impl InnerHeaders {
     /// claims to be shorter than its header.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<Self, MalformedPacket> {
-        let IpLayer { v4, claimed_len, protocol, payload } = IpLayer::parse(packet)?;
+        let IpLayer { version, claimed_len, protocol, payload } = IpLayer::parse(packet)?;
         let (transport, transport_len) = match protocol {
             Some(IpNumber::TCP) => match TcpHeaderSlice::from_slice(payload) {
                 Ok(tcp) => (Transport::Tcp, tcp.slice().len()),
@@ -154,10 +163,16 @@ impl InnerHeaders {
         };
 
         let ip_len = packet.len() - payload.len();
-        if v4 && claimed_len < ip_len {
+        if version == IpVersion::V4 && claimed_len < ip_len {
             return Err(MalformedPacket);
         }
-        Ok(Self { v4, transport, ip_len, header_len: ip_len + transport_len, claimed_len })
+        Ok(Self { version, transport, ip_len, header_len: ip_len + transport_len, claimed_len })
+    }
+
+    /// Returns whether the packet is IPv4.
+    #[inline]
+    pub const fn is_ipv4(&self) -> bool {
+        matches!(self.version, IpVersion::V4)
     }
 
     /// Returns the packet's ECN codepoint.
@@ -169,7 +184,7 @@ impl InnerHeaders {
     /// Returns the packet's IPv4 TOS or IPv6 traffic class byte: its DSCP and ECN codepoint.
     #[inline]
     pub fn traffic_class(&self, packet: &[u8]) -> u8 {
-        if self.v4 { packet[1] } else { (packet[0] << 4) | (packet[1] >> 4) }
+        if self.is_ipv4() { packet[1] } else { (packet[0] << 4) | (packet[1] >> 4) }
     }
 
     /// Returns the packet's source address.
@@ -187,7 +202,7 @@ impl InnerHeaders {
     #[inline]
     fn address(&self, packet: &[u8], field: AddressField) -> IpAddr {
         let index = field as usize;
-        if self.v4 {
+        if self.is_ipv4() {
             IpAddr::from(packet[IPV4_ADDRESSES].as_chunks::<4>().0[index])
         } else {
             IpAddr::from(packet[IPV6_ADDRESSES].as_chunks::<16>().0[index])
@@ -196,7 +211,7 @@ impl InnerHeaders {
 
     /// Writes the ECN codepoint, and updates the IPv4 header checksum (RFC 1624).
     pub fn set_ecn(&self, packet: &mut [u8], ecn: Ecn) {
-        if self.v4 {
+        if self.is_ipv4() {
             let before = u16::from_be_bytes([packet[0], packet[1]]);
             packet[1] = (packet[1] & !IPV4_ECN_MASK) | ecn as u8;
             let after = u16::from_be_bytes([packet[0], packet[1]]);
@@ -214,7 +229,7 @@ impl InnerHeaders {
     /// the sum of the pseudo-header only, because the kernel adds the rest.
     pub fn fill_in_headers(&self, packet: &mut [u8]) {
         let transport_len = packet.len() - self.ip_len;
-        if self.v4 {
+        if self.is_ipv4() {
             let packet_len = packet.len();
             packet[IPV4_TOTAL_LEN].copy_from_slice(&be16(packet_len));
             packet[IPV4_CSUM].copy_from_slice(&[0, 0]);
@@ -234,7 +249,7 @@ impl InnerHeaders {
             Transport::Other => return,
         };
 
-        let addresses = if self.v4 { IPV4_ADDRESSES } else { IPV6_ADDRESSES };
+        let addresses = if self.is_ipv4() { IPV4_ADDRESSES } else { IPV6_ADDRESSES };
         let len_word = u32::from(u16::from_be_bytes(be16(transport_len)));
         let sum = fold(sum_words(&packet[addresses]) + len_word + u32::from(protocol));
         packet[at..at + 2].copy_from_slice(&sum.to_be_bytes());

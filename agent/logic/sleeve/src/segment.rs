@@ -72,7 +72,7 @@ fn tcp_as_gso(vnet: VnetHeader, inner: &InnerHeaders) -> VnetHeader {
     if !lacks_checksum || inner.transport != Transport::Tcp {
         return vnet;
     }
-    let gso = if inner.v4 { Gso::TcpV4 } else { Gso::TcpV6 };
+    let gso = if inner.is_ipv4() { Gso::TcpV4 } else { Gso::TcpV6 };
     // The kernel has requested no size, so only the path limits the segments.
     VnetHeader { gso, gso_size: u16::MAX, ..vnet }
 }
@@ -212,7 +212,7 @@ impl<'p> Segmenter<'p> {
         let headers = &mut self.packet[start..start + header_len];
         headers.copy_from_slice(&self.headers[..header_len]);
 
-        if self.inner.v4 {
+        if self.inner.is_ipv4() {
             let id = u16::from_be_bytes([headers[IPV4_ID], headers[IPV4_ID + 1]]);
             #[expect(clippy::cast_possible_truncation, reason = "the identification wraps around")]
             headers[IPV4_ID..IPV4_ID + 2].copy_from_slice(&id.wrapping_add(index as u16).to_be_bytes());

@@ -84,7 +84,7 @@ impl UdpRunTracker {
         let previous = self.current.take();
         let SinglePacket { inner, flags, plaintext } = packet;
         let is_plain_udp_v4 =
-            inner.v4 && inner.ip_len == Ipv4Header::MIN_LEN && inner.transport == Transport::Udp;
+            inner.is_ipv4() && inner.ip_len == Ipv4Header::MIN_LEN && inner.transport == Transport::Udp;
         if !is_plain_udp_v4 || !flags.contains(Flags::PARTIAL) {
             return Flags::empty();
         }

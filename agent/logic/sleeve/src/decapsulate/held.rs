@@ -172,7 +172,7 @@ impl HeldPacket {
         self.inner.fill_in_headers(packet);
 
         let gso = match self.inner.transport {
-            Transport::Tcp if self.segments > 1 && self.inner.v4 => Gso::TcpV4,
+            Transport::Tcp if self.segments > 1 && self.inner.is_ipv4() => Gso::TcpV4,
             Transport::Tcp if self.segments > 1 => Gso::TcpV6,
             Transport::Udp if self.segments > 1 => Gso::Udp,
             Transport::Tcp | Transport::Udp | Transport::Other => Gso::None,

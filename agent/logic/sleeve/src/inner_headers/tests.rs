@@ -16,7 +16,7 @@ proptest! {
         let inner = InnerHeaders::parse(&expected).unwrap();
         if let Some(offset) = inner.transport.checksum_offset() {
             let mut packet = expected.clone();
-            let length = if inner.v4 { 2..4 } else { 4..6 };
+            let length = if inner.is_ipv4() { 2..4 } else { 4..6 };
             packet[length].fill(0);
             packet[inner.ip_len + offset..][..2].fill(0);
             inner.fill_in_headers(&mut packet);
@@ -31,8 +31,13 @@ proptest! {
 fn udp_packet_has_the_expected_headers() {
     let packet = udp_v4();
     let inner = InnerHeaders::parse(&packet).unwrap();
-    let expected =
-        InnerHeaders { v4: true, transport: Transport::Udp, ip_len: 20, header_len: 28, claimed_len: 30 };
+    let expected = InnerHeaders {
+        version: IpVersion::V4,
+        transport: Transport::Udp,
+        ip_len: 20,
+        header_len: 28,
+        claimed_len: 30,
+    };
     assert_eq!(inner, expected);
     assert_eq!(inner.source(&packet), IpAddr::from([10, 32, 0, 2]));
     assert_eq!(inner.destination(&packet), IpAddr::from([10, 32, 0, 3]));
