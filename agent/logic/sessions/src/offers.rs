@@ -21,6 +21,9 @@
 //!
 //! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer
 //! that receives the same offer twice sends a record, because the other peer may not have received one.
+//!
+//! A link also tells its peer the source address of this node's VXLAN packets. This module remembers the
+//! address that was last sent ([`LinkOffers::take_new_sources`]).
 
 mod negotiation;
 
@@ -251,9 +254,9 @@ impl LinkOffers {
         let ends =
             SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own_index: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
-            Ok(Some(negotiated)) => negotiated,
-            // TLS exports no secret if the link has just gone down.
-            Ok(None) => return None,
+            Ok(negotiated) => negotiated,
+            // The link has just gone down, which is no fault of the offers.
+            Err(NegotiationError::ConnectionClosed) => return None,
             Err(error) => {
                 entry.note_error(error);
                 return None;

@@ -177,7 +177,7 @@ impl<C> QuicConnector<C> {
         let mut actions = Vec::new();
         let mut dials = self.peers.values().filter(|state| state.is_dialling()).count();
         for state in self.peers.values_mut() {
-            state.close_due(&mut actions, now);
+            actions.extend(state.close_due(now));
             if dials < MAX_DIALS
                 && let Some(link) = state.link_to_dial(now)
             {

@@ -10,7 +10,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::{Message, SessionOffer};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sessions::LinkEnd;
-use weave_sessions::offers::{KeyLink, OfferAction, OfferParams, SessionInputs};
+use weave_sessions::offers::{KeyLink, NegotiatedSession, OfferAction, OfferParams, SessionInputs};
 use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::keys::Suite;
 use weave_topology::LinkId;
@@ -68,7 +68,7 @@ impl Driver {
             record_len: self.underlay.max_packet(address) as usize + OVERHEAD,
             export: |context: &[u8]| self.keys.export(link, context),
         };
-        let Some((settings, secret)) = self.links.negotiate(link, inputs, now) else {
+        let Some(NegotiatedSession { settings, secret }) = self.links.negotiate(link, inputs, now) else {
             // If the negotiation has failed, `links` has the error, which the router must get.
             self.mark_dirty();
             return;

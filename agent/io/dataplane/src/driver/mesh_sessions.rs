@@ -14,7 +14,7 @@ use weave_proto::PeerName;
 use weave_proto::peer::MeshHandshake;
 use weave_router::UnlinkedPeer;
 use weave_sessions::address::RemoteAddress;
-use weave_sessions::offers::{OfferParams, SessionEnds, SessionInputs};
+use weave_sessions::offers::{NegotiatedSession, NegotiationError, OfferParams, SessionEnds, SessionInputs};
 use weave_sessions::sessions::Sessions;
 use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::relay::RELAY_LEN;
@@ -110,9 +110,9 @@ impl Driver {
             record_len: max_packet as usize + OVERHEAD,
             export: |context: &[u8]| verified.export(context),
         };
-        let (settings, secret) = match ends.session(&verified.offer.records, inputs) {
-            Ok(Some(session)) => session,
-            Ok(None) => {
+        let NegotiatedSession { settings, secret } = match ends.session(&verified.offer.records, inputs) {
+            Ok(session) => session,
+            Err(NegotiationError::ConnectionClosed) => {
                 tracing::debug!(%peer, "TLS has exported no secret for the session");
                 return;
             }

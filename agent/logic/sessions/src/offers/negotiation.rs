@@ -44,13 +44,20 @@ pub struct SessionInputs<E> {
     pub export: E,
 }
 
-/// The settings of a session to open, and the secret that its keys are derived from.
-pub type NegotiatedSession = (SessionSettings, Zeroizing<[u8; 32]>);
+/// A session to open.
+pub struct NegotiatedSession {
+    /// What the two peers have agreed on.
+    pub settings: SessionSettings,
+    /// The secret that the session's keys are derived from.
+    pub secret: Zeroizing<[u8; 32]>,
+}
 
 /// Why two offers lead to no session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum NegotiationError {
+    #[error("the TLS connection has closed")]
+    ConnectionClosed,
     #[error("the two ends have no cipher in common: upgrade the older one")]
     NoCommonCipher,
     #[error("this node has no queue")]
@@ -72,16 +79,16 @@ pub struct SessionEnds {
 }
 
 impl SessionEnds {
-    /// Derives the session from the peer's offer. Returns `None` if the TLS connection has closed meanwhile,
-    /// so that [`SessionInputs::export`] returns no secret.
+    /// Derives the session from the peer's offer.
     ///
     /// # Errors
-    /// Returns an error if the peers have no common cipher, or one of them offers no queue.
+    /// Returns an error if the peers have no common cipher, if one of them offers no queue, or if
+    /// [`SessionInputs::export`] returns no secret because the TLS connection has closed meanwhile.
     pub fn session(
         &self,
         offer: &SessionOffer,
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
-    ) -> Result<Option<NegotiatedSession>, NegotiationError> {
+    ) -> Result<NegotiatedSession, NegotiationError> {
         let SessionInputs { params, record_len, export } = inputs;
         // A later version may offer ciphers that this one does not know.
         let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
@@ -96,12 +103,12 @@ impl SessionEnds {
             Role::Responder => (offer.index, self.own_index),
         };
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
-        let Some(secret) = export(&context) else { return Ok(None) };
+        let secret = export(&context).ok_or(NegotiationError::ConnectionClosed)?;
 
         let config =
             SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
         let settings =
             SessionSettings { index: self.own_index, peer: self.peer, remote: self.remote, config };
-        Ok(Some((settings, Zeroizing::new(secret))))
+        Ok(NegotiatedSession { settings, secret: Zeroizing::new(secret) })
     }
 }

@@ -116,7 +116,7 @@ impl World {
         };
         let End { links, sessions, engine } = &mut self.ends[end];
         let inputs = SessionInputs { params: PARAMS, record_len: 1500, export };
-        if let Some((settings, secret)) = links.negotiate(link, inputs, now) {
+        if let Some(NegotiatedSession { settings, secret }) = links.negotiate(link, inputs, now) {
             let remote = settings.config.remote_index;
             engine.insert(settings.index, Open { remote, keys: *secret, received: 0 });
             sessions.open(settings, Some(link), now);

@@ -232,14 +232,16 @@ impl<C> PeerConnections<C> {
         }
     }
 
-    /// Removes the connections that must be closed now, and adds an action for each.
-    pub(super) fn close_due(&mut self, actions: &mut Vec<QuicAction<C>>, now: Instant) {
+    /// Removes the connections that must be closed now, and returns an action for each.
+    pub(super) fn close_due(&mut self, now: Instant) -> Vec<QuicAction<C>> {
+        let mut actions = Vec::new();
         for open in std::mem::take(&mut self.open) {
             match self.close_reason(&open, now) {
                 Some(reason) => actions.push(QuicAction::Close(open.connection, reason)),
                 None => self.open.push(open),
             }
         }
+        actions
     }
 
     /// Returns why a connection must be closed now. `None` if it stays open.
