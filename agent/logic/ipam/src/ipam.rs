@@ -1,13 +1,14 @@
 //! The allocator: joins the ring, the election, removals and allocations.
 //!
-//! Each event ends in `process`. It advances the election or the universe, answers the requests that wait,
-//! and queues the outputs. The *heir* of a removed peer takes over its addresses. A *donor* is another owner
-//! in reach, which can be asked for addresses.
+//! After each event, it advances the election or the universe, answers the requests that wait, and queues the
+//! outputs. The *heir* of a removed peer takes over its addresses. A *donor* is another owner in reach, which
+//! can be asked for addresses.
 
 mod catch_up;
 mod claims;
 mod delays;
 mod departures;
+mod grants;
 mod membership;
 mod messages;
 mod outputs;
@@ -23,7 +24,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use weave_proto::peer::UniverseId;
 use weave_proto::peer::checkpoint::Base;
-use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState};
+use weave_proto::peer::ipam::{Candidacy, Founding, IpamPhase, IpamState};
 use weave_proto::{AddressRange, PeerName};
 
 use crate::allocations::Allocations;
@@ -158,7 +159,7 @@ impl Ipam {
         if let (Some(founding), Phase::Electing(_)) = (configured_split, &ipam.phase) {
             ipam.create_universe(founding, now)?;
         }
-        ipam.process(None, now);
+        ipam.process(now);
         Ok(ipam)
     }
 
@@ -169,7 +170,7 @@ impl Ipam {
         self.must_review_owners = true;
         // The request of a peer out of reach has timed out there.
         self.granted_tokens.retain(|peer, _| self.peers.contains_key(peer));
-        self.process(None, now);
+        self.process(now);
     }
 
     /// Sets the peers that are outside the Kubernetes cluster. They never vote, and ask for addresses only
@@ -180,7 +181,7 @@ impl Ipam {
             self.outside = outside;
             self.must_review_owners = true;
             self.update_own_ranges(now);
-            self.process(None, now);
+            self.process(now);
         }
         is_new
     }
@@ -197,7 +198,7 @@ impl Ipam {
         let Phase::Founded(founded) = &mut self.phase else { return false };
         let is_new = founded.presence.note_return(until);
         if is_new {
-            self.process(None, now);
+            self.process(now);
         }
         is_new
     }
@@ -207,13 +208,13 @@ impl Ipam {
         if digest == self.digest && self.catch_up.may_have_old_ring() {
             self.catch_up.on_neighbour_state();
             self.note_current_ring();
-            self.process(None, now);
+            self.process(now);
         }
     }
 
     /// Must be called at the time that [`poll_timeout`](Self::poll_timeout) returned.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.process(None, now);
+        self.process(now);
     }
 
     /// Returns the next output.
@@ -295,8 +296,24 @@ impl Ipam {
         }
     }
 
-    /// Advances everything as far as possible, and releases the outputs. `from` is the sender of the event.
-    fn process(&mut self, from: Option<PeerName>, now: Instant) {
+    /// Advances the state after a local event, and releases the outputs.
+    fn process(&mut self, now: Instant) {
+        self.advance(now);
+        self.flush(None);
+        #[cfg(test)]
+        self.check_invariants();
+    }
+
+    /// Like [`Self::process`], after a message of the peer `from`.
+    fn process_message(&mut self, from: PeerName, now: Instant) {
+        self.advance(now);
+        self.flush(Some(from));
+        #[cfg(test)]
+        self.check_invariants();
+    }
+
+    /// Advances the election or the universe, and the requests that wait, as far as possible.
+    fn advance(&mut self, now: Instant) {
         self.step_election(now);
         self.step_universe(now);
         self.catch_up.update(self.mesh_counts(), now);
@@ -304,9 +321,6 @@ impl Ipam {
         self.process_pending(now);
         self.publish_free_hint();
         self.deadline = self.next_deadline(now);
-        self.flush(from);
-        #[cfg(test)]
-        self.check_invariants();
     }
 
     /// Advances the election, and starts the universe if the founders are elected.
@@ -456,15 +470,17 @@ impl Phase {
         {
             return Err(RestoreError::Range { stored: state.range, given: config.range });
         }
-        let role = voter_role(config);
-        let election = |candidacies| Self::Electing(Box::new(Election::new(config.me, role, candidacies)));
         let stored = match state.map(|state| state.phase) {
-            None => return Ok(election(BTreeMap::new())),
-            Some(IpamPhase::Electing(candidacies)) => return Ok(election(candidacies)),
+            None => return Ok(Self::electing(config, BTreeMap::new())),
+            Some(IpamPhase::Electing(candidacies)) => return Ok(Self::electing(config, candidacies)),
             Some(IpamPhase::Founded(founded)) => universe::expand_short_form(*founded),
             Some(IpamPhase::Checkpointed(stored)) => *stored,
         };
         Ok(Self::Founded(Box::new(Universe::restore(config, stored, now)?)))
+    }
+
+    fn electing(config: &Config, candidacies: BTreeMap<PeerName, Candidacy>) -> Self {
+        Self::Electing(Box::new(Election::new(config.me, voter_role(config), candidacies)))
     }
 }
 

@@ -165,9 +165,8 @@ impl Universe {
         // The requests that a chosen checkpoint has not fulfilled go into the next vote at once.
         loop {
             self.drop_obsolete_requests();
-            match self.review_offer() {
-                BaseChange::Replaced => change = BaseChange::Replaced,
-                BaseChange::Kept => {}
+            if self.review_offer() == BaseChange::Replaced {
+                change = BaseChange::Replaced;
             }
             match self.vote(rng)? {
                 BaseChange::Replaced => change = BaseChange::Replaced,

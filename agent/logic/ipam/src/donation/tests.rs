@@ -1,9 +1,9 @@
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use weave_proto::AddressRange;
+use weave_proto::{AddressRange, Cidr};
 
 use super::*;
-use crate::space::QUARANTINE;
+use crate::space::{QUARANTINE, Space};
 
 const SECOND: Duration = Duration::from_secs(1);
 

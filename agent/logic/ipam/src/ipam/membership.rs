@@ -57,7 +57,7 @@ impl Ipam {
         }
         self.membership = membership;
         self.must_review_owners = true;
-        self.process(None, now);
+        self.process(now);
     }
 
     /// Returns the revoked peers whose addresses are not freed yet.

@@ -75,13 +75,13 @@ impl Ipam {
             Request::RemovePeer { peer } => self.remove_peer(id, peer, now),
             Request::Leave => self.enqueue(id, Operation::Leave, now),
         }
-        self.process(None, now);
+        self.process(now);
     }
 
     /// Drops a request that is not answered yet. It gets no reply.
     pub fn handle_cancel(&mut self, request: RequestId, now: Instant) {
         self.pending.retain(|waiting| waiting.id != request);
-        self.process(None, now);
+        self.process(now);
     }
 
     pub(super) fn enqueue(&mut self, id: RequestId, operation: Operation, now: Instant) {

@@ -23,7 +23,7 @@ impl Ipam {
     pub fn handle_saved(&mut self, saved: AddressRange, now: Instant) {
         self.set_unsaved(without(&self.unsaved, &[saved]));
         self.apply_usable_ranges(now);
-        self.process(None, now);
+        self.process(now);
     }
 
     /// Passes the ring's ranges for this peer to the allocations. What an outside machine has gained is
