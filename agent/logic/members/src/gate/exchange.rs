@@ -70,6 +70,15 @@ impl Exchange {
         Some(bytes)
     }
 
+    /// Returns the bytes to which a difference refers. They are empty without a `base`, because the
+    /// difference is then the whole list. `None` if this agent lacks the base.
+    fn base_bytes(&self, base: Option<ContentId>) -> Option<&[u8]> {
+        match base {
+            Some(base) => self.bytes(base),
+            None => Some(&[]),
+        }
+    }
+
     fn note_known(&mut self, id: ContentId) {
         self.known.retain(|other| *other != id);
         self.known.push_front(id);
@@ -79,8 +88,7 @@ impl Exchange {
     /// Returns the list `wanted` as its difference from `base`, or whole if this agent lacks that base.
     /// `None` if the list is gone or cannot be encoded. The neighbour then asks another one.
     fn answer(&mut self, wanted: ContentId, base: Option<ContentId>) -> Option<MembersMessage> {
-        let base_bytes = base.and_then(|base| self.bytes(base));
-        let base = if base_bytes.is_some() { base } else { None };
+        let base = base.filter(|&base| self.bytes(base).is_some());
         if let Some(MembersMessage::List { id, base: last_base, .. }) = &self.last_answer
             && *id == wanted
             && *last_base == base
@@ -88,7 +96,7 @@ impl Exchange {
             return self.last_answer.clone();
         }
 
-        let difference = match list_difference(base_bytes.unwrap_or_default(), self.bytes(wanted)?) {
+        let difference = match list_difference(self.base_bytes(base)?, self.bytes(wanted)?) {
             Ok(difference) => difference,
             Err(error) => {
                 tracing::debug!(%error, "cannot encode the difference of two member lists");
@@ -216,7 +224,8 @@ impl Gate {
         }
     }
 
-    /// Prepares the present lists for requests.
+    /// Encodes the present lists for requests. If the admin key has changed, also forgets which lists were
+    /// known, requested or rejected, because the new key may accept others.
     pub(super) fn index_lists(&mut self) {
         let exchange = &mut self.exchange;
         if exchange.judged_by != self.lists.admin_key() {
@@ -247,6 +256,7 @@ impl Gate {
         })
     }
 
+    /// Sends the inventory to each admitted neighbour that does not have the present one.
     pub(super) fn send_inventories(&mut self) {
         let inventory = Inventory {
             lists: self.lists.signed().iter().map(ContentId::from).collect(),
@@ -261,6 +271,7 @@ impl Gate {
         }
     }
 
+    /// Notes what a neighbour offers. Earlier requests on this connection may then be repeated.
     pub(super) fn on_inventory(&mut self, id: ConnectionId, inventory: Inventory) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let transfer = &mut connection.transfer;
@@ -357,16 +368,15 @@ impl Gate {
             return;
         }
 
-        let base_bytes = base.and_then(|base| self.exchange.bytes(base));
-        if base.is_some() && base_bytes.is_none() {
+        let Some(base_bytes) = self.exchange.base_bytes(base) else {
             // The base was dropped while the answer was under way. The next request names another one.
             transfer.requested.remove(&list);
             return;
-        }
+        };
 
         let is_revoked =
             connection.applicant.is_some() && is_revoked_by_trusted_key(&self.lists, connection.name);
-        let received = match decode_announced(list, base_bytes.unwrap_or_default(), difference) {
+        let received = match decode_announced(list, base_bytes, difference) {
             Ok(_) if is_revoked => Err(AnswerError::RevokedSender),
             Ok(signed) => self.lists.receive(signed).map_err(AnswerError::Refused),
             Err(error) => Err(error),
@@ -387,7 +397,9 @@ impl Gate {
 
     /// Stores the bundle if it is the missing one. The hash in the signed list authenticates it.
     pub(super) fn on_policies(&mut self, bundle: PolicyBundle) {
-        if let Some(hash) = self.missing_policies().filter(|hash| *hash == policy_hash(&bundle)) {
+        if let Some(hash) = self.missing_policies()
+            && hash == policy_hash(&bundle)
+        {
             self.store_policies(hash, bundle.into());
         }
     }
