@@ -43,6 +43,7 @@
 pub mod backup;
 mod error;
 mod file;
+mod inspect;
 mod members;
 mod migrations;
 mod rows;
@@ -62,10 +63,8 @@ pub use members::{SavedMembership, SavedRequest};
 pub use rows::Loaded;
 use rows::{RowReader, StoredRows};
 pub use secret_string::SecretString;
-use snapshot::Snapshot;
 use table::Changes;
 use weave_os::sync::lock;
-use weave_proto::peer::members::PolicyBundle;
 pub use weave_router::StoreOp;
 use weave_state_files::identity::Machine;
 pub use writer::RETRY_INTERVAL;
@@ -111,23 +110,6 @@ impl Store {
         Ok((store, loaded))
     }
 
-    /// Returns what [`Self::open`] would load, but changes no file. An agent may be using the store.
-    ///
-    /// # Errors
-    /// Returns an error if the store is damaged, unusable or of another format.
-    pub fn preview(data_dir: &Path, machine: &Machine) -> Result<Loaded, StoreError> {
-        let path = data_dir.join(FILE_NAME);
-        if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-            return StoredRows::default().preview(machine);
-        }
-        Snapshot::read(&path)?.rows().load()?.preview(machine)
-    }
-
-    /// Returns the policies that the present ones have replaced. An agent may be using the store.
-    pub fn previous_policies(data_dir: &Path) -> Result<Option<PolicyBundle>, StoreError> {
-        Snapshot::read(&data_dir.join(FILE_NAME))?.rows().previous_policies()
-    }
-
     /// Makes this node start as a new peer next time: renames the store's file and returns its new path.
     ///
     /// If the mesh has removed the peer, returns `None` and keeps the file. The next start creates a new
@@ -144,41 +126,6 @@ impl Store {
         let _lock = store.close();
         let suffix = name.map_or_else(|| NO_PEER_SUFFIX.to_owned(), |name| name.to_string());
         file::archive(data_dir, &suffix).map(Some)
-    }
-
-    /// Returns the stored peer if it is in a mesh: it knows other peers and their ring, and was not removed.
-    ///
-    /// # Errors
-    /// Returns an error if the directory has a store that is in use or unreadable.
-    pub fn mesh_member(data_dir: &Path) -> Result<Option<weave_proto::PeerName>, StoreError> {
-        let found = Self::load_if_present(data_dir)?;
-        let Some(identity) = &found.identity else { return Ok(None) };
-        let name = identity.name()?;
-        let has_ring = found.ipam.state.as_ref().is_some_and(|state| state.universe_state().is_some());
-        let is_member = has_ring && !found.peers.is_empty() && found.ipam.heir_of(name).is_none();
-        Ok(is_member.then_some(name))
-    }
-
-    /// Returns whether the directory has a store, readable or not.
-    pub fn exists(data_dir: &Path) -> bool {
-        data_dir.join(FILE_NAME).exists()
-    }
-
-    /// Returns the number of members in the longest stored list. `None` if no list is stored.
-    ///
-    /// # Errors
-    /// Returns an error if the directory has a store that is in use or unreadable.
-    pub fn member_count(data_dir: &Path) -> Result<Option<usize>, StoreError> {
-        let lists = Self::load_if_present(data_dir)?.members.lists.lists;
-        Ok(lists.iter().map(|signed| signed.list.members.len()).max())
-    }
-
-    /// Reads the rows without counting a start. A missing store has none, and is not created.
-    fn load_if_present(data_dir: &Path) -> Result<StoredRows, StoreError> {
-        if !data_dir.join(FILE_NAME).is_file() {
-            return Ok(StoredRows::default());
-        }
-        Self::open_or_create(data_dir, file::lock(data_dir)?)?.load()
     }
 
     fn open_or_create(data_dir: &Path, lock: File) -> Result<Self, StoreError> {
@@ -206,14 +153,9 @@ impl Store {
     /// Changes that only describe other peers cause no error, because no answer depends on them.
     /// Returns [`StoreError::Gone`] if the file was deleted or replaced.
     pub fn commit(&self, ops: Vec<StoreOp>) -> Result<(), StoreError> {
-        // Encode only the last state of the allocator: it replaces the earlier ones, and encoding is slow.
-        let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
-        let needed = ops
-            .into_iter()
-            .enumerate()
-            .filter(|(index, op)| !op.is_ipam_state() || Some(*index) == last_state);
+        let ops = without_replaced_states(ops);
         let mut writer = self.writer();
-        writer.queue_ops(needed.map(|(_, op)| op))?;
+        writer.queue_ops(ops)?;
         self.flush(&mut writer)
     }
 
@@ -274,6 +216,18 @@ impl Store {
             writer.database().ok_or_else(|| StoreError::damaged(path, "it could not be written"))?;
         RowReader { database, path }.load()
     }
+}
+
+/// Drops all states of the allocator but the last. That one replaces the earlier ones, and encoding is slow.
+fn without_replaced_states(ops: Vec<StoreOp>) -> Vec<StoreOp> {
+    let last_state = ops.iter().rposition(StoreOp::is_ipam_state);
+    let mut needed = Vec::new();
+    for (index, op) in ops.into_iter().enumerate() {
+        if !op.is_ipam_state() || Some(index) == last_state {
+            needed.push(op);
+        }
+    }
+    needed
 }
 
 #[cfg(test)]
