@@ -3,11 +3,12 @@
 //!
 //! Each file is an entry of one table, and [`DataFile`] treats all alike. A missing file is no error. A write
 //! replaces the file in one step, and only its owner can read it. An error names the content and the path.
+//! Failed writes and unreadable files also become warnings in the status, as the file's entry specifies.
 //! The module that uses a file decides what is in it, and when to write it.
 
+mod cleanup;
 mod kinds;
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -16,10 +17,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weave_proto::local::cni::PENDING_DELS;
-
-pub use self::kinds::*;
 use weave_reporting::notes::{Notes, ProblemKind};
+
+pub use self::cleanup::{own_entries, remove_temporary_files};
+pub use self::kinds::*;
 
 /// Only the agent's user may read the files, because some hold secrets.
 const FILE_MODE: u32 = 0o600;
@@ -116,17 +117,23 @@ impl DataFile {
         &self,
         encode: impl FnOnce(&mut BufWriter<&mut File>) -> io::Result<()>,
     ) -> io::Result<u64> {
+        let written = self.replace(encode).map_err(|error| self.describe("save", &error));
+        self.update_write_warning(written.as_ref().err());
+        written
+    }
+
+    /// Replaces the file with the header and with what `encode` writes. Returns its length in bytes.
+    fn replace(&self, encode: impl FnOnce(&mut BufWriter<&mut File>) -> io::Result<()>) -> io::Result<u64> {
+        self.create_folder()?;
         let mut length = 0;
-        let written = self.create_folder().and_then(|()| {
-            weave_files::replace_with(&self.path, FILE_MODE, |file| {
-                let mut writer = BufWriter::new(file);
-                writer.write_all(self.kind.header.as_bytes())?;
-                encode(&mut writer)?;
-                length = writer.into_inner()?.stream_position()?;
-                Ok(())
-            })
-        });
-        self.report_write(written).map(|()| length)
+        weave_files::replace_with(&self.path, FILE_MODE, |file| {
+            let mut writer = BufWriter::new(file);
+            writer.write_all(self.kind.header.as_bytes())?;
+            encode(&mut writer)?;
+            length = writer.into_inner()?.stream_position()?;
+            Ok(())
+        })?;
+        Ok(length)
     }
 
     /// Like [`Self::write_with`], for content that is in memory.
@@ -151,7 +158,10 @@ impl DataFile {
     /// been added.
     pub fn append(&self, content: &[u8]) -> io::Result<()> {
         let file = File::options().create(true).append(true).mode(FILE_MODE).open(&self.path);
-        self.report_write(file.and_then(|mut file| file.write_all(content)))
+        let written = file.and_then(|mut file| file.write_all(content));
+        let written = written.map_err(|error| self.describe("save", &error));
+        self.update_write_warning(written.as_ref().err());
+        written
     }
 
     /// Removes the file if it exists, and its folder if it has its own.
@@ -183,14 +193,12 @@ impl DataFile {
         self.kind.damaged_name.map(|name| self.path.with_file_name(name))
     }
 
-    fn report_write(&self, written: io::Result<()>) -> io::Result<()> {
-        let written = written.map_err(|error| self.describe("save", &error));
-        if let Some(problem) = self.kind.unsaved {
-            let warning =
-                |error| format!("{error}; free or repair the disk, or a restart loses the latest changes");
-            self.notes.set(problem, written.as_ref().err().map(warning));
-        }
-        written
+    /// Shows the error of the last write in the status, or ends that warning after a success.
+    fn update_write_warning(&self, error: Option<&io::Error>) {
+        let Some(problem) = self.kind.unsaved else { return };
+        let warning = error
+            .map(|error| format!("{error}; free or repair the disk, or a restart loses the latest changes"));
+        self.notes.set(problem, warning);
     }
 
     fn describe(&self, action: &str, error: &io::Error) -> io::Error {
@@ -211,74 +219,6 @@ pub async fn expire_damage_warnings(notes: Notes) {
     tokio::time::sleep(DAMAGE_WARNING_LIFETIME).await;
     notes.set(ProblemKind::DamagedFiles, None);
     notes.set(ProblemKind::UnreadFlowLog, None);
-}
-
-/// Returns the files and folders that weave may have created in a data directory, except those of the store.
-///
-/// # Errors
-/// Returns an error if the directory exists and cannot be listed.
-pub fn own_entries(data_dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    let mut entries = BTreeSet::from_iter(files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX)?);
-    // The attachments of pods are in the same folder as the pending DELs.
-    entries.insert(data_dir.join(first_component(PENDING_DELS)));
-    for kind in ALL {
-        entries.insert(data_dir.join(first_component(kind.name)));
-        if let Some(damaged) = kind.at(data_dir).damaged_path()
-            && damaged.parent() == Some(data_dir)
-        {
-            entries.insert(damaged);
-        }
-    }
-    Ok(entries)
-}
-
-fn first_component(path: &str) -> &str {
-    path.split_once('/').map_or(path, |(first, _)| first)
-}
-
-/// Removes the temporary files of writes that a crash has interrupted. The caller must have locked the data
-/// directory.
-///
-/// # Errors
-/// Returns the first error of listing a folder or removing a file. The other files are still removed.
-pub fn remove_temporary_files(data_dir: &Path) -> io::Result<()> {
-    let mut result = remove_files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
-    for kind in ALL {
-        // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's
-        // own folders.
-        if let Some(folder) = kind.at(data_dir).own_folder() {
-            let removed = remove_files_with_prefix(folder, ".");
-            result = result.and(removed);
-        }
-    }
-    result
-}
-
-/// Tries to remove each file whose name begins with `prefix`. Returns the first error.
-fn remove_files_with_prefix(folder: &Path, prefix: &str) -> io::Result<()> {
-    let mut result = Ok(());
-    for path in files_with_prefix(folder, prefix)? {
-        let removed = fs::remove_file(path);
-        result = result.and(removed);
-    }
-    result
-}
-
-/// Returns the files whose names begin with `prefix`. A missing folder has none.
-fn files_with_prefix(folder: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) if is_missing(&error) => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    let mut files = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(prefix) {
-            files.push(entry.path());
-        }
-    }
-    Ok(files)
 }
 
 fn is_missing(error: &io::Error) -> bool {

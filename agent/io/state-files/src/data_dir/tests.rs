@@ -1,7 +1,9 @@
 //! Each test runs for every entry of the table.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 
+use super::cleanup::files_with_prefix;
 use super::*;
 
 fn for_each_file(test: impl Fn(&DataFile, &Path)) {
