@@ -3,34 +3,25 @@
 //! Names come with a container's interface, or from `weave dns-add`. `entries` returns them for this peer's
 //! *listing*: its part of the directory, which gossip carries to the other peers.
 
+mod file;
 mod invalid_names;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufReader};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use weave_os::sync::lock;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
-use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry, is_valid_name};
+use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry};
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_state_files::data_dir::{DNS_NAMES, DataFile, json};
+use weave_state_files::data_dir::{DNS_NAMES, DataFile};
 
 use self::invalid_names::InvalidNames;
 use crate::domain::{Domain, NameError};
-
-/// The minimum interval between two writes. An ADD does not wait for them, and containers that start together
-/// share one.
-const SAVE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time until a failed write is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One address of a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,7 +63,7 @@ impl NameRegistry {
     /// Reads the names of the last run. A file that cannot be read is renamed, and the status says so.
     pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
         let file = DNS_NAMES.at(data_dir).reporting_to(&notes);
-        let names = file.load(parse).unwrap_or_default();
+        let names = file.load(file::parse).unwrap_or_default();
         Self {
             domain,
             names: watch::Sender::new(names),
@@ -88,13 +79,14 @@ impl NameRegistry {
     /// Returns an error if a name is invalid, or the node would have too many.
     pub fn add(&self, selection: &NameSelection) -> Result<(), NameError> {
         // The new names get the container's ID from an earlier name of the same interface.
-        let container = self
-            .names
-            .borrow()
-            .iter()
-            .find(|earlier| earlier.attachment == selection.attachment)
-            .and_then(|earlier| earlier.container.clone());
+        let container = self.container_id(selection.attachment.as_ref());
         self.insert_all(self.combinations(selection, container.as_deref())?)
+    }
+
+    /// Returns the runtime's container ID that the first name of this interface has.
+    fn container_id(&self, attachment: Option<&AttachmentKey>) -> Option<String> {
+        let names = self.names.borrow();
+        names.iter().find(|known| known.attachment.as_ref() == attachment)?.container.clone()
     }
 
     /// Returns a registration for each of the selected names and each of the selected addresses.
@@ -258,64 +250,6 @@ impl NameRegistry {
     pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
         self.names.subscribe()
     }
-
-    /// Writes the names to the disk.
-    ///
-    /// # Errors
-    /// Returns an error if the file cannot be written. The status shows it, too.
-    pub async fn save(&self) -> io::Result<()> {
-        let names = self.names.clone();
-        let file = Arc::clone(&self.file);
-        let write = tokio::task::spawn_blocking(move || {
-            let file = lock(&file);
-            // With a copy, no change of the names waits for the disk.
-            let names = names.borrow().clone();
-            file.write_json(&names).map(drop)
-        });
-        write.await?
-    }
-
-    /// Returns a task that saves the names after each later change, and ends when `shutdown` is true.
-    pub fn keep_saved(self, mut shutdown: watch::Receiver<bool>) -> impl Future<Output = ()> {
-        let mut changes = self.names.subscribe();
-        async move {
-            loop {
-                // A change comes first, so that the last one is saved before the task ends.
-                tokio::select! {
-                    biased;
-                    _ = changes.changed() => {}
-                    () = wait_for_shutdown(&mut shutdown) => return,
-                }
-                let pause = match self.save().await {
-                    Ok(()) => SAVE_INTERVAL,
-                    // `save` shows its errors in the status.
-                    Err(_) if *shutdown.borrow() => return,
-                    Err(_) => {
-                        changes.mark_changed();
-                        RETRY_INTERVAL
-                    }
-                };
-                tokio::select! {
-                    () = tokio::time::sleep(pause) => {}
-                    () = wait_for_shutdown(&mut shutdown) => {}
-                }
-            }
-        }
-    }
-}
-
-/// Returns when `shutdown` is true, or its sender is gone.
-async fn wait_for_shutdown(shutdown: &mut watch::Receiver<bool>) {
-    let _ = shutdown.wait_for(|stops| *stops).await;
-}
-
-fn parse(reader: BufReader<File>) -> io::Result<BTreeSet<Registration>> {
-    let names: BTreeSet<Registration> = json(reader)?;
-    // Other peers close a link on which an invalid listing arrives.
-    if names.len() > MAX_NAMES || !names.iter().all(|registration| is_valid_name(&registration.name)) {
-        return Err(io::Error::other("it has invalid or too many names"));
-    }
-    Ok(names)
 }
 
 #[cfg(test)]

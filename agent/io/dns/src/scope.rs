@@ -189,18 +189,18 @@ impl Scope<'_> {
     /// Returns whether a name may be `NAME.NETWORK` for a client that its runtime has not reported yet.
     pub(crate) fn needs_networks(&self, name: &str) -> bool {
         let Some((first, last)) = name.rsplit_once('.') else { return false };
-        let may_name_network = || !COMMON_DOMAINS.contains(&last) && self.has_holder(first);
         self.identities.of(self.client) == Identified::Pending
-            && may_name_network()
+            && !COMMON_DOMAINS.contains(&last)
+            && self.has_holder(first)
             && self.resolve_outside_domain(name).is_none()
     }
 
     /// Returns whether clients of different namespaces get different answers. Services, host names and
     /// containers' names with dots each have a meaning of their own in their namespace.
     fn depends_on_client_namespace(&self, name: &str) -> bool {
-        let is_host_name = || self.has_holder(&format!("{name}{HOST_NAME_SUFFIX}"));
-        let is_dotted_container_name = || name.contains('.') && self.has_holder(name);
-        self.is_namespaced(name) || is_host_name() || is_dotted_container_name()
+        self.is_namespaced(name)
+            || self.has_holder(&format!("{name}{HOST_NAME_SUFFIX}"))
+            || (name.contains('.') && self.has_holder(name))
     }
 
     /// Returns whether several namespaces have this service, and nothing shows which one is the client's.

@@ -8,6 +8,7 @@
 //! busy client also gets its own UDP socket. So if it sends more than the server reads, the kernel drops only
 //! queries of that client.
 
+mod excess;
 mod sockets;
 mod tcp;
 mod udp;
@@ -35,8 +36,8 @@ use crate::message::encode;
 use crate::node_names::NodeNames;
 use crate::scope::Scope;
 use crate::service_registry::ServiceRegistry;
-use crate::shares::{Excess, ExcessSender, MAX_QUERIES, Pool, QueryRates, Quota, RATE_INTERVAL, Slot};
-use crate::zone::{Zone, response, reverse_name};
+use crate::shares::{ExcessSender, MAX_QUERIES, Pool, QueryRates, Quota, RATE_INTERVAL, Slot};
+use crate::zone::{Zone, response};
 
 /// Time between two attempts to open a port that is taken.
 const BIND_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,8 +45,6 @@ const BIND_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_FORWARDED: usize = 256;
 /// The most TCP connections. Those above a client's quota are closed.
 const MAX_CONNECTIONS: u8 = 128;
-/// The minimum time for which the status names a client that has used up a quota.
-const EXCESS_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a query may wait for its client's identity. Docker gives up after four seconds, and should get
 /// SERVFAIL before.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -262,35 +261,6 @@ impl Server {
             }
         };
         answer.unwrap_or_else(|| encode(&response(request, ResponseCode::ServFail), request, transport))
-    }
-
-    /// Warns in the status about the client that has last used up a quota. Never returns.
-    async fn report_excess(&self) {
-        let mut excess = self.excess.subscribe();
-        while excess.changed().await.is_ok() {
-            let last = *excess.borrow_and_update();
-            let warning = last.map(|last| self.excess_warning(last));
-            self.notes.set(ProblemKind::DnsQueries, warning);
-            sleep(EXCESS_LIFETIME).await;
-            if !excess.borrow().has_changed() {
-                self.notes.set(ProblemKind::DnsQueries, None);
-            }
-        }
-    }
-
-    fn excess_warning(&self, Excess { client, quota }: Excess) -> String {
-        let directory = self.inputs.directory.borrow();
-        let listings = self.live_listings(&directory);
-        let sender = if Some(client) == self.address() {
-            "a program of this node".to_owned()
-        } else if let Some(name) = reverse_name(client, &listings) {
-            format!("the container {name} ({client})")
-        } else {
-            format!("the container {client}")
-        };
-        format!(
-            "some DNS queries of {sender} fail, because it has used up its share of {quota}; check which names it asks for, and how often"
-        )
     }
 }
 

@@ -47,6 +47,41 @@ struct Found {
     is_authoritative: bool,
 }
 
+/// The name in a query, [`normalized`], by its relation to the containers' domain.
+#[derive(Clone, Copy)]
+enum QueryName<'a> {
+    /// The domain itself.
+    Apex,
+    /// A name below the domain, without the domain.
+    Relative(&'a str),
+    Outside(&'a str),
+}
+
+impl<'a> QueryName<'a> {
+    fn new(normalized: &'a str, domain: &Domain) -> Self {
+        match domain.strip(normalized) {
+            Some("") => Self::Apex,
+            Some(relative) => Self::Relative(relative),
+            None => Self::Outside(normalized),
+        }
+    }
+
+    const fn is_in_domain(self) -> bool {
+        matches!(self, Self::Apex | Self::Relative(_))
+    }
+
+    /// Returns whether this name is in the domain, and a parent of other names.
+    fn has_names_below(self, listings: &[&Listing]) -> bool {
+        let parent = match self {
+            Self::Apex => return true,
+            Self::Relative(parent) => parent,
+            Self::Outside(_) => return false,
+        };
+        let mut entries = listings.iter().flat_map(|listing| &listing.entries.names);
+        entries.any(|entry| entry.name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
+    }
+}
+
 impl Zone {
     /// Returns whether it is too early to answer a request: see [`Scope::must_wait`].
     pub(crate) fn must_wait(&self, request: &Message, scope: &Scope<'_>) -> bool {
@@ -70,7 +105,12 @@ impl Zone {
             return Some(response(request, ResponseCode::BADVERS));
         }
 
-        let Found { records, is_authoritative } = self.find(query, scope, ranges);
+        let text = normalized(&query.name);
+        let name = QueryName::new(&text, &self.domain);
+        let Found { records, is_authoritative } = match reverse_address(&query.name) {
+            Some(address) => self.find_reverse(address, scope, ranges),
+            None => self.find_forward(query, name, scope),
+        };
         let answers = self.requested_records(query, &records);
         if answers.is_empty() && !is_authoritative {
             return None;
@@ -79,13 +119,13 @@ impl Zone {
         // NXDOMAIN says that no name below this one exists either (RFC 8020), so a parent gets an empty
         // answer. A namespace such as `shop` does not count as a parent. After an empty answer for
         // `shop.weave.local`, musl would not try its other search domains for a host `shop`.
-        let exists = !records.is_empty() || self.has_names_below(&query.name, scope.listings);
+        let exists = !records.is_empty() || name.has_names_below(scope.listings);
         let code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
 
         let mut answer = response(request, code);
-        if answers.is_empty() {
+        if answers.is_empty() && name.is_in_domain() {
             // A caching resolver keeps a negative answer only with the SOA record (RFC 2308).
-            answer.authorities.extend(self.soa_above(&query.name));
+            answer.authorities.extend(self.soa());
         }
         answer.metadata.authoritative = true;
         answer.answers = answers;
@@ -104,37 +144,23 @@ impl Zone {
         answers
     }
 
-    fn find(&self, query: &Query, scope: &Scope<'_>, ranges: &[Cidr]) -> Found {
-        // A reverse query names one whole address, such as 9.0.32.10.in-addr.arpa.
-        if let Ok(network) = query.name.parse_arpa_name()
-            && network.prefix_len() == family_bits(network.addr())
-        {
-            return self.find_reverse(network.addr(), scope, ranges);
-        }
-        self.find_forward(query, scope)
-    }
-
     /// Finds the addresses of a name, or the SOA record of the domain itself.
-    fn find_forward(&self, query: &Query, scope: &Scope<'_>) -> Found {
-        let name = normalized(&query.name);
-        let relative = self.domain.strip(&name);
-        let meaning = match relative {
-            Some("") => {
-                return Found {
-                    records: Vec::from_iter(self.soa().map(|soa| soa.data)),
-                    is_authoritative: true,
-                };
+    fn find_forward(&self, query: &Query, name: QueryName<'_>, scope: &Scope<'_>) -> Found {
+        let meaning = match name {
+            QueryName::Apex => {
+                let records = Vec::from_iter(self.soa().map(|soa| soa.data));
+                return Found { records, is_authoritative: true };
             }
-            Some(relative) => scope.resolve_in_domain(relative),
+            QueryName::Relative(relative) => scope.resolve_in_domain(relative),
             // As in Weave Net, a single label is also found without a search domain.
-            None if query.name.iter().count() == 1 => scope.resolve_in_domain(&name),
-            None => scope.resolve_outside_domain(&name),
+            QueryName::Outside(label) if query.name.iter().count() == 1 => scope.resolve_in_domain(label),
+            QueryName::Outside(outside) => scope.resolve_outside_domain(outside),
         };
 
         // A name that is down, or has only IPv4, must not get the address of another host from the host's
         // resolvers.
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
-        let is_authoritative = relative.is_some() || (asks_for_address && meaning.is_some());
+        let is_authoritative = name.is_in_domain() || (asks_for_address && meaning.is_some());
         let addresses = meaning.map(Meaning::into_addresses).unwrap_or_default();
         let addresses = prefer_healthy(Vec::from_iter(addresses), scope.listings);
         Found { records: addresses.into_iter().map(RData::from).collect(), is_authoritative }
@@ -152,21 +178,6 @@ impl Zone {
         Found { records, is_authoritative: ranges.iter().any(|range| range.contains(address)) }
     }
 
-    fn has_names_below(&self, name: &Name, listings: &[&Listing]) -> bool {
-        let name = normalized(name);
-        let Some(parent) = self.domain.strip(&name) else { return false };
-        if parent.is_empty() {
-            return true;
-        }
-        let mut entries = listings.iter().flat_map(|listing| &listing.entries.names);
-        entries.any(|entry| entry.name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
-    }
-
-    /// Returns the SOA record, if `name` is in the domain.
-    fn soa_above(&self, name: &Name) -> Option<Record> {
-        if self.domain.strip(&normalized(name)).is_some() { self.soa() } else { None }
-    }
-
     /// Returns the SOA record of the domain. [`Domain`] limits its length, so both names in it are valid.
     fn soa(&self) -> Option<Record> {
         let domain = Name::from_labels(self.domain.to_string().split('.').map(str::as_bytes)).ok()?;
@@ -178,6 +189,15 @@ impl Zone {
     /// Appends the domain to a name. `None` if the result is too long for DNS.
     fn absolute(&self, name: &str) -> Option<Name> {
         Name::from_labels(format!("{name}.{}", self.domain).split('.').map(str::as_bytes)).ok()
+    }
+}
+
+/// Returns the address of a reverse query, such as `9.0.32.10.in-addr.arpa`. `None` unless the name has one
+/// whole address.
+fn reverse_address(name: &Name) -> Option<IpAddr> {
+    match name.parse_arpa_name() {
+        Ok(network) if network.prefix_len() == family_bits(network.addr()) => Some(network.addr()),
+        Ok(_) | Err(_) => None,
     }
 }
 
@@ -199,8 +219,11 @@ pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Opt
 /// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no
 /// name has.
 fn normalized(name: &Name) -> String {
-    let label = |label| String::from_utf8_lossy(label).replace('.', "?").to_ascii_lowercase();
-    name.iter().map(label).collect::<Vec<_>>().join(".")
+    let labels: Vec<_> = name
+        .iter()
+        .map(|label| String::from_utf8_lossy(label).replace('.', "?").to_ascii_lowercase())
+        .collect();
+    labels.join(".")
 }
 
 /// Returns a response without DNS records.
