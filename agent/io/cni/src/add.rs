@@ -8,7 +8,8 @@
 //! The request comes from the *shim*, the CNI plugin `weave-net`. Its field `given` is set if another IPAM
 //! plugin has already assigned the pod's address.
 
-use std::fmt;
+mod undo;
+
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -17,29 +18,16 @@ use weave_kernel::names::BRIDGE_FULL;
 use weave_proto::addr::family_bits;
 use weave_proto::local::cni::{Add, AddResult, Address, AttachmentKey, CniError, ErrorCode, PodPort};
 
+use self::undo::CreatedObjects;
 use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
-use super::del::{DetachRequest, Keep};
-use super::device::{MAX_NAME_ATTEMPTS, find_device, remove_host_end};
+use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::forwarding::{Forwarding, wait_for_forwarding};
-use super::plan::{self, PodPlan};
-use super::pod::{
-    CreateError, PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure, create_veth,
-};
+use super::plan;
+use super::pod::{PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure};
 use super::server::ShimConnection;
-use super::{AddressAllocator, Cni, PortManager, is_attached_interface, routes};
-
-/// What an ADD has created so far.
-#[derive(Debug, Default)]
-struct CreatedObjects {
-    /// The name of the veth pair's end on the node.
-    device: Option<String>,
-    /// The number of the allocation. With it, `undo` frees only this allocation, not a later one.
-    generation: Option<u64>,
-    /// Set before the attachment's file is written, because a failed write may still leave the file.
-    may_have_file: bool,
-    port: Option<PodPort>,
-}
+use super::veth::{CreateError, PodEnd, create_veth};
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Attaches a pod. After an error, [undoes](Self::undo) its steps as far as possible.
@@ -145,7 +133,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         if let Some(ipv6) = additional_ipv6 {
-            self.add_ipv6_address(pod, ipv6, &mut result).await?;
+            let prefix = family_bits(ipv6.address);
+            let address = Address { address: ipv6.address, prefix, gateway: Some(ipv6.gateway) };
+            let pod = Arc::clone(pod);
+            // A pod whose namespace has IPv6 disabled gets neither the address nor its routes.
+            if let Some(routes) = self.blocking(move || add_ipv6(&pod, &ipv6)).await? {
+                result.addresses.push(address);
+                result.routes.extend(routes);
+            }
         }
         plan::check_result(&plan.add.settings, &result.addresses)?;
 
@@ -156,24 +151,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             self.blocking(move || add_multicast_routes(&pod, &interface, &addresses)).await?;
         }
         Ok(result)
-    }
-
-    /// Gives the pod's interface its additional IPv6 address, and adds that to `result`. Does nothing if the
-    /// pod's namespace has IPv6 disabled.
-    async fn add_ipv6_address(
-        &self,
-        pod: &Arc<PodNetns>,
-        ipv6: PodPlan,
-        result: &mut AddResult,
-    ) -> Result<(), CniError> {
-        let address =
-            Address { address: ipv6.address, prefix: family_bits(ipv6.address), gateway: Some(ipv6.gateway) };
-        let pod = Arc::clone(pod);
-        if let Some(routes) = self.blocking(move || add_ipv6(&pod, &ipv6)).await? {
-            result.addresses.push(address);
-            result.routes.extend(routes);
-        }
-        Ok(())
     }
 
     /// Creates the veth pair and stores the address at the same time. If the device's name is taken, retries
@@ -190,7 +167,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             let port = plan.port(&host_interface);
             let device = plan.veth(&host_interface);
             let pod = Arc::clone(pod);
-            let create = self.with_netlink(move |host| create_veth(host, Some(&pod), &device));
+            let create = self.with_netlink(move |host| create_veth(host, PodEnd::InPod(&pod), &device));
             let (creation, assigned) = tokio::join!(create, self.assign_address(plan, port, created));
             match creation {
                 Ok(()) => {
@@ -250,85 +227,5 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
         self.write_attachment(Attachment { description, ..attachment }).await?;
         Ok(port)
-    }
-
-    /// Removes what a failed ADD has created. Returns the error of ADD. What cannot be removed is added to
-    /// its details, and left to the DEL that the runtime sends after a failed ADD.
-    async fn undo(
-        &self,
-        key: &AttachmentKey,
-        pod: &Arc<PodNetns>,
-        created: CreatedObjects,
-        error: CniError,
-    ) -> CniError {
-        let failures = self.remove_created(key, pod, created).await;
-        tracing::warn!(container = %key, %error, undone = failures.is_empty(), "cannot attach the pod");
-        if failures.is_empty() {
-            return error;
-        }
-        let details = format!("{} left to DEL: {}", error.details, failures.join("; "));
-        error.with_details(details.trim_start())
-    }
-
-    /// Removes the created objects, and continues after an error. Returns the text of each error.
-    async fn remove_created(
-        &self,
-        key: &AttachmentKey,
-        pod: &Arc<PodNetns>,
-        created: CreatedObjects,
-    ) -> Vec<String> {
-        // A pod with several networks has a routing rule for the address. It is not removed with the veth
-        // pair.
-        if let Some(address) = created.port.as_ref().map(|port| port.address) {
-            let pod = Arc::clone(pod);
-            let ipv6 = self.ipv6();
-            self.blocking(move || routes::remove_rules(pod.netlink(), address, ipv6)).await;
-        }
-
-        let veth_removed = match created.device {
-            Some(name) => {
-                let key = key.clone();
-                self.with_netlink(move |host| remove_host_end(host, &name, &key)).await
-            }
-            None => Ok(()),
-        };
-
-        let mut failures = Vec::new();
-        if let Some(port) = created.port {
-            let detached = self.ports.detach(port).await;
-            note_error(&mut failures, detached);
-        }
-        match veth_removed {
-            Ok(()) => {
-                if created.may_have_file {
-                    let removed = self.remove_attachment_file(key).await;
-                    note_error(&mut failures, removed);
-                }
-                if let Some(generation) = created.generation {
-                    let freed = self.addresses.free(key.clone(), Some(generation)).await;
-                    note_error(&mut failures, freed);
-                }
-            }
-            // The container may still use the address, so that stays too.
-            Err(error) => failures.push(error.to_string()),
-        }
-        let updated = self.ports.update_containers().await;
-        note_error(&mut failures, updated);
-        failures
-    }
-
-    /// Removes a pod that was attached, if the shim disconnected before it had the answer.
-    pub(super) async fn roll_back(&self, add: &Add, pod: Option<Arc<PodNetns>>) {
-        let request =
-            DetachRequest { key: &add.key, keep: Keep::NewerThan(add.begun.clone()), host_interface: None };
-        if let Err(error) = self.detach(request, pod).await {
-            tracing::warn!(container = %add.key, %error, "cannot remove a pod whose ADD was cancelled");
-        }
-    }
-}
-
-fn note_error(failures: &mut Vec<String>, result: Result<(), impl fmt::Display>) {
-    if let Err(error) = result {
-        failures.push(error.to_string());
     }
 }

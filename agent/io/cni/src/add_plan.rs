@@ -12,7 +12,7 @@ use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{Add, AddResult, Address, CniError, Device, PodPort, Route};
 
 use super::plan::{self, PodPlan};
-use super::pod::VethPlan;
+use super::veth::VethPlan;
 use super::{AddressAllocator, BridgeInfo, Cni, NO_IPV6, PortManager};
 
 /// The settings of an ADD, complete and checked.

@@ -10,36 +10,24 @@
 //! | `sbr`, `vrf` | the pod's routes in another table | replies that leave by another interface |
 //! | any | more addresses, routes and interfaces | missing ones |
 
-use std::fmt;
+mod difference;
+mod pod_interface;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use weave_kernel::{KernelError, Netlink};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::{
     Address, AttachmentKey, Check, CniError, ErrorCode, ExpectedAttachment, PodPort, Route, Verify,
-    mac_to_text,
 };
 
-use super::device::{FoundDevice, find_device, permanent_neighbours};
+use self::difference::{difference, expect_index, expect_mac, expect_up};
+use self::pod_interface::{PodInterface, read_interface};
+use super::device::{FoundDevice, find_device};
 use super::pod::PodNetns;
-use super::{AddressAllocator, BridgeInfo, Cni, PortManager, routes};
-
-/// The pod's interface, as the kernel has it.
-struct PodInterface {
-    device: FoundDevice,
-    addresses: Vec<Cidr>,
-    routes: Vec<Route>,
-    /// The MAC address of the permanent neighbour entry for the gateway.
-    gateway_mac: Option<[u8; 6]>,
-    /// The index of the interface by which the pod replies to its gateway. `None` if the pod lacks a gateway,
-    /// its address or a route.
-    reply_interface: Option<u32>,
-}
+use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Compares an attachment with what ADD created. The error names the first difference.
@@ -60,7 +48,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let host_end = self.read_host_end(key, &port).await?;
         let pod_end = self.read_pod_end(Arc::clone(&pod), &key.interface, address, gateway).await?;
         check_host_end(&host_end, key, &bridge)?;
-        check_veth_pair(&host_end, &pod_end.device)?;
+        check_veth_pair(&host_end, &pod_end)?;
 
         check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
@@ -164,7 +152,8 @@ fn check_host_end(host_end: &FoundDevice, key: &AttachmentKey, bridge: &BridgeIn
 }
 
 /// Checks that the two ends are up, belong together, and pass all packets of the pod.
-fn check_veth_pair(host_end: &FoundDevice, pod_end: &FoundDevice) -> Result<(), CniError> {
+fn check_veth_pair(host_end: &FoundDevice, pod_interface: &PodInterface) -> Result<(), CniError> {
+    let pod_end = &pod_interface.device;
     let host = &host_end.name;
     let pod = format!("{} in the pod", pod_end.name);
     expect_up(host, host_end)?;
@@ -221,95 +210,4 @@ fn check_routes(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> 
         return Err(difference(&msg));
     }
     Ok(())
-}
-
-/// The value of a property that ADD sets. `None` if the kernel has no such device or address.
-#[derive(Clone, Copy, PartialEq)]
-enum Property {
-    IsUp(bool),
-    DeviceIndex(Option<u32>),
-    Mac(Option<[u8; 6]>),
-}
-
-impl fmt::Display for Property {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::IsUp(is_up) => write!(f, "{is_up}"),
-            Self::DeviceIndex(Some(index)) => write!(f, "{index}"),
-            // The kernel's notation for no device.
-            Self::DeviceIndex(None) => f.write_str("0"),
-            Self::Mac(Some(mac)) => write!(f, "\"{}\"", mac_to_text(mac)),
-            Self::Mac(None) => f.write_str("\"\""),
-        }
-    }
-}
-
-fn expect_equal(what: &str, found: Property, expected: Property) -> Result<(), CniError> {
-    if found == expected {
-        return Ok(());
-    }
-    Err(difference(&format!("{what}: ADD set {expected}, now it is {found}")))
-}
-
-fn expect_up(what: &str, device: &FoundDevice) -> Result<(), CniError> {
-    expect_equal(&format!("{what} is up"), Property::IsUp(device.is_up), Property::IsUp(true))
-}
-
-fn expect_index(what: &str, found: Option<u32>, expected: u32) -> Result<(), CniError> {
-    expect_equal(what, Property::DeviceIndex(found), Property::DeviceIndex(Some(expected)))
-}
-
-fn expect_mac(what: &str, found: Option<[u8; 6]>, expected: [u8; 6]) -> Result<(), CniError> {
-    expect_equal(what, Property::Mac(found), Property::Mac(Some(expected)))
-}
-
-fn difference(msg: &str) -> CniError {
-    CniError::new(ErrorCode::Differs, msg)
-}
-
-/// Reads the state of the pod's interface. `address` is the pod's. Returns `None` if there is no such
-/// interface.
-fn read_interface(
-    pod: &Netlink,
-    name: &str,
-    address: IpAddr,
-    gateway: Option<IpAddr>,
-) -> Result<Option<PodInterface>, KernelError> {
-    let Some(device) = find_device(pod, name)? else { return Ok(None) };
-    let index = device.index;
-
-    let messages =
-        pod.list_objects("the pod's addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    let addresses: Vec<_> = messages.iter().filter_map(|message| parse_address(message, index)).collect();
-    let routes = routes::list(pod)?.into_iter().filter(|found| found.interface == index);
-    let neighbours = permanent_neighbours(pod)?;
-    let neighbour = neighbours.iter().find(|entry| entry.device == index && Some(entry.address) == gateway);
-
-    // The kernel refuses this request for an address that the pod does not have.
-    let reply_interface = match gateway {
-        Some(gateway) if addresses.contains(&Cidr::host(address)) => {
-            routes::output_interface(pod, address, gateway)?
-        }
-        _ => None,
-    };
-    Ok(Some(PodInterface {
-        device,
-        addresses,
-        routes: routes.map(|found| found.route).collect(),
-        gateway_mac: neighbour.map(|entry| entry.mac),
-        reply_interface,
-    }))
-}
-
-/// Returns an address of the device with this index. `None` also for an address with host bits, which is no
-/// [`Cidr`]. ADD assigns only /32 and /128, so another plugin has added it.
-fn parse_address(message: &RouteNetlinkMessage, index: u32) -> Option<Cidr> {
-    let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    if message.header.index != index {
-        return None;
-    }
-    let address = message.attributes.iter().find_map(|attribute| {
-        if let AddressAttribute::Address(address) = attribute { Some(*address) } else { None }
-    });
-    Cidr::new(address?, message.header.prefix_len).ok()
 }

@@ -13,6 +13,7 @@
 mod networks;
 mod plugins;
 mod shim;
+mod versions;
 
 use std::fs::DirBuilder;
 use std::io;
@@ -27,12 +28,13 @@ use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 use super::Paths;
 pub use networks::{EARLY_FILE, FILE, PreferredNetwork, networks, path, preferred_network, uses_shim};
 use networks::{plugins_of, read};
+use plugins::installed_plugins;
 pub use plugins::{
     ChainedPlugin, MissingPlugin, StandardPlugin, broken_links, find_standard_plugins,
     missing_chained_plugins,
 };
-use plugins::{NEWEST_VERSION, VERSION, installed_plugins};
 pub use shim::{install_program, install_shim, own_loopback};
+use versions::{NEWEST_VERSION, VERSION};
 
 /// The CNI versions that the configuration always offers.
 const COMMON_VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", VERSION];
@@ -169,7 +171,7 @@ impl Conflist {
     /// Writes the configuration into `conf_dir`, unless the file already has this content. Must be called
     /// only when the agent can attach pods.
     pub fn install(&self, conf_dir: &Path) -> io::Result<()> {
-        write(&path(self.paths.names, conf_dir), &self.render())
+        write_if_changed(&path(self.paths.names, conf_dir), &self.render())
     }
 }
 
@@ -196,7 +198,7 @@ impl KubeletConflist {
             name: NETWORK_NAME,
             plugins,
         };
-        write(path, &json!(document))
+        write_if_changed(path, &json!(document))
     }
 }
 
@@ -263,7 +265,7 @@ fn type_of(plugin: &Value) -> Option<&str> {
 }
 
 /// Writes a configuration, unless the file already has it in any layout.
-fn write(path: &Path, document: &Value) -> io::Result<()> {
+fn write_if_changed(path: &Path, document: &Value) -> io::Result<()> {
     if read(path).as_ref() == Some(document) {
         return Ok(());
     }

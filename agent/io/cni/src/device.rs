@@ -8,13 +8,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
-};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime};
@@ -182,38 +178,4 @@ pub(super) fn remove_host_end(host: &Netlink, name: &str, key: &AttachmentKey) -
         Some(device) if device.is_host_end_of(key) => remove_device(host, &device),
         Some(_) | None => Ok(()),
     }
-}
-
-/// A permanent neighbour entry.
-pub(super) struct Neighbour {
-    /// The index of the device.
-    pub(super) device: u32,
-    pub(super) address: IpAddr,
-    pub(super) mac: [u8; 6],
-}
-
-/// Returns the permanent neighbour entries of all devices.
-pub(super) fn permanent_neighbours(netlink: &Netlink) -> Result<Vec<Neighbour>, KernelError> {
-    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let messages = netlink.list_objects("neighbours", request)?;
-    Ok(messages.iter().filter_map(permanent_neighbour).collect())
-}
-
-fn permanent_neighbour(message: &RouteNetlinkMessage) -> Option<Neighbour> {
-    let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
-    if message.header.state != NeighbourState::Permanent {
-        return None;
-    }
-
-    let mut address = None;
-    let mut mac = None;
-    for attribute in &message.attributes {
-        match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => address = Some(IpAddr::from(*v4)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => address = Some(IpAddr::from(*v6)),
-            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
-            _ => {}
-        }
-    }
-    Some(Neighbour { device: message.header.ifindex, address: address?, mac: mac? })
 }

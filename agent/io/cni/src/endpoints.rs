@@ -1,4 +1,4 @@
-//! Attaches containers of Docker, whose interfaces are called endpoints.
+//! Creates and removes the interfaces of Docker's containers, which Docker calls endpoints.
 //!
 //! Docker requests an address, then an interface, and then moves the interface into the container and
 //! configures it itself. The first request names only the MAC address. So the key of the attachment is
@@ -8,23 +8,21 @@
 //! route of the first. So the veth pair of a further endpoint stays unused on the node, and the firewall
 //! translates its address.
 
-use std::collections::BTreeMap;
+mod addresses;
+mod names;
+
 use std::net::IpAddr;
 
-use weave_dns::HOST_NAME_SUFFIX;
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
-use weave_proto::local::cni::{
-    AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort, mac_to_text,
-};
+use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort};
 
+pub use self::names::ContainerNames;
 use super::attachments::{Attachment, AttachmentKind, Endpoint, FileError, JoinedEndpoint};
-use super::device::{MAX_NAME_ATTEMPTS, find_device};
-use super::docker_names::{
-    NETWORK, container_name, endpoint_id, endpoint_port, has_endpoint_id, is_endpoint, key_of, pod_name,
-};
+use super::device::MAX_NAME_ATTEMPTS;
+use super::docker_names::{NETWORK, endpoint_port, has_endpoint_id, is_endpoint, key_of, pod_name};
 use super::locks::KeyGuard;
-use super::pod::{CreateError, VethPlan, create_veth};
+use super::veth::{CreateError, PodEnd, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
 /// The prefix of an interface's name until Docker moves it into the container.
@@ -60,30 +58,6 @@ fn failed(reason: impl std::fmt::Display) -> CniError {
     CniError::new(ErrorCode::Internal, reason.to_string())
 }
 
-/// The names that Docker reports for the container of an endpoint.
-#[derive(Debug)]
-pub struct ContainerNames {
-    /// The container's own name, which `weave ps` shows.
-    pub name: String,
-    /// The aliases that the user has chosen.
-    pub aliases: Vec<String>,
-    /// The host name, if the user has chosen it.
-    pub host_name: Option<String>,
-    /// The host name with its domain. DNS serves it only if it is in the agent's domain.
-    pub qualified_host_name: String,
-}
-
-impl ContainerNames {
-    /// Returns all names in the notation of the DNS registry.
-    fn for_registry(&self) -> Vec<String> {
-        let mut names = vec![self.name.clone()];
-        names.extend_from_slice(&self.aliases);
-        names.extend(self.host_name.as_ref().map(|name| format!("{name}{HOST_NAME_SUFFIX}")));
-        names.push(format!("{}.", self.qualified_host_name.trim_end_matches('.')));
-        names
-    }
-}
-
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Waits until containers can be attached, and returns the bridge with the node's address.
     ///
@@ -96,42 +70,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok((bridge, address))
     }
 
-    /// Assigns an address to the interface with this MAC address: `wanted`, the former one of the container
-    /// `name`, or any.
-    ///
-    /// # Errors
-    /// Returns an error if the address is not available, or a running container has the MAC address.
-    pub async fn request_address(
-        &self,
-        mac: [u8; 6],
-        wanted: Option<IpAddr>,
-        name: Option<&str>,
-    ) -> Result<IpAddr, CniError> {
-        let key = key_of(mac);
-        let _lock = self.locks.lock(&key).await;
-        if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
-            if self.is_in_container(earlier).await? {
-                let mac = mac_to_text(mac);
-                return Err(failed(format!("another container of this node has the MAC address {mac}")));
-            }
-            self.detach_now_locked(&key).await?;
-        }
-
-        // With the file, the address is freed after a reboot, also if no interface follows.
-        if let Err(error) = self.write_attachment(self.endpoint_attachment(&key)).await {
-            let error = CniError::from(error);
-            self.note_failure(&key.container, &error);
-            return Err(error);
-        }
-        match self.allocate_for(name, &key, wanted, None).await {
-            Ok(allocation) => Ok(allocation.address),
-            Err(error) => {
-                self.undo_endpoint(&key).await;
-                Err(error.into())
-            }
-        }
-    }
-
     /// Removes what a failed request has created. Only logs its own failure, so that Docker shows the first
     /// error. The regular search for ended containers retries. The caller holds the attachment's lock.
     async fn undo_endpoint(&self, key: &AttachmentKey) {
@@ -140,37 +78,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Returns whether Docker has moved the interface of an allocation into a container.
-    async fn is_in_container(&self, allocation: Allocation) -> Result<bool, CniError> {
-        let Some(port) = allocation.port else { return Ok(false) };
-        let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
-        Ok(device.is_some_and(|device| device.peer_netns.is_some()))
-    }
-
-    /// Notes that an interface also gets IPv6. Returns the address that [`Self::request_address`] has
-    /// assigned.
-    ///
-    /// # Errors
-    /// Returns an error if there is none, or the attachment's file cannot be written.
-    pub async fn request_ipv6(&self, mac: [u8; 6]) -> Result<IpAddr, CniError> {
-        let key = key_of(mac);
-        let _lock = self.locks.lock(&key).await;
-        let Some(allocation) = self.addresses.lookup(key.clone()).await? else {
-            return Err(failed("the container has no IPv4 address of weave, which it needs"));
-        };
-        let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6: true, joined: None });
-        self.write_attachment(Attachment::new(key.clone(), self.now(), kind)).await?;
-        Ok(allocation.address)
-    }
-
     fn endpoint_attachment(&self, key: &AttachmentKey) -> Attachment {
         Attachment::new(key.clone(), self.now(), AttachmentKind::Endpoint(Endpoint::default()))
-    }
-
-    /// Frees an address for which no interface was created. Any other address was freed with its endpoint,
-    /// and may belong to another container now.
-    pub async fn release_address(&self, address: IpAddr) -> Result<(), CniError> {
-        self.remove_endpoint_if(|allocation| allocation.address == address && allocation.port.is_none()).await
     }
 
     /// Creates the veth pair of an endpoint whose address was requested with this MAC address, and activates
@@ -225,7 +134,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 bridge: bridge.index,
                 mtu: bridge.mtu,
             };
-            match self.with_netlink(move |host| create_veth(host, None, &device)).await {
+            match self.with_netlink(move |host| create_veth(host, PodEnd::OnNode, &device)).await {
                 Ok(()) => {}
                 Err(CreateError::HostNameTaken | CreateError::PodNameTaken) => continue,
                 Err(CreateError::Kernel(error)) => return Err(error.into()),
@@ -315,74 +224,6 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Removes an endpoint with its names and its address. Succeeds if there is none.
     pub async fn delete_endpoint(&self, id: &str) -> Result<(), CniError> {
         self.remove_endpoint_if(|allocation| has_id(allocation, id)).await
-    }
-
-    /// Returns the name of each endpoint's container, by the endpoint's ID. `None` if the name or the labels
-    /// are not known yet. Endpoints whose ID is lost share the empty ID.
-    ///
-    /// # Errors
-    /// Returns an error if the agent is stopping.
-    pub async fn endpoint_names(&self) -> Result<BTreeMap<String, Option<String>>, CniError> {
-        let mut names = BTreeMap::new();
-        for Allocation { key, port, .. } in self.addresses.list().await? {
-            if let Some(port) = port
-                && is_endpoint(&key)
-            {
-                let is_described =
-                    self.read_attachment(&key).await.is_some_and(|file| file.description.is_some());
-                let name = if is_described { container_name(&port) } else { None };
-                let id = endpoint_id(&key, &port).unwrap_or_default();
-                names.insert(id.to_owned(), name.map(ToOwned::to_owned));
-            }
-        }
-        Ok(names)
-    }
-
-    /// Sets the name and the labels by which network policies know an endpoint's container. Succeeds if the
-    /// endpoint is gone, because the container may have ended meanwhile.
-    ///
-    /// # Errors
-    /// Returns an error if they cannot be stored or enforced.
-    pub async fn describe_endpoint(
-        &self,
-        id: &str,
-        description: ContainerDescription,
-    ) -> Result<(), CniError> {
-        let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
-            return Ok(());
-        };
-        self.store_description(&endpoint.key, description).await?;
-        self.ports.update_containers().await.map_err(failed)
-    }
-
-    /// Sets the DNS names of an endpoint's `addresses`. `container` is Docker's ID. The container's own name
-    /// replaces that of an earlier call. Does nothing if the endpoint is gone.
-    pub async fn name_endpoint(
-        &self,
-        id: &str,
-        container: &str,
-        addresses: &[IpAddr],
-        names: &ContainerNames,
-    ) -> Result<(), CniError> {
-        let Some(endpoint) = self.lock_endpoint_by_id(id).await? else {
-            return Ok(());
-        };
-        let Some(port) = &endpoint.port else { return Ok(()) };
-        let key = &endpoint.key;
-
-        if let Some(registry) = &self.names {
-            if let Some(earlier) = container_name(port) {
-                registry.remove_container_name(key, earlier);
-            }
-            registry.add_container(key, Some(container), addresses, &names.for_registry());
-            // Save the names now, because Docker is not asked for them again. `weave status` shows a failure
-            // to save.
-            if let Err(error) = registry.save().await {
-                tracing::debug!(container = %key, %error, "cannot save the names of a container");
-            }
-        }
-
-        self.store_port_name(key, port, pod_name(&names.name)).await
     }
 
     async fn remove_endpoint_if(&self, matches: impl Fn(&Allocation) -> bool) -> Result<(), CniError> {

@@ -53,6 +53,7 @@ pub mod conflist;
 mod del;
 pub mod descriptions;
 mod device;
+mod device_settings;
 mod directory;
 mod docker_names;
 mod ended_containers;
@@ -63,6 +64,7 @@ mod forwarding;
 mod gc;
 mod ipam;
 mod locks;
+mod neighbours;
 mod other_networks;
 pub mod pending_dels;
 mod plan;
@@ -71,6 +73,7 @@ mod routes;
 pub mod running_pods;
 pub mod server;
 mod status;
+mod veth;
 
 /// The error for a pod that would get no address at all.
 const NO_IPV6: &str = "the pod can have no IPv6 address, and --ipv6-only is set";

@@ -1,31 +1,22 @@
-//! Creates a pod's veth pair and configures the pod's end.
+//! Configures the pod's end of a veth pair: its addresses, its gateway and its routes.
 //!
-//! One netlink message creates the pair with its names, MAC addresses and MTU. It also puts one end into the
-//! bridge and the other into the pod's namespace. So no end is ever renamed or moved. udev, which may change
-//! the MAC address of new devices, does not touch one that was set at creation.
-//!
-//! Both ends have no automatic IPv6 addresses. Otherwise the kernel would send packets from them, such as
-//! duplicate address detection, and the firewall rules of the port would drop these packets.
+//! All requests go through a netlink socket inside the pod's network namespace ([`PodNetns`]).
 
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
-use netlink_packet_route::link::{
-    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, InfoData, InfoKind, InfoVeth,
-    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
-};
+use netlink_packet_route::link::LinkFlags;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rustix::io::Errno;
 use weave_kernel::netlink::route::family_of;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
-use weave_proto::ipv6::IPV6_MIN_MTU;
-use weave_proto::local::cni::{AttachmentKey, BootTime, Route};
+use weave_proto::local::cni::Route;
 
-use super::device::{DeviceAlias, remove_host_end};
+use super::device_settings::{arp_notify, no_ipv6_addresses, set_device};
 use super::is_attached_interface;
 use super::plan::{PodPlan, default_destination};
 use super::routes;
@@ -43,143 +34,13 @@ impl PodNetns {
         Ok(Self { namespace, netlink: Netlink::from_passed(netlink)? })
     }
 
+    pub(super) fn namespace(&self) -> BorrowedFd<'_> {
+        self.namespace.as_fd()
+    }
+
     pub(super) const fn netlink(&self) -> &Netlink {
         &self.netlink
     }
-}
-
-/// The veth pair to create.
-#[derive(Debug)]
-pub(super) struct VethPlan {
-    pub(super) key: AttachmentKey,
-    pub(super) network: String,
-    /// When the ADD started.
-    pub(super) begun: BootTime,
-    /// The name of the end on the node.
-    pub(super) host_interface: String,
-    /// The name and the MAC address of the other end.
-    pub(super) pod_interface: String,
-    pub(super) pod_mac: [u8; 6],
-    /// The index of the bridge.
-    pub(super) bridge: u32,
-    pub(super) mtu: u32,
-}
-
-/// Why a veth pair was not created.
-#[derive(Debug)]
-pub(super) enum CreateError {
-    /// A device of the node has the same name.
-    HostNameTaken,
-    /// A device of the pod has the same name.
-    PodNameTaken,
-    Kernel(KernelError),
-}
-
-impl From<KernelError> for CreateError {
-    fn from(error: KernelError) -> Self {
-        Self::Kernel(error)
-    }
-}
-
-/// Creates a pod's veth pair. The end on the node is up and a port of the bridge. The pod's end is down.
-/// Without `pod`, that end stays on the node, for Docker to move. An incomplete pair is removed. If that
-/// fails too, the error is that of the removal.
-pub(super) fn create_veth(
-    host: &Netlink,
-    pod: Option<&PodNetns>,
-    plan: &VethPlan,
-) -> Result<(), CreateError> {
-    let name = &plan.host_interface;
-    let alias = DeviceAlias::new(&plan.key, &plan.network, &plan.begun).to_string();
-    let mut settings = vec![LinkAttribute::IfAlias(alias)];
-    if let Some(setting) = no_ipv6_addresses(plan.mtu) {
-        settings.push(setting);
-    }
-    let changes = vec![
-        ChangeRequest::create(
-            format!("create the device {name} for {}", plan.key),
-            RouteNetlinkMessage::NewLink(veth(plan, pod.map(|pod| pod.namespace.as_fd().as_raw_fd()))),
-        ),
-        ChangeRequest::modify(
-            format!("set the alias of the device {name}"),
-            set_device(name, settings, LinkFlags::empty()),
-        ),
-        ChangeRequest::modify(format!("set the device {name} up"), set_device(name, None, LinkFlags::Up)),
-    ];
-
-    match host.apply(changes) {
-        Ok(()) => Ok(()),
-        Err(error) if error.errno() == Some(Errno::EXIST) => {
-            // The kernel does not report which of the two names is taken.
-            if pod.map_or(host, PodNetns::netlink).device(&plan.pod_interface)?.is_some() {
-                return Err(CreateError::PodNameTaken);
-            }
-            Err(if host.device(name)?.is_some() { CreateError::HostNameTaken } else { error.into() })
-        }
-        Err(error) => {
-            // The veth pair may exist: a later change may have failed.
-            remove_host_end(host, name, &plan.key)?;
-            Err(error.into())
-        }
-    }
-}
-
-fn veth(plan: &VethPlan, namespace: Option<std::os::fd::RawFd>) -> LinkMessage {
-    let mut peer = LinkMessage::default();
-    peer.attributes = vec![
-        LinkAttribute::IfName(plan.pod_interface.clone()),
-        LinkAttribute::Address(plan.pod_mac.to_vec()),
-        LinkAttribute::Mtu(plan.mtu),
-    ];
-    if let Some(namespace) = namespace {
-        peer.attributes.push(LinkAttribute::NetNsFd(namespace));
-    }
-
-    let mut message = LinkMessage::default();
-    message.attributes = vec![
-        LinkAttribute::IfName(plan.host_interface.clone()),
-        LinkAttribute::Address(plan.key.host_mac().to_vec()),
-        LinkAttribute::Mtu(plan.mtu),
-        LinkAttribute::Controller(plan.bridge),
-        LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
-        ]),
-    ];
-    message
-}
-
-/// Returns the request that changes attributes of a device and sets flags.
-fn set_device(
-    name: &str,
-    attributes: impl IntoIterator<Item = LinkAttribute>,
-    flags: LinkFlags,
-) -> RouteNetlinkMessage {
-    let mut message = LinkMessage::default();
-    message.header.flags = flags;
-    message.header.change_mask = flags;
-    message.attributes = [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes).collect();
-    RouteNetlinkMessage::SetLink(message)
-}
-
-/// Returns the setting that disables automatic IPv6 addresses. `None` if the device cannot have IPv6.
-fn no_ipv6_addresses(mtu: u32) -> Option<LinkAttribute> {
-    // The file exists if the kernel supports IPv6.
-    let has_ipv6 = mtu >= IPV6_MIN_MTU && std::path::Path::new("/proc/net/if_inet6").exists();
-    if !has_ipv6 {
-        return None;
-    }
-
-    let none = vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)];
-    Some(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(none)]))
-}
-
-/// Returns the setting `arp_notify`: the interface sends ARP when its MAC address changes. The agent learns
-/// the new address from that message, also if the pod only waits for connections.
-fn arp_notify() -> LinkAttribute {
-    let mut settings = InetDevConf::default();
-    settings.arp_notify = 1;
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
 }
 
 /// Configures the pod's interface: address, state, the gateway's neighbour entry, and routes. Returns the

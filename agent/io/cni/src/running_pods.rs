@@ -14,7 +14,8 @@ use weave_proto::PeerName;
 use weave_proto::local::cni::{AttachmentKey, BootTime, PodPort};
 
 use super::attachments::{Attachment, AttachmentKind};
-use super::device::{FoundDevice, devices_with_alias, find_device, permanent_neighbours};
+use super::device::{FoundDevice, devices_with_alias, find_device};
+use super::neighbours::permanent_neighbours;
 
 /// What the kernel knows about a pod.
 #[derive(Debug)]

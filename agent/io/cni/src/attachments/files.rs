@@ -1,4 +1,6 @@
 //! Reads and writes the files of attachments: one JSON document each, in a directory of their own.
+//!
+//! Listing them also updates the warning about unreadable files in the status.
 
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
@@ -108,36 +110,52 @@ impl AttachmentFiles {
     /// # Errors
     /// Returns an error if the directory exists and cannot be read.
     pub(crate) fn try_list(&self) -> Result<Vec<Attachment>, FileError> {
-        let paths = match complete_files(&self.dir) {
-            Ok(paths) => paths,
-            // The first write creates the directory.
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        match self.read_directory() {
+            Ok(Contents { attachments, unreadable }) => {
+                self.notes.set(ProblemKind::UnreadAttachments, unread_warning(&unreadable));
+                Ok(attachments)
+            }
             Err(error) => {
-                let error = FileError::List { dir: self.dir.clone(), error };
                 let warning = format!(
                     "{error}; containers may lose their labels or their network until that is repaired"
                 );
                 self.notes.set(ProblemKind::UnreadAttachments, Some(warning));
-                return Err(error);
-            }
-        };
-
-        let mut attachments = Vec::new();
-        let mut errors = Vec::new();
-        for path in paths {
-            match read(&path) {
-                Ok(attachment) => attachments.extend(attachment),
-                Err(error) => errors.push(error),
+                Err(error)
             }
         }
-        self.notes.set(ProblemKind::UnreadAttachments, unread_warning(&errors));
-        Ok(attachments)
+    }
+
+    fn read_directory(&self) -> Result<Contents, FileError> {
+        let paths = match complete_files(&self.dir) {
+            Ok(paths) => paths,
+            // The first write creates the directory.
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(FileError::List { dir: self.dir.clone(), error }),
+        };
+
+        let mut contents = Contents::default();
+        for path in paths {
+            match read(&path) {
+                Ok(Some(attachment)) => contents.attachments.push(attachment),
+                Ok(None) => {}
+                Err(error) => contents.unreadable.push(error),
+            }
+        }
+        Ok(contents)
     }
 
     /// The files of attachments and of pending DELs are named alike, in different directories.
     fn path(&self, key: &AttachmentKey) -> PathBuf {
         self.dir.join(PendingDel::file_name(key))
     }
+}
+
+/// What the directory has.
+#[derive(Default)]
+struct Contents {
+    attachments: Vec<Attachment>,
+    /// The error of each file that cannot be read.
+    unreadable: Vec<FileError>,
 }
 
 /// Returns the warning about unreadable files. `None` if there are no `errors`.

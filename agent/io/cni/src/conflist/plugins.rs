@@ -1,22 +1,8 @@
 //! Finds the standard CNI plugins that are installed, and the CNI versions that they support.
 
-use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
-/// The CNI version that all current runtimes and plugins support.
-pub(super) const VERSION: &str = "1.0.0";
-
-/// The CNI version with GC and STATUS. A runtime uses it only if all plugins of the chain support it.
-pub(super) const NEWEST_VERSION: &str = "1.1.0";
-
-/// How long a plugin may take to print the versions that it supports.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two checks whether that plugin has exited. It usually needs a few milliseconds.
-const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+use super::versions::{NEWEST_VERSION, query_versions};
 
 /// The standard plugin that containerd calls for each pod. weave's own plugin can stand in for it.
 pub(super) const LOOPBACK: &str = "loopback";
@@ -154,60 +140,4 @@ pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<Missing
         missing.push(loopback);
     }
     (chained, missing)
-}
-
-/// The input of the verb VERSION.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct VersionRequest {
-    cni_version: &'static str,
-}
-
-/// The output of the verb VERSION.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct VersionResponse {
-    #[serde(default)]
-    supported_versions: Vec<String>,
-}
-
-/// Calls a plugin with VERSION, and returns the versions that it supports. Ends a plugin that takes too long.
-fn query_versions(plugin: &Path) -> io::Result<Vec<String>> {
-    let request = serde_json::to_vec(&VersionRequest { cni_version: VERSION })?;
-    let mut process = Command::new(plugin)
-        .env_clear()
-        .env("CNI_COMMAND", "VERSION")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()?;
-    if let Some(mut input) = process.stdin.take() {
-        match input.write_all(&request) {
-            Ok(()) => {}
-            // A plugin may answer and exit without reading its input.
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
-            Err(error) => {
-                kill_and_reap(process)?;
-                return Err(error);
-            }
-        }
-    }
-
-    let deadline = Instant::now() + VERSION_TIMEOUT;
-    while process.try_wait()?.is_none() {
-        if Instant::now() >= deadline {
-            kill_and_reap(process)?;
-            return Err(ErrorKind::TimedOut.into());
-        }
-        std::thread::sleep(EXIT_POLL_INTERVAL);
-    }
-
-    let response: VersionResponse = serde_json::from_slice(&process.wait_with_output()?.stdout)?;
-    Ok(response.supported_versions)
-}
-
-fn kill_and_reap(mut process: Child) -> io::Result<()> {
-    process.kill()?;
-    process.wait()?;
-    Ok(())
 }
