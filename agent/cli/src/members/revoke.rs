@@ -28,7 +28,7 @@ use super::risks::{MAX_NAMED, risks};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, Rollout, wait_for_nodes};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult};
-use crate::policy_references::notes_for_leaving_nodes;
+use crate::policy_references::{NodeReference, references_to_nodes};
 use crate::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
 /// How long the command waits for the addresses. They become free when the oldest members confirm that they
@@ -206,8 +206,19 @@ fn confirm(
         write!(terminal.err, "{}", table(status, peers))?;
     }
     terminal.print_notes(risks(status, peers));
-    terminal.print_notes(notes_for_leaving_nodes(agent, peers));
+    match references_to_nodes(agent, peers) {
+        Ok(references) => terminal.print_notes(references.iter().map(stale_rule_note)),
+        Err(error) => {
+            terminal.print_notes([format!("cannot check whether policies name these nodes: {error}")])
+        }
+    }
     terminal.confirm("Revoke these nodes for good?", args.yes)
+}
+
+fn stale_rule_note(NodeReference { policy, host_name }: &NodeReference) -> String {
+    format!(
+        "{policy} names {host_name}: remove that rule, because a later node can get the same address or name"
+    )
 }
 
 /// Returns the members that an invitation has admitted, except for the admin node.

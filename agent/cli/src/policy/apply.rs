@@ -1,5 +1,6 @@
 //! `weave policy apply` and `weave policy show`: replace and print the policies of a locked mesh.
 
+mod lints;
 mod preview;
 
 use std::time::Duration;

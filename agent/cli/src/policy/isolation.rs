@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use weave_policy::ClusterState;
+use weave_policy::{ClusterState, OlderAgentEffect, Policy};
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
@@ -16,9 +16,8 @@ use weave_status::peers::{member_names, reachable_peers};
 
 use crate::client::AgentClient;
 use crate::error::CommandResult;
-use crate::policy_references::check_older_agents;
 
-/// The most containers or nodes that a note names.
+/// The most containers or nodes that a message names.
 const MAX_NAMED: usize = 20;
 
 /// What the members have reported about their containers and versions.
@@ -57,10 +56,29 @@ impl MemberReports {
         !self.isolated.is_empty()
     }
 
-    /// Returns a note if an older agent would read the manifests as allowing less, and an error if as more.
-    pub(super) fn check_versions(&self, manifests: &ClusterState) -> CommandResult<Option<String>> {
-        let unchecked: Vec<_> = self.unchecked.values().cloned().collect();
-        check_older_agents(manifests, &self.older_agents, &unchecked)
+    /// Returns how agents before 0.5.0, which ignore the labels of nodes, would read the manifests.
+    pub(super) fn compatibility(&self, manifests: &ClusterState) -> Compatibility {
+        // Admitting too much is unsafe, so a member of unknown version counts as older here.
+        let possibly_older: Vec<_> = self.older_agents.iter().chain(self.unchecked.values()).collect();
+        if !possibly_older.is_empty()
+            && let Some(policy) = first_policy_with(OlderAgentEffect::AdmitsMore, manifests)
+        {
+            let nodes = abridged(possibly_older, MAX_NAMED);
+            let refusal = format!(
+                "{policy} excludes nodes by their labels, which agents before 0.5.0 ignore: first upgrade or \
+                 start the agents of {nodes}"
+            );
+            return Compatibility::AdmitsMore { refusal };
+        }
+
+        if !self.older_agents.is_empty()
+            && first_policy_with(OlderAgentEffect::AdmitsLess, manifests).is_some()
+        {
+            let nodes = abridged(&self.older_agents, MAX_NAMED);
+            let note = format!("the agents of {nodes} admit no node by its labels until you upgrade them");
+            return Compatibility::AdmitsLess { note };
+        }
+        Compatibility::NoKnownDifference
     }
 
     /// Returns notes on the isolated containers, and on the members that have not listed theirs.
@@ -97,4 +115,21 @@ impl MemberReports {
             }
         }
     }
+}
+
+/// How the oldest agents of the mesh would enforce new policies, compared with what these say.
+pub(super) enum Compatibility {
+    /// An agent would deny connections that the policies allow.
+    AdmitsLess {
+        note: String,
+    },
+    /// An agent may allow connections that the policies deny.
+    AdmitsMore {
+        refusal: String,
+    },
+    NoKnownDifference,
+}
+
+fn first_policy_with(effect: OlderAgentEffect, manifests: &ClusterState) -> Option<&Policy> {
+    manifests.policies.values().find(|policy| policy.older_agent_effect() == Some(effect))
 }

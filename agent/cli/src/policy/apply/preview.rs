@@ -14,10 +14,11 @@ use weave_policy_advice::{Trial, openings};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 
+use super::lints::notes_for_new_policies;
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::policy::args::ApplyArgs;
-use crate::policy::isolation::MemberReports;
+use crate::policy::isolation::{Compatibility, MemberReports};
 use crate::policy::observed::{Observations, ensure_safe, trial_text};
 use crate::terminal::Terminal;
 
@@ -51,7 +52,7 @@ impl<'a> Comparison<'a> {
     /// Prints what the policies would change and open.
     pub(super) fn print(&self, terminal: &mut Terminal<'_>) {
         print_changes(&self.before, self.manifests, terminal);
-        terminal.print_notes(crate::policy_references::notes_for_new_policies(&self.after));
+        terminal.print_notes(notes_for_new_policies(&self.after));
         for opening in &self.opened {
             terminal.print_interim(&format!("open   {opening}"));
         }
@@ -100,8 +101,11 @@ pub(super) fn run_common_checks(
         false
     } else {
         let reports = MemberReports::request(agent, status)?;
-        let version_note = reports.check_versions(manifests)?;
-        terminal.print_notes(version_note);
+        match reports.compatibility(manifests) {
+            Compatibility::AdmitsLess { note } => terminal.print_notes([note]),
+            Compatibility::AdmitsMore { refusal } => return Err(CommandError::failed(refusal)),
+            Compatibility::NoKnownDifference => {}
+        }
         terminal.print_notes(reports.notes());
         reports.has_isolated_containers()
     };
