@@ -16,7 +16,7 @@ use super::service_settings::ServiceSettings;
 use super::terminal::JsonArgs;
 use super::{
     attach, check, cni_files, completion, dns, doctor, expose, flows, help, migrate, nodes, peers, prime, ps,
-    report, reset, status, stop, trace, ui, values, weave_net,
+    report, reset, rmpeer, status, stop, trace, ui, values, weave_net,
 };
 
 pub(crate) use self::environment::{variable_note, variables, with_extra};
@@ -179,8 +179,8 @@ pub(super) enum Action {
     Forget(peers::ForgetArgs),
 
     /// Remove a peer that will never return, and take over its addresses
-    #[command(long_about = peers::RMPEER, after_long_help = peers::RMPEER_EXAMPLES)]
-    Rmpeer(peers::RmpeerArgs),
+    #[command(long_about = rmpeer::LONG_ABOUT, after_long_help = rmpeer::EXAMPLES)]
+    Rmpeer(rmpeer::RmpeerArgs),
 
     /// Show or change the settings of a locked mesh
     #[command(long_about = super::set::LONG_ABOUT, after_long_help = super::set::EXAMPLES)]

@@ -24,6 +24,7 @@ mod docker;
 mod doctor;
 mod error;
 mod expose;
+mod family;
 mod fleet;
 mod flows;
 mod health;
@@ -46,6 +47,7 @@ mod ps;
 mod report;
 mod reset;
 mod resolver;
+mod rmpeer;
 mod screen;
 mod secret_args;
 mod secret_change;
@@ -318,7 +320,7 @@ fn perform(
         Action::Unlock(args) => members::report(args.output, terminal, |to| unlock(&agent, &args, to)),
         Action::Admin(args) => members::admin::run(&agent, &args, terminal),
         Action::Token(args) => peers::token(&agent, &args, terminal),
-        Action::Rmpeer(args) => peers::rmpeer(&agent, &args, terminal),
+        Action::Rmpeer(args) => rmpeer::run(&agent, &args, terminal),
         Action::Policy(PolicyAction::Check(args)) => policy::check(&agent, &args, terminal),
         Action::Policy(PolicyAction::Suggest(args)) => policy::suggest(&agent, &args, terminal),
         Action::Policy(PolicyAction::Why(args)) => policy::why(&agent, &args, terminal),

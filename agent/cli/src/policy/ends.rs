@@ -13,6 +13,7 @@ use weave_status::containers::{Match, best_matches, match_pod, split_name, witho
 
 use super::domains::{Judgement, judge};
 use crate::error::{CommandError, CommandResult};
+use crate::family::Family;
 use crate::resolver::{Resolver, ambiguous};
 
 /// The objects from which a question is answered: those in manifests, or those of the agent.
@@ -129,18 +130,6 @@ impl<'a> Objects<'a> {
             }
         };
         self.unknown_name_error(message, name)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Family {
-    Ipv4,
-    Ipv6,
-}
-
-impl From<IpAddr> for Family {
-    fn from(address: IpAddr) -> Self {
-        if address.is_ipv6() { Self::Ipv6 } else { Self::Ipv4 }
     }
 }
 

@@ -9,9 +9,10 @@ use weave_settings::values::PortArg;
 use weave_status::render;
 
 use super::domains::Judgement;
-use super::ends::{End, Family, Objects};
+use super::ends::{End, Objects};
 use super::lookup::domain_name;
 use crate::error::{CommandError, CommandResult, Exit};
+use crate::family::Family;
 use crate::terminal::{JsonArgs, Terminal};
 
 /// The question whether `from` may connect to `to`.
