@@ -11,7 +11,7 @@ use weave_proto::local::status::{MethodName, MethodStatus};
 use weave_proto::peer::trace::{PacketContent, TraceAnswer, TraceReport};
 
 use super::ends::{EndKind, TraceEnd};
-use super::firewalls::{FirewallSteps, Firewalls, has_failed};
+use super::firewalls::{FirewallSteps, Firewalls, NodeNames, has_failed};
 use super::policies::{PolicyDecision, PolicyVerdict};
 use super::steps::{Loss, LossProof, StepResult, TraceStep};
 use crate::client::ClientError;
@@ -84,7 +84,7 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
                     `weave doctor` on its node examines the node";
     let pod_step = |name, end, report| evidence.ping_step(name, describe_end(end), report, pod_advice);
     let FirewallSteps { first: first_firewall, last: last_firewall, reply: reply_firewall } =
-        evidence.firewalls.steps(from.place(), to.place());
+        evidence.firewalls.steps(NodeNames { first_node: from.place(), last_node: to.place() });
     let is_dropped_on_first_node = has_failed(first_firewall.as_ref());
 
     let mut steps = Vec::new();

@@ -140,8 +140,8 @@ impl Firewalls {
         has_seen_reply(&self.first) || has_seen_reply(&self.last)
     }
 
-    /// Returns the steps up to the loss of the packet. `first_node` and `last_node` are host names.
-    pub(super) fn steps(&self, first_node: &str, last_node: &str) -> FirewallSteps {
+    /// Returns the steps up to the loss of the packet.
+    pub(super) fn steps(&self, NodeNames { first_node, last_node }: NodeNames<'_>) -> FirewallSteps {
         let first = packet_step(&self.first, first_node);
         if has_failed(first.as_ref()) {
             return FirewallSteps { first, last: None, reply: None };
@@ -153,6 +153,13 @@ impl Firewalls {
         let reply = reply_step(&self.last, last_node).or_else(|| reply_step(&self.first, first_node));
         FirewallSteps { first, last, reply }
     }
+}
+
+/// The host names of the sender's node and of the receiver's.
+#[derive(Clone, Copy)]
+pub(super) struct NodeNames<'a> {
+    pub(super) first_node: &'a str,
+    pub(super) last_node: &'a str,
 }
 
 /// The steps of a trace that concern firewalls.
@@ -170,7 +177,7 @@ pub(super) fn has_failed(step: Option<&TraceStep>) -> bool {
 }
 
 fn reply_step(watched: &Watched, node: &str) -> Option<TraceStep> {
-    loss_step(node, "the reply", &report(watched)?.reply)
+    loss_step(node, Leg::Reply, &report(watched)?.reply)
 }
 
 fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
@@ -178,14 +185,24 @@ fn packet_step(watched: &Watched, node: &str) -> Option<TraceStep> {
         Err(failure) => (StepResult::Unclear, format!("{node}: not tested, {}", failure.message)),
         Ok(PacketOutcome::Unseen) => (StepResult::Unclear, format!("{node} does not see the packet")),
         Ok(PacketOutcome::Passed) => (StepResult::Ok, format!("{node} lets the packet pass")),
-        Ok(outcome) => return loss_step(node, "the packet", outcome),
+        Ok(outcome) => return loss_step(node, Leg::Packet, outcome),
     };
     Some(TraceStep::untimed("firewall", result, text))
 }
 
-/// Returns the failed step if `node` has dropped the packet, and otherwise `None`. `what` is "the packet" or
-/// "the reply".
-fn loss_step(node: &str, what: &str, outcome: &PacketOutcome) -> Option<TraceStep> {
+/// One half of a round trip.
+#[derive(Clone, Copy)]
+enum Leg {
+    Packet,
+    Reply,
+}
+
+/// Returns the failed step if `node` has dropped the packet or its reply, and otherwise `None`.
+fn loss_step(node: &str, leg: Leg, outcome: &PacketOutcome) -> Option<TraceStep> {
+    let what = match leg {
+        Leg::Packet => "the packet",
+        Leg::Reply => "the reply",
+    };
     let (text, advice) = match outcome {
         PacketOutcome::Unseen | PacketOutcome::Passed => return None,
         PacketOutcome::Lost => (

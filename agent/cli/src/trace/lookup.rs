@@ -10,14 +10,15 @@ use weave_proto::PeerName;
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
-use weave_settings::values::plain_name;
 use weave_status::containers;
 use weave_status::peers::{NoSuchPeer, host_names, resolve_running};
 
 use super::ends::{EndKind, MeshNode, TraceEnd, host_name, overlay_address, with_address};
+use super::service::{Service, ServiceName};
 use super::{Destination, TraceArgs};
 use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult};
+use crate::family::Family;
 use crate::policy::is_kubernetes;
 use crate::resolver::{Candidate, Resolver};
 use crate::terminal::Terminal;
@@ -37,38 +38,71 @@ pub(super) fn find_both(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<TracedPath> {
     let resolver = Resolver::new(agent, status);
-    let from = find_end(&resolver, &args.from, None, terminal)?;
+    let from = find_end(&resolver, &args.from, Role::Source, terminal)?;
+    let family = family_of_source(args, &from, status);
+    let (to, content) = find_destination(&resolver, &from, &args.to, family, terminal)?;
 
-    // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
-    let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
-    let wants_ipv6 = args.ipv6 || from.address.is_ipv6() || (status.node.ipv6_only && !has_ipv4_argument);
-    let (to, content) = find_destination(&resolver, &from, &args.to, wants_ipv6, terminal)?;
-
-    if wants_ipv6 || to.address.is_ipv6() {
-        return Ok(TracedPath { from: in_ipv6(status, from)?, to: in_ipv6(status, to)?, content });
+    // If either end needs IPv6, both must have it.
+    match (family, Family::from(to.address)) {
+        (Family::Ipv4, Family::Ipv4) => Ok(TracedPath { from, to, content }),
+        (Family::Ipv6, _) | (_, Family::Ipv6) => {
+            Ok(TracedPath { from: in_ipv6(status, from)?, to: in_ipv6(status, to)?, content })
+        }
     }
-    Ok(TracedPath { from, to, content })
 }
 
-/// Tries the destination as a domain name that the source has resolved, as a Service, and as any other end.
+/// Returns the family in which the source sends, unless the destination has only an IPv6 address.
+fn family_of_source(args: &TraceArgs, from: &TraceEnd, status: &Status) -> Family {
+    if args.ipv6 || from.address.is_ipv6() {
+        return Family::Ipv6;
+    }
+    // Where pods have only IPv6, that is the default, unless the operator has written an IPv4 address.
+    let has_ipv4_argument = [&args.from, &args.to.name].iter().any(|name| name.parse::<Ipv4Addr>().is_ok());
+    if status.node.ipv6_only && !has_ipv4_argument { Family::Ipv6 } else { Family::Ipv4 }
+}
+
+/// Returns the destination, and the packet to send there. Of the addresses of a Service or a domain, it takes
+/// one of the `preferred` family if there is one.
 fn find_destination(
     resolver: &Resolver<'_>,
     from: &TraceEnd,
     to: &Destination,
-    wants_ipv6: bool,
+    preferred: Family,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<(TraceEnd, PacketContent)> {
     let &Resolver { agent, status, .. } = resolver;
-    match resolved_address(agent, from, &to.name, wants_ipv6) {
-        Ok(Some(address)) => return Ok((with_address(status, address), to.content())),
-        Ok(None) => {}
-        // The name may still be that of a container or node.
-        Err(error) => terminal.print_notes([format!("cannot try {} as a domain name: {error}", to.name)]),
+    match NameForm::parse(&to.name) {
+        NameForm::Service(name) => {
+            let service = Service::request(name, agent)?;
+            return Ok((with_address(status, service.address(preferred)), service.packet(to.content())?));
+        }
+        // Without an address, the name may still be that of a container or node.
+        NameForm::Domain(domain) => match resolved_address(agent, from, &domain, preferred) {
+            Ok(Some(address)) => return Ok((with_address(status, address), to.content())),
+            Ok(None) => {}
+            Err(error) => terminal.print_notes([format!("cannot try {} as a domain name: {error}", to.name)]),
+        },
+        NameForm::Other => {}
     }
-    if let Some(service) = find_service(agent, status, to, wants_ipv6)? {
-        return Ok(service);
+    let role = Role::Destination { sender: from.address };
+    Ok((find_end(resolver, &to.name, role, terminal)?, to.content()))
+}
+
+/// What the destination's name looks like.
+enum NameForm {
+    Domain(DomainName),
+    Other,
+    Service(ServiceName),
+}
+
+impl NameForm {
+    fn parse(text: &str) -> Self {
+        // The name of a Service is also a valid domain name, so it is tried first.
+        if let Some(service) = ServiceName::parse(text) {
+            return Self::Service(service);
+        }
+        text.parse().map_or(Self::Other, Self::Domain)
     }
-    Ok((find_end(resolver, &to.name, Some(from.address), terminal)?, to.content()))
 }
 
 /// Returns the end with its IPv6 address.
@@ -85,74 +119,39 @@ fn in_ipv6(status: &Status, end: TraceEnd) -> CommandResult<TraceEnd> {
     }
 }
 
-/// Returns an address that a pod of this node has got for a domain name, if possible in the wanted family.
+/// Returns an address that a pod of this node has got for a domain, if possible in the `preferred` family.
 fn resolved_address(
     agent: &AgentClient,
     pod: &TraceEnd,
-    name: &str,
-    wants_ipv6: bool,
+    domain: &DomainName,
+    preferred: Family,
 ) -> Result<Option<IpAddr>, ClientError> {
-    let Ok(domain) = name.parse::<DomainName>() else { return Ok(None) };
-    if service_name(&plain_name(name)).is_some() {
-        return Ok(None);
-    }
     // Without a namespace, the name would select the pods of all namespaces.
     let (namespace, short_name) = containers::split_name(&pod.name);
     let names = vec![format!("{namespace}/{short_name}"), pod.address.to_string()];
     let Some(objects) = agent.enforced_policies(PodSelection::Named(names))? else { return Ok(None) };
-    let resolutions = objects.resolved.into_values().flatten().filter(|resolution| resolution.name == domain);
-    let best =
-        resolutions.max_by_key(|resolution| (resolution.address.is_ipv6() == wants_ipv6, resolution.expires));
+    let resolutions =
+        objects.resolved.into_values().flatten().filter(|resolution| resolution.name == *domain);
+    let best = resolutions
+        .max_by_key(|resolution| (Family::from(resolution.address) == preferred, resolution.expires));
     Ok(best.map(|resolution| resolution.address))
 }
 
-/// Returns the name and the namespace in NAME.NAMESPACE.svc. The cluster's domain may follow.
-fn service_name(text: &str) -> Option<(&str, &str)> {
-    let is_label = |text: &&str| {
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    };
-    let labels: Vec<_> = text.split('.').take_while(is_label).collect();
-    if let [name, namespace, "svc", ..] = labels[..] { Some((name, namespace)) } else { None }
+/// Which end of the trace a name stands for.
+#[derive(Clone, Copy)]
+enum Role {
+    /// A name without a namespace is first looked up in that of the `sender`.
+    Destination {
+        sender: IpAddr,
+    },
+    Source,
 }
 
-/// Finds a Service, and returns it with the packet to send there. `None` if the destination is not written as
-/// a Service.
-fn find_service(
-    agent: &AgentClient,
-    status: &Status,
-    to: &Destination,
-    wants_ipv6: bool,
-) -> CommandResult<Option<(TraceEnd, PacketContent)>> {
-    let plain = plain_name(&to.name);
-    let Some((name, namespace)) = service_name(&plain) else {
-        return Ok(None);
-    };
-    let service = agent.service(namespace, name)?;
-
-    // Without a given port, take one of the Service's, and prefer TCP.
-    // Services answer no pings, and many ignore an empty datagram.
-    let mut candidates =
-        service.ports.iter().copied().filter(|port| to.port.is_none() || *port == to.content());
-    let first_tcp = candidates.clone().find(|port| matches!(port, PacketContent::Tcp(_)));
-    let Some(content) = first_tcp.or_else(|| candidates.next()) else {
-        let ports: Vec<_> = service.ports.iter().map(ToString::to_string).collect();
-        // The agent lists only TCP and UDP ports, and Kubernetes has just one other protocol.
-        let list =
-            if ports.is_empty() { "SCTP, which cannot be traced".to_owned() } else { ports.join(", ") };
-        return Err(CommandError::usage(format!(
-            "the Service {namespace}/{name} has only these ports: {list}"
-        )));
-    };
-
-    let address = if wants_ipv6 { service.ipv6.unwrap_or(service.address) } else { service.address };
-    Ok(Some((with_address(status, address), content)))
-}
-
-/// Finds an address, a container or a node: the source, or the destination of `sender`.
+/// Finds an address, a container or a node.
 fn find_end(
     resolver: &Resolver<'_>,
     text: &str,
-    sender: Option<IpAddr>,
+    role: Role,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<TraceEnd> {
     let status = resolver.status;
@@ -166,9 +165,9 @@ fn find_end(
         return node_end(resolver, text, resolve_running(status, text));
     }
 
-    let replicas = match sender {
-        Some(sender) => resolver.replicas_meant_by(sender, text)?,
-        None => resolver.replicas(text)?,
+    let replicas = match role {
+        Role::Destination { sender } => resolver.replicas_meant_by(sender, text)?,
+        Role::Source => resolver.replicas(text)?,
     };
     let Some(first) = replicas.first() else { return node_end(resolver, text, resolver.node(text)) };
     if replicas.len() > 1 {
@@ -210,15 +209,16 @@ fn node_end(
     Ok(with_address(status, address))
 }
 
+/// Returns the error for a name that no end has, with hints on what else the operator may have meant.
 fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
     let mut message =
         format!("there is no pod, container or node {text:?}: `weave ps` on its node lists the containers");
-    match resolver.agent.enforced_policies(PodSelection::Named(Vec::new())) {
-        Ok(Some(objects)) if is_kubernetes(&objects.cluster) => {
+    match has_policies_from_kubernetes(resolver.agent) {
+        Ok(true) => {
             message += ". For a Kubernetes pod with hostNetwork, write its node, and for a Service \
                         NAME.NAMESPACE.svc";
         }
-        Ok(Some(_) | None) => {}
+        Ok(false) => {}
         Err(error) => {
             message += &format!(". The agent has not sent the pods that its policies know: {error}")
         }
@@ -227,4 +227,11 @@ fn unknown_end(resolver: &Resolver<'_>, text: &str) -> CommandError {
         message += ". A domain name works on the node of a pod that has resolved it, if the pod's policies have such names";
     }
     resolver.unknown_name_error(message, text, host_names(resolver.status).into_values())
+}
+
+/// Returns whether the agent enforces policies, and gets them from Kubernetes.
+fn has_policies_from_kubernetes(agent: &AgentClient) -> Result<bool, ClientError> {
+    // Every response shows where the policies come from. Naming no pod keeps it small.
+    let objects = agent.enforced_policies(PodSelection::Named(Vec::new()))?;
+    Ok(objects.is_some_and(|objects| is_kubernetes(&objects.cluster)))
 }

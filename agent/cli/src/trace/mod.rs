@@ -10,6 +10,7 @@ mod evidence;
 mod firewalls;
 mod lookup;
 mod policies;
+mod service;
 mod steps;
 #[cfg(test)]
 mod tests;
