@@ -59,6 +59,9 @@ fn warn(message: &str) {
 }
 
 /// Splits a command line into the remaining arguments and the environment variables for its secrets.
+///
+/// Unlike the parser, this does not stop at `--`. No peer, node or container is called like an option in
+/// `SECRETS`, and a secret behind `--` must stay out of messages and of the process list, too.
 fn split(words: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
     let mut rest = Vec::new();
     let mut variables = Vec::new();
@@ -102,5 +105,12 @@ mod tests {
         for line in ["weave launch --token", "weave status --json"] {
             assert_eq!(split(&words(line)), (words(line), vec![]));
         }
+    }
+
+    #[test]
+    fn secret_behind_two_hyphens_is_hidden_too() {
+        let (rest, variables) = split(&words("weave launch -- node1 --password p1"));
+        assert_eq!(rest, words("weave launch -- node1"));
+        assert_eq!(variables, [("WEAVE_PASSWORD", "p1".into())]);
     }
 }
