@@ -60,18 +60,22 @@ pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Term
     let before = wait_for_addresses(agent)?;
     let own = before.own;
     let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
-    open_or_roll_back(agent, &named, &before, terminal)?;
+    if let Err(OpenFailure { error, added }) = open_all(agent, &named, &before) {
+        roll_back(agent, &added, terminal);
+        return Err(error.into());
+    }
     print(named, args, terminal)
 }
 
-/// Adds the extra addresses among `addresses`, and then opens the node's own if it is among them. After an
-/// error, removes the extra ones again that the node did not have `before`.
-fn open_or_roll_back(
-    agent: &AgentClient,
-    addresses: &[IpAddr],
-    before: &NodeAddresses,
-    terminal: &mut Terminal<'_>,
-) -> Result<(), ClientError> {
+struct OpenFailure {
+    error: ClientError,
+    /// The extra addresses that the node may have got until the error.
+    added: Vec<IpAddr>,
+}
+
+/// Adds the extra addresses among `addresses`, and then opens the node's own if it is among them. Stops at
+/// the first error.
+fn open_all(agent: &AgentClient, addresses: &[IpAddr], before: &NodeAddresses) -> Result<(), OpenFailure> {
     let mut added = Vec::new();
     for &address in addresses.iter().filter(|&&address| address != before.own) {
         // A request that fails can still have added its address, for example if only the response is late.
@@ -79,15 +83,11 @@ fn open_or_roll_back(
             added.push(address);
         }
         if let Err(error) = agent.execute(&Request::AddAddress { address }) {
-            roll_back(agent, &added, terminal);
-            return Err(error);
+            return Err(OpenFailure { error, added });
         }
     }
-    if addresses.contains(&before.own)
-        && let Err(error) = agent.execute(&Request::Expose {})
-    {
-        roll_back(agent, &added, terminal);
-        return Err(error);
+    if addresses.contains(&before.own) {
+        agent.execute(&Request::Expose {}).map_err(|error| OpenFailure { error, added })?;
     }
     Ok(())
 }

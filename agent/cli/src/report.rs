@@ -126,7 +126,9 @@ fn write_bundle(
         names.retain(|peer, _| *peer == own.name || chosen.contains(peer));
     }
 
-    let mut nodes = collect(agent, &names, terminal)?;
+    let nodes = collect(agent, &names, terminal);
+    terminal.clear_progress();
+    let mut nodes = nodes?;
     let notes = failure_notes(&nodes);
     // Unlike an answer to a query, this node's own status also has the links between other peers.
     if let Some(node) = nodes.get_mut(&own.name) {
@@ -195,7 +197,7 @@ fn failure_notes(nodes: &BTreeMap<PeerName, BundleNode<'_>>) -> Vec<String> {
     notes
 }
 
-/// Asks nodes for their status and their log.
+/// Asks nodes for their status and their log, and shows the progress.
 fn collect<'a>(
     agent: &AgentClient,
     names: &'a BTreeMap<PeerName, String>,
@@ -207,9 +209,8 @@ fn collect<'a>(
     }
 
     for part in [Part::Status, Part::Log] {
-        ask_for(agent, part, &mut nodes, terminal).inspect_err(|_| terminal.clear_progress())?;
+        ask_for(agent, part, &mut nodes, terminal)?;
     }
-    terminal.clear_progress();
     Ok(nodes)
 }
 
