@@ -21,7 +21,7 @@ use weave_status::peers::{expected_nodes, resolve_peer, split_lists};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::terminal::Terminal;
-use crate::secret_change::{SecretChange, Step};
+use crate::secret_change::{OtherWriters, SecretChange, Step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the command waits before it names nodes. A healthy agent reads its secrets every two seconds.
@@ -106,7 +106,8 @@ pub(super) fn run(
     let step = if args.wait_only {
         Step::NotStarted
     } else {
-        change.last_step(args.force).map_err(CommandError::Agent)?
+        let other_writers = if args.force { OtherWriters::Overrule } else { OtherWriters::Refuse };
+        change.last_step(other_writers).map_err(CommandError::Agent)?
     };
 
     let AgentCount { confirmed, expected } =

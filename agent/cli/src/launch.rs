@@ -8,7 +8,7 @@ use weave_settings::{Settings, logging};
 use crate::args::{self, LaunchArgs};
 use crate::backend::Backend;
 use crate::error::{CommandError, CommandResult, Exit};
-use crate::service_settings::ServiceSettings;
+use crate::service_settings::{Platform, ServiceSettings};
 use crate::terminal::Terminal;
 use crate::{values, weave_net};
 
@@ -81,9 +81,11 @@ fn build_invocation(
 
     let mut invocation = Invocation::new(settings, launch, options);
     let variables = args::variables();
+    let platform =
+        if invocation.settings.kubernetes.kubernetes { Platform::Kubernetes } else { Platform::Standalone };
     let mut notes = values::unclear_switches(launch, options);
     notes.extend(weave_net::check_options(options, &invocation.settings)?);
-    notes.extend(file.notes(launch, &variables, invocation.settings.kubernetes.kubernetes));
+    notes.extend(file.notes(launch, &variables, platform));
     notes.extend(file.unapplied_protections(|name| invocation.is_explicit(name)));
     invocation.settings.notes = notes;
     invocation.settings.note_variables(&variables);

@@ -44,6 +44,15 @@ impl Step {
     }
 }
 
+/// What to do if another program manages the Secret, or has edited it during the change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OtherWriters {
+    Overrule,
+    /// If such a program restores the old secret after [`Step::OldRemoved`], the mesh is split until all
+    /// agents have read it.
+    Refuse,
+}
+
 /// The Secret before or during a change.
 pub(crate) struct SecretChange {
     metadata: ObjectMeta,
@@ -61,11 +70,11 @@ impl SecretChange {
         Ok(Self { fingerprint: list_fingerprint(&secrets)?, secrets, metadata: object.metadata })
     }
 
-    /// Returns the step that was written last. Unless `force` is set, refuses a Secret that another
-    /// program writes: if that restores the old secret after [`Step::OldRemoved`], the mesh is split until all
-    /// agents have read it.
-    pub(crate) fn last_step(&self, force: bool) -> Result<Step> {
-        if !force && let Some(manager) = self.manager() {
+    /// Returns the step that was written last. Overruling an edit begins the change again.
+    pub(crate) fn last_step(&self, other_writers: OtherWriters) -> Result<Step> {
+        if other_writers == OtherWriters::Refuse
+            && let Some(manager) = self.manager()
+        {
             bail!(
                 "{manager} manages the Secret {NAME}, and may restore the old secret: follow {ROTATION_GUIDE}, or add --force if it \
                  no longer does"
@@ -75,7 +84,7 @@ impl SecretChange {
         let Some(mark) = self.annotation(ANNOTATION) else { return Ok(Step::NotStarted) };
         match Step::WRITTEN.into_iter().find(|step| *mark == step.annotation(self.fingerprint)) {
             Some(step) => Ok(step),
-            None if force => Ok(Step::NotStarted),
+            None if other_writers == OtherWriters::Overrule => Ok(Step::NotStarted),
             None => bail!(
                 "the Secret {NAME} was edited during the change: if a program manages it, follow {ROTATION_GUIDE}; \
                  otherwise add --force to begin again"
@@ -171,7 +180,7 @@ mod tests {
             let write = change.next_write(step).unwrap();
             let words: Vec<_> = write.split(' ').collect();
             change = stored(json!({ "annotations": { ANNOTATION: words[1] } }), words[2]);
-            assert_eq!(change.last_step(false).unwrap(), next_step);
+            assert_eq!(change.last_step(OtherWriters::Refuse).unwrap(), next_step);
             step = next_step;
             lists.push(change.secrets.to_lines().to_string());
             fingerprints.push(change.fingerprint);
@@ -193,10 +202,16 @@ mod tests {
             (json!({ "annotations": { ANNOTATION: "2-1234" } }), "was edited"),
         ] {
             let change = stored(metadata, OLD);
-            assert!(change.last_step(false).unwrap_err().to_string().contains(reason), "{reason}");
-            assert_eq!(change.last_step(true).unwrap(), Step::NotStarted);
+            assert!(
+                change.last_step(OtherWriters::Refuse).unwrap_err().to_string().contains(reason),
+                "{reason}"
+            );
+            assert_eq!(change.last_step(OtherWriters::Overrule).unwrap(), Step::NotStarted);
         }
         // The chart creates the Secret without a list.
-        assert_eq!(stored(of_helm(json!({ "f:type": {} })), OLD).last_step(false).unwrap(), Step::NotStarted);
+        assert_eq!(
+            stored(of_helm(json!({ "f:type": {} })), OLD).last_step(OtherWriters::Refuse).unwrap(),
+            Step::NotStarted
+        );
     }
 }

@@ -47,6 +47,13 @@ const OF_THE_SYSTEM: [&str; 12] = [
     "NO_COLOR",
 ];
 
+/// Where the agent runs. Some variables have an effect only in Kubernetes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Platform {
+    Kubernetes,
+    Standalone,
+}
+
 /// The content of [`FILE`].
 #[derive(Default)]
 pub(super) struct ServiceSettings {
@@ -118,7 +125,7 @@ impl ServiceSettings {
         &self,
         launch: &Command,
         known: &BTreeSet<String>,
-        is_in_kubernetes: bool,
+        platform: Platform,
     ) -> Vec<String> {
         if let Some(error) = &self.read_error {
             return vec![format!("cannot check {FILE}: {error}")];
@@ -130,7 +137,7 @@ impl ServiceSettings {
                 None => Some(advice_on_form(line, launch)),
                 // An empty variable counts as not set.
                 Some(assignment) if assignment.is_empty() => None,
-                Some(Assignment { name, .. }) => advice_on_name(name, known, is_in_kubernetes),
+                Some(Assignment { name, .. }) => advice_on_name(name, known, platform),
             };
             if let Some(reason) = reason {
                 notes.push(format!("line {number} of {FILE} has no effect: {reason}"));
@@ -191,9 +198,9 @@ fn advice_on_form(line: &str, launch: &Command) -> String {
 }
 
 /// Says why a variable has no effect. `None` if it has one, or if [`unused_variables`] judges it.
-fn advice_on_name(name: &str, known: &BTreeSet<String>, is_in_kubernetes: bool) -> Option<String> {
+fn advice_on_name(name: &str, known: &BTreeSet<String>, platform: Platform) -> Option<String> {
     if let Some((_, advice)) = ONLY_IN_KUBERNETES.iter().find(|(other, _)| *other == name) {
-        if is_in_kubernetes {
+        if platform == Platform::Kubernetes {
             return None;
         }
         return Some(format!("{name} is only for Kubernetes; {advice}"));

@@ -21,6 +21,7 @@ use weave_status::absence::excused;
 use weave_status::peers::expected_nodes;
 
 pub(super) use self::gather::gather;
+use self::names::Translation;
 pub(super) use self::text::coverage;
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
@@ -146,19 +147,21 @@ struct Search {
 /// workload. Prints a note for each name that stays unknown.
 fn search(agent: &AgentClient, args: &FlowsArgs, terminal: &mut Terminal<'_>) -> CommandResult<Search> {
     let node = args.node.as_deref();
-    let mut filter = args.filter();
+    let filter = args.filter();
     let report = gather(agent, &filter, node, terminal)?;
 
     // A folded flow sums up many addresses, so it does not show that the log knows a name.
     let selects_nothing =
         report.answered > 0 && report.flows.iter().all(|flow| flow.key.has_many_addresses());
-    let mut unknown_names = Vec::new();
-    if args.has_names() && selects_nothing {
-        let all = gather(agent, &FlowFilter::default(), node, terminal)?;
-        unknown_names = names::translate(&Resolver::new(agent, &agent.status()?), &all, &mut filter);
-        terminal.print_notes(&unknown_names);
+    if !args.has_names() || !selects_nothing {
+        return Ok(Search { report, filter, has_unknown_names: false });
     }
-    Ok(Search { report, filter, has_unknown_names: !unknown_names.is_empty() })
+
+    let all = gather(agent, &FlowFilter::default(), node, terminal)?;
+    let Translation { filter, notes } =
+        names::translate(&Resolver::new(agent, &agent.status()?), &all, filter);
+    terminal.print_notes(&notes);
+    Ok(Search { report, filter, has_unknown_names: !notes.is_empty() })
 }
 
 /// Prints the flows once. Fails if a node that should be present has not answered.

@@ -19,9 +19,15 @@ use crate::resolver::Resolver;
 /// How the IDs of the node's own addresses begin, such as `weave:expose`.
 const NODE_ID_PREFIX: &str = "weave:";
 
-/// Rewrites the names in `filter`, with the help of a report of all flows. Returns a sentence for each that
-/// is unknown or ambiguous, or whose lookup has failed.
-pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut FlowFilter) -> Vec<String> {
+/// A filter with the names that the flow log uses.
+pub(super) struct Translation {
+    pub(super) filter: FlowFilter,
+    /// A sentence for each name that is unknown or ambiguous, or whose lookup has failed.
+    pub(super) notes: Vec<String>,
+}
+
+/// Translates the names in `filter`, with the help of a report of all flows.
+pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, mut filter: FlowFilter) -> Translation {
     let log = LogNames::new(resolver, all);
     let mut notes = Vec::new();
     if let Some(namespace) = &mut filter.namespace {
@@ -43,7 +49,7 @@ pub(super) fn translate(resolver: &Resolver<'_>, all: &FlowReport, filter: &mut 
             }
         }
     }
-    notes
+    Translation { filter, notes }
 }
 
 /// The sources and destinations in the flow log, which are called its *ends*.
