@@ -11,6 +11,13 @@ use super::error::ObjectError;
 use super::fields::resembles;
 use super::files::KUSTOMIZATION;
 
+/// The `kind` and `apiVersion` of an object. As in Kubernetes, a missing field equals an empty one.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ObjectType<'a> {
+    pub(super) kind: &'a str,
+    pub(super) version: &'a str,
+}
+
 /// What to do with an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Handling {
@@ -129,13 +136,10 @@ const JSON_PATCH: Handling =
     Handling::Note("a document that is a JSON patch: check the output of `kubectl kustomize` instead");
 const FOREIGN_POLICY: Handling = Handling::Note("a policy that weave does not enforce");
 
-/// Returns what to do with an object, given its fields `kind` and `apiVersion`.
-pub(super) fn classify(
-    object: &Value,
-    kind: Option<&str>,
-    api_version: Option<&str>,
-) -> Result<Handling, ObjectError> {
-    let api_version = api_version.map(ApiVersion::parse);
+/// Returns what to do with an object of this type.
+pub(super) fn classify(object: &Value, object_type: ObjectType<'_>) -> Result<Handling, ObjectError> {
+    let kind = non_empty(object_type.kind);
+    let api_version = non_empty(object_type.version).map(ApiVersion::parse);
     if is_kustomization(kind, api_version) {
         return Ok(Handling::Note(KUSTOMIZATION));
     }
@@ -152,6 +156,10 @@ pub(super) fn classify(
         refuse_misspelt(object, kind, api_version)?;
     }
     Ok(skipped(object, kind, api_version))
+}
+
+fn non_empty(field: &str) -> Option<&str> {
+    if field.is_empty() { None } else { Some(field) }
 }
 
 fn is_kustomization(kind: Option<&str>, api_version: Option<ApiVersion<'_>>) -> bool {

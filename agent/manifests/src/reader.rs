@@ -14,7 +14,7 @@ use super::annotations::ignored_annotations;
 use super::error::ObjectError;
 use super::fields::refuse_other_fields;
 use super::files::{self, FoundFile};
-use super::kinds::{self, Handling, ObjectKind};
+use super::kinds::{self, Handling, ObjectKind, ObjectType};
 use super::mistakes::Mistake;
 use super::object::{Object, convert, namespace};
 use super::yaml::ParseError;
@@ -25,17 +25,6 @@ const MAX_CONTROLLERS: usize = 4;
 
 /// The controller of each workload that has one, by namespace and workload.
 type Controllers = BTreeMap<(String, WorkloadRef), WorkloadRef>;
-
-/// The `kind` and `apiVersion` of an object. As in Kubernetes, a missing field equals an empty one.
-#[derive(Clone, Copy, Default)]
-struct ObjectType<'a> {
-    kind: &'a str,
-    version: &'a str,
-}
-
-fn non_empty(field: &str) -> Option<&str> {
-    if field.is_empty() { None } else { Some(field) }
-}
 
 /// What identifies an object in a cluster.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -155,8 +144,8 @@ impl Reader {
         object: Value,
         object_type: ObjectType<'_>,
     ) -> Result<(), ObjectError> {
-        let ObjectType { kind, version } = object_type;
-        let read_as = match kinds::classify(&object, non_empty(kind), non_empty(version))? {
+        let kind = object_type.kind;
+        let read_as = match kinds::classify(&object, object_type)? {
             Handling::List => return self.add_list(file, object, object_type),
             Handling::Read(read_as) => Some(read_as),
             Handling::Note(reason) => {
@@ -299,7 +288,10 @@ fn title(object: &Value, kind: &str) -> Option<String> {
         (None, Some(name)) => format!("{kind} {name}"),
         (_, None) => kind.to_owned(),
     };
-    non_empty(title.trim_start()).map(str::to_owned)
+    match title.trim_start() {
+        "" => None,
+        title => Some(title.to_owned()),
+    }
 }
 
 #[cfg(test)]
