@@ -74,7 +74,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
 
     let mut state = DesiredState {
         names,
-        sysctls: sysctl::desired(names.bridge, devices.keys().copied(), spec.options.ipv6.is_some()),
+        sysctls: sysctl::desired(&spec.options, devices.keys().copied()),
         ipv6: spec.options.ipv6,
         devices,
         addresses,

@@ -14,9 +14,10 @@ use weave_proto::{Names, PeerName};
 use super::error::Problem;
 use super::messages::{self, EncodeError, Indices};
 use super::observe::{self, ObservedState, Scope};
+use super::router_advertisements;
 use super::state::DesiredState;
 use super::step::Step;
-use super::sysctl::Sysctls;
+use super::sysctl::{SysctlKey, Sysctls};
 use crate::firewall::render::SkeletonInputs;
 use crate::firewall::{self, Change, Counters, Ruleset, VxlanTraffic, elements};
 use crate::spec::HostOptions;
@@ -163,7 +164,7 @@ impl Kernel {
         #[expect(clippy::wildcard_enum_match_arm, reason = "the other steps are only netlink messages")]
         match step {
             Step::Sysctl { key, value } => {
-                self.sysctls.write(self.options.names, key, value).map_err(|error| step_error(step, error))
+                self.prepare_and_write_sysctl(key, value).map_err(|error| step_error(step, error))
             }
             Step::Firewall(Change::Elements { add, remove }) => self
                 .netfilter
@@ -176,6 +177,14 @@ impl Kernel {
             }
             _ => self.send(step),
         }
+    }
+
+    /// Writes a setting. Before IPv6 forwarding, protects the default routes that the kernel would delete.
+    fn prepare_and_write_sysctl(&self, key: &SysctlKey, value: &str) -> io::Result<()> {
+        if key.is_ipv6_forwarding() {
+            router_advertisements::keep_on_foreign_devices(&self.sysctls, self.options.names)?;
+        }
+        self.sysctls.write(key, value)
     }
 
     /// Adds the remedy to an error if a VXLAN device could not be created because its UDP port is taken.

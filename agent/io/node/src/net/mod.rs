@@ -61,6 +61,7 @@ mod pods;
 mod proc_net;
 mod raw;
 mod reconciler;
+mod router_advertisements;
 mod rules;
 mod state;
 mod step;

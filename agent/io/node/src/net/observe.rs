@@ -25,7 +25,7 @@ use super::listings;
 use super::messages::Indices;
 use super::rules::RoutingRules;
 use super::state::{DesiredState, Route, RouteKey, TUNNEL_DEVICES};
-use super::sysctl::{self, Sysctls};
+use super::sysctl::{SysctlKey, Sysctls};
 use crate::firewall;
 
 mod devices;
@@ -66,7 +66,7 @@ pub(crate) struct ObservedState {
     /// Static forwarding entries of the bridge: port and MAC address.
     pub port_macs: BTreeSet<(String, Mac)>,
     /// Those of the desired settings that exist.
-    pub sysctls: BTreeMap<String, String>,
+    pub sysctls: BTreeMap<SysctlKey, String>,
     pub kernel_has_ipv6: bool,
     /// The agent's nftables tables.
     pub firewall: firewall::ObservedRuleset,
@@ -98,8 +98,8 @@ impl ObservedAddress {
 
 impl ObservedState {
     /// Returns whether this kernel can have a setting.
-    pub(super) fn supports_sysctl(&self, key: &str) -> bool {
-        self.kernel_has_ipv6 || !sysctl::is_about_ipv6(key)
+    pub(super) fn supports_sysctl(&self, key: &SysctlKey) -> bool {
+        self.kernel_has_ipv6 || key.family() == IpFamily::V4
     }
 
     /// Returns whether the bridge has no room for another port.
@@ -248,13 +248,14 @@ pub(super) fn observe(
 }
 
 /// Reads the kernel settings that the plan needs. Leaves out those that do not exist.
-fn settings(sysctls: &Sysctls, desired: &DesiredState) -> Result<BTreeMap<String, String>, KernelError> {
+fn settings(sysctls: &Sysctls, desired: &DesiredState) -> Result<BTreeMap<SysctlKey, String>, KernelError> {
     let mut found = BTreeMap::new();
-    for key in desired.sysctls.keys().map(String::as_str).chain([sysctl::ALL_REVERSE_PATH]) {
-        let value =
-            sysctls.read(key).map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
+    for key in desired.sysctls.keys().chain([&SysctlKey::all_reverse_path()]) {
+        let value = sysctls
+            .read(key.path())
+            .map_err(|error| KernelError::Observe { what: "kernel settings", error })?;
         if let Some(value) = value {
-            found.insert(key.to_owned(), value);
+            found.insert(key.clone(), value);
         }
     }
     Ok(found)

@@ -28,7 +28,7 @@ pub(crate) use self::pod::{attach_port, detach_port, steps_for_pod};
 use super::observe::{ObservedAddress, ObservedState, PortFlags, PortNeighbour, Shape};
 use super::state::{DesiredState, Device, DeviceKind, PodAddresses, Route, RouteKey, TUNNEL_DEVICES};
 use super::step::Step;
-use super::sysctl;
+use super::sysctl::SysctlKey;
 use crate::firewall;
 
 /// The steps to execute, and the devices that the agent needs but cannot use.
@@ -180,28 +180,34 @@ impl<'a> Planner<'a> {
     }
 
     fn ensure_sysctls(&mut self) {
-        let all_reverse_path = self.observed.sysctls.get(sysctl::ALL_REVERSE_PATH).map(String::as_str);
+        let all_reverse_path = self.observed.sysctls.get(&SysctlKey::all_reverse_path()).map(String::as_str);
         for (key, desired) in &self.desired.sysctls {
             let value = desired.value(all_reverse_path);
-            let step = Step::Sysctl { key: key.clone(), value: value.to_owned() };
-            let device = step.device(self.desired.names);
-            let is_of_new_device = device.is_some_and(|device| !self.is_kept(device));
-            let is_wrong = if is_of_new_device {
-                self.observed.supports_sysctl(key)
-            } else {
-                // A missing setting is no difference: the kernel may lack IPv6.
-                self.observed.sysctls.get(key).is_some_and(|found| found != value)
-            };
-            if !is_wrong {
-                continue;
+            if self.needs_write(key, value) {
+                let position = self.sysctl_position(key);
+                self.plan.steps.insert(position, Step::Sysctl { key: key.clone(), value: value.to_owned() });
             }
-            // Write the setting before the device is set up. With IPv6 enabled, a TUN device would send a
-            // router solicitation, which counts as a drop.
-            let sets_up =
-                |other: &Step| matches!(other, Step::AdjustDevice { name, .. } if Some(*name) == device);
-            let position = self.plan.steps.iter().position(sets_up).unwrap_or(self.plan.steps.len());
-            self.plan.steps.insert(position, step);
         }
+    }
+
+    /// Returns whether a setting has another value, or belongs to a device that this plan creates.
+    fn needs_write(&self, key: &SysctlKey, value: &str) -> bool {
+        if key.device().is_some_and(|device| !self.is_kept(device)) {
+            return self.observed.supports_sysctl(key);
+        }
+        // A missing setting is no difference: the kernel may lack IPv6.
+        self.observed.sysctls.get(key).is_some_and(|found| found != value)
+    }
+
+    /// Returns the position of the step that sets the setting's device up, or else the end of the plan. The
+    /// setting must precede that step. With IPv6 enabled, a TUN device would send a router solicitation,
+    /// which counts as a drop.
+    fn sysctl_position(&self, key: &SysctlKey) -> usize {
+        let steps = &self.plan.steps;
+        steps
+            .iter()
+            .position(|step| matches!(step, Step::AdjustDevice { name, .. } if Some(*name) == key.device()))
+            .unwrap_or(steps.len())
     }
 
     fn ensure_addresses(&mut self) {

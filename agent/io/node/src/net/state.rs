@@ -9,7 +9,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
 use super::error::Problem;
-use super::sysctl;
+use super::sysctl::{DesiredSetting, SysctlKey};
 use crate::firewall;
 
 /// The devices that lead to peers.
@@ -35,7 +35,7 @@ pub(crate) struct DesiredState {
     /// The pods' ports, by name.
     pub ports: BTreeMap<String, PodAddresses>,
     /// Kernel settings, by their path under `/proc/sys`.
-    pub sysctls: BTreeMap<String, sysctl::DesiredSetting>,
+    pub sysctls: BTreeMap<SysctlKey, DesiredSetting>,
     pub firewall: firewall::Ruleset,
     /// Why peers and pods of the spec are left out.
     pub skipped: Vec<Problem>,

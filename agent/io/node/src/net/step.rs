@@ -11,14 +11,14 @@ use weave_proto::{Cidr, Names};
 
 use super::error::Problem;
 use super::state::{Device, Route, RouteKey};
-use super::sysctl;
+use super::sysctl::SysctlKey;
 use crate::firewall;
 
 /// One change to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Writes a kernel setting.
-    Sysctl { key: String, value: String },
+    Sysctl { key: SysctlKey, value: String },
     /// Changes the nftables tables.
     Firewall(firewall::Change),
     /// Creates a device and sets it up.
@@ -100,7 +100,7 @@ impl Step {
             | Self::SetPortFlags { .. }
             | Self::PutPortMac { .. }
             | Self::DeletePortMac { .. } => Some(names.bridge),
-            Self::Sysctl { key, .. } => sysctl::device_of(key),
+            Self::Sysctl { key, .. } => key.device(),
             Self::Firewall(_)
             | Self::DeleteDevice { .. }
             | Self::DeleteRoute { .. }

@@ -1,16 +1,20 @@
 use weave_kernel::names::{Mac, VXLAN, VXLAN6};
+use weave_nftables::IpFamily;
 use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 use super::*;
 use crate::net::desired::desired;
 use crate::net::observe::ObservedDevice;
-use crate::net::sysctl::ALL_REVERSE_PATH;
 use crate::net::tests::lab::{self, cidr, ip, name};
 use crate::spec::{NodeSpec, PeerSpec};
 
 fn key(text: &str) -> RouteKey {
     RouteKey { destination: cidr(text), metric: 0 }
+}
+
+fn bridge_key(family: IpFamily, name: &'static str) -> SysctlKey {
+    SysctlKey::for_device(family, USUAL.bridge, name)
 }
 
 fn peer(number: u8) -> PeerSpec {
@@ -49,7 +53,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
             .sysctls
             .iter()
             .map(|(key, wanted)| (key.clone(), wanted.value(Some("0")).to_owned()))
-            .chain([(ALL_REVERSE_PATH.to_owned(), "0".to_owned())])
+            .chain([(SysctlKey::all_reverse_path(), "0".to_owned())])
             .collect(),
         kernel_has_ipv6: true,
         firewall: desired.firewall.as_observed(),
@@ -174,11 +178,11 @@ fn a_missing_or_changed_object_is_one_step() {
         ),
         (|kernel| kernel.port_macs.clear(), "bind 02:00:00:00:00:09 to port vethweone"),
         (
-            |kernel| drop(kernel.sysctls.insert("net/ipv4/ip_forward".to_owned(), "0".to_owned())),
+            |kernel| drop(kernel.sysctls.insert(SysctlKey::ipv4_forwarding(), "0".to_owned())),
             "set net/ipv4/ip_forward to 1",
         ),
         (
-            |kernel| drop(kernel.sysctls.insert("net/ipv4/conf/weave/rp_filter".to_owned(), "1".to_owned())),
+            |kernel| drop(kernel.sysctls.insert(bridge_key(IpFamily::V4, "rp_filter"), "1".to_owned())),
             "set net/ipv4/conf/weave/rp_filter to 0",
         ),
         (
@@ -336,7 +340,7 @@ fn reverse_path_check_is_off_or_loose_depending_on_the_global_setting() {
     let desired = wanted();
     for (all_reverse_path, value) in [("1", "2"), ("2", "2"), ("0", "0")] {
         let mut observed = satisfied(&desired);
-        observed.sysctls.insert(ALL_REVERSE_PATH.to_owned(), all_reverse_path.to_owned());
+        observed.sysctls.insert(SysctlKey::all_reverse_path(), all_reverse_path.to_owned());
         let steps = steps(&desired, &observed);
         let expected: Vec<String> = ["weave-vx", "weave"]
             .into_iter()
@@ -352,7 +356,7 @@ fn a_kernel_without_ipv6_needs_no_ipv6_settings() {
     let desired = wanted();
     let mut observed = satisfied(&desired);
     observed.kernel_has_ipv6 = false;
-    observed.sysctls.retain(|key, _| !key.starts_with("net/ipv6"));
+    observed.sysctls.retain(|key, _| key.family() == IpFamily::V4);
     assert_eq!(plan(&desired, &observed), Plan::default());
     observed.devices.remove(VXLAN);
     assert!(!steps(&desired, &observed).iter().any(|step| step.contains("ipv6")));
@@ -363,7 +367,7 @@ fn ipv6_is_disabled_before_a_device_is_set_up() {
     let desired = wanted();
     let mut observed = satisfied(&desired);
     observed.devices.get_mut(USUAL.bridge).unwrap().up = false;
-    *observed.sysctls.get_mut("net/ipv6/conf/weave/disable_ipv6").unwrap() = "0".to_owned();
+    *observed.sysctls.get_mut(&bridge_key(IpFamily::V6, "disable_ipv6")).unwrap() = "0".to_owned();
     let steps = plan(&desired, &observed).steps;
     assert!(matches!(steps[..], [Step::Sysctl { .. }, Step::AdjustDevice { .. }]), "{steps:?}");
 }
