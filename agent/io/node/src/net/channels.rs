@@ -46,7 +46,7 @@ pub(super) enum Request {
     DroppedPods { reply: oneshot::Sender<Result<DroppedPods, NetError>> },
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
-    ProbeFirewalls { reply: oneshot::Sender<Option<FirewallSnapshot>> },
+    ProbeFirewalls { reply: oneshot::Sender<Result<Option<FirewallSnapshot>, NetError>> },
     WaitApplied { reply: ReplySender },
 }
 

@@ -154,7 +154,7 @@ impl NodeNetwork {
     /// Sends test packets through the firewalls of other programs. `None` if the result is unknown: the
     /// packets could not be sent or were lost, or the firewalls could not be listed.
     pub async fn probe_firewalls(&self) -> Option<FirewallSnapshot> {
-        let probed = self.request(|reply| Request::ProbeFirewalls { reply }).await;
+        let probed = self.request(|reply| Request::ProbeFirewalls { reply }).await.flatten();
         probed.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot probe the firewalls of other programs");
             None

@@ -29,7 +29,7 @@ impl Reconciler {
                 Request::Attach(first) => self.attach(take_attach_requests(first, &mut queue)),
                 Request::Detach(first) => self.detach(take_detach_requests(first, &mut queue)),
                 Request::Check { pod, reply } => {
-                    self.configure_new_pods();
+                    self.reconcile_if_pods_are_new();
                     send_reply(reply, self.check_port(&pod));
                 }
                 Request::Pods { reply } => send_reply(reply, self.pods.current()),
@@ -43,7 +43,7 @@ impl Reconciler {
                 }
                 Request::ProbeFirewalls { reply } => send_reply(reply, self.probe_firewalls()),
                 Request::WaitApplied { reply } => {
-                    self.configure_new_pods();
+                    self.reconcile_if_pods_are_new();
                     send_reply(reply, self.last_pass_result());
                 }
             }
@@ -51,7 +51,7 @@ impl Reconciler {
     }
 
     /// Runs the pass that is scheduled for the new pods of a spec now, because a request asks for its result.
-    fn configure_new_pods(&mut self) {
+    fn reconcile_if_pods_are_new(&mut self) {
         if self.has_new_pods {
             self.reconcile();
         }
@@ -64,14 +64,12 @@ impl Reconciler {
         self.health.problems().first().map_or(Ok(()), |problem| Err(problem.to_error()))
     }
 
-    fn probe_firewalls(&mut self) -> Option<FirewallSnapshot> {
-        let spec = self.spec_for_probes()?;
+    /// Returns `None` if the test packets were lost or could not be sent.
+    fn probe_firewalls(&mut self) -> Result<Option<FirewallSnapshot>, NetError> {
+        let spec = self.spec_for_probes().ok_or(NetError::NotReady)?;
         let probed = self.foreign_firewalls.probe_now(&mut self.kernel, &spec);
         self.publish_health();
-        probed.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot list the chains of other programs");
-            None
-        })
+        Ok(probed?)
     }
 
     fn dropped_pods(&self) -> Result<DroppedPods, NetError> {
