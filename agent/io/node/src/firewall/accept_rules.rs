@@ -4,7 +4,7 @@
 //! pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes them
 //! in `weave reset` and with `--forward-accept never`.
 
-use std::io;
+use std::{fmt, io};
 
 use weave_kernel::{Netlink, nftables};
 use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
@@ -70,8 +70,23 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Resul
 struct DeviceMatch {
     side: Side,
     is_negated: bool,
-    /// The device's name. With a `+` at its end, it is the start of the name.
-    pattern: String,
+    pattern: DevicePattern,
+}
+
+#[derive(Clone, Copy)]
+enum DevicePattern {
+    Name(&'static str),
+    /// The start of a name.
+    Prefix(&'static str),
+}
+
+impl fmt::Display for DevicePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(name) => f.write_str(name),
+            Self::Prefix(prefix) => write!(f, "{prefix}+"),
+        }
+    }
 }
 
 enum Side {
@@ -80,12 +95,12 @@ enum Side {
 }
 
 impl DeviceMatch {
-    fn input(pattern: &str) -> Self {
-        Self { side: Side::Input, is_negated: false, pattern: pattern.to_owned() }
+    fn input(pattern: DevicePattern) -> Self {
+        Self { side: Side::Input, is_negated: false, pattern }
     }
 
-    fn output(pattern: &str) -> Self {
-        Self { side: Side::Output, is_negated: false, pattern: pattern.to_owned() }
+    fn output(pattern: DevicePattern) -> Self {
+        Self { side: Side::Output, is_negated: false, pattern }
     }
 
     fn negated(self) -> Self {
@@ -107,16 +122,13 @@ impl DeviceMatch {
             Side::Input => Field::INPUT_NAME,
             Side::Output => Field::OUTPUT_NAME,
         };
-        if let Some(prefix) = self.pattern.strip_suffix('+') {
-            return if self.is_negated {
-                rule.lacks_prefix(field, prefix)
-            } else {
-                rule.has_prefix(field, prefix)
-            };
+        match self.pattern {
+            DevicePattern::Prefix(prefix) if self.is_negated => rule.lacks_prefix(field, prefix),
+            DevicePattern::Prefix(prefix) => rule.has_prefix(field, prefix),
+            // iptables compares a whole name with its terminating zero, and without further padding.
+            DevicePattern::Name(name) if self.is_negated => rule.differs(field, format!("{name}\0")),
+            DevicePattern::Name(name) => rule.equals(field, format!("{name}\0")),
         }
-        // iptables compares a whole name with its terminating zero, and without further padding.
-        let name = format!("{}\0", self.pattern);
-        if self.is_negated { rule.differs(field, name) } else { rule.equals(field, name) }
     }
 }
 
@@ -126,8 +138,8 @@ fn as_arguments(devices: &[DeviceMatch]) -> String {
 
 /// Returns the conditions of each accept rule.
 fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
-    let bridge = names.bridge;
-    let ports = &format!("{}+", names.port_prefix);
+    let bridge = DevicePattern::Name(names.bridge);
+    let ports = DevicePattern::Prefix(names.port_prefix);
     if !names.are_second() {
         return [
             vec![DeviceMatch::input(bridge)],
@@ -137,7 +149,7 @@ fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
     }
     // The agent uses its second set of device names while its predecessor, Weave Net, may have the usual ones.
     // Weave Net's own rules and policies decide on the packets of its bridge.
-    let old = USUAL.bridge;
+    let old = DevicePattern::Name(USUAL.bridge);
     [
         vec![DeviceMatch::input(bridge), DeviceMatch::output(old).negated()],
         vec![DeviceMatch::input(old).negated(), DeviceMatch::output(bridge)],
@@ -177,19 +189,45 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
     Ok(changed)
 }
 
-/// Removes the accept rules, and adds their descriptions to `removed`. Continues after an error, and returns the
-/// first. Skips `iptables-legacy` if its rules cannot be listed.
-pub(crate) fn remove_accepts(netfilter: &Netlink, removed: &mut Vec<String>) -> io::Result<()> {
-    let mut result = Ok(());
+/// The result of [`remove_accepts`].
+#[derive(Default)]
+#[must_use]
+pub(crate) struct Removal {
+    /// Descriptions of the removed rules.
+    pub(crate) removed: Vec<String>,
+    /// Why other rules may remain. Further errors are in the log.
+    pub(crate) first_error: Option<io::Error>,
+}
+
+impl Removal {
+    fn add_error(&mut self, error: io::Error) {
+        if self.first_error.is_none() {
+            self.first_error = Some(error);
+        } else {
+            tracing::debug!(%error, "cannot remove further accept rules");
+        }
+    }
+}
+
+/// Removes the accept rules, and continues after an error. Skips `iptables-legacy` if its rules cannot be
+/// listed.
+pub(crate) fn remove_accepts(netfilter: &Netlink) -> Removal {
+    let mut removal = Removal::default();
     for family in [IpFamily::V4, IpFamily::V6] {
         match remove_nft(netfilter, family) {
-            Ok(description) => removed.extend(description),
-            Err(error) => result = result.and(Err(error)),
+            Ok(description) => removal.removed.extend(description),
+            Err(error) => removal.add_error(error),
         }
-        let legacy_result = remove_legacy(family, removed);
-        result = result.and(legacy_result);
+
+        let program = legacy_program(family);
+        for rule in removable_legacy_rules(family) {
+            match run(program, Operation::Delete(&rule)) {
+                Ok(_) => removal.removed.push(format!("the rule {rule} of {program}")),
+                Err(error) => removal.add_error(error),
+            }
+        }
     }
-    result
+    removal
 }
 
 /// Removes the accept rules from the table of `iptables-nft`, and describes them. `None` if it has none.
@@ -209,32 +247,24 @@ fn remove_nft(netfilter: &Netlink, family: IpFamily) -> io::Result<Option<String
     Ok(Some(format!("{count} rules with the comment {COMMENT} in {table_family} filter FORWARD")))
 }
 
-/// Like [`remove_accepts`], for the rules of `iptables-legacy` in one family.
-fn remove_legacy(family: IpFamily, removed: &mut Vec<String>) -> io::Result<()> {
+/// Returns the accept rules that `iptables-legacy` lists, as arguments for their deletion.
+fn removable_legacy_rules(family: IpFamily) -> Vec<String> {
     if !iptables_legacy::has_filter_table(family) {
-        return Ok(());
+        return Vec::new();
     }
-    let program = legacy_program(family);
-    let listed = match run(program, Operation::ListChain(IPTABLES_FORWARD)) {
+    let listed = match run(legacy_program(family), Operation::ListChain(IPTABLES_FORWARD)) {
         Ok(listed) => listed,
         // The program is not installed, so the agent has added no rules with it.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
         // The table may have only rules of other programs, so this must not fail a reset.
         Err(error) => {
             tracing::debug!(%error, "cannot search iptables-legacy for accept rules");
-            return Ok(());
+            return Vec::new();
         }
     };
 
-    let mut result = Ok(());
-    for line in listed.lines().filter(|line| has_our_comment(line)) {
-        let rule = line.trim_start_matches("-A ").trim_end();
-        match run(program, Operation::Delete(rule)) {
-            Ok(_) => removed.push(format!("the rule {rule} of {program}")),
-            Err(error) => result = result.and(Err(error)),
-        }
-    }
-    result
+    let own_lines = listed.lines().filter(|line| has_our_comment(line));
+    own_lines.map(|line| line.trim_start_matches("-A ").trim_end().to_owned()).collect()
 }
 
 /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.

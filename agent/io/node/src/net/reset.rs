@@ -31,19 +31,6 @@ pub struct ResetReport {
     pub errors: Vec<KernelError>,
 }
 
-impl ResetReport {
-    /// Returns the objects of a listing. If that has failed, notes the error and returns none.
-    fn listed_or_note_error<T: Default>(&mut self, listed: Result<T, KernelError>) -> T {
-        match listed {
-            Ok(value) => value,
-            Err(error) => {
-                self.errors.push(error);
-                T::default()
-            }
-        }
-    }
-}
-
 /// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay,
 /// because other programs may rely on them. The agent must not run, or it restores everything.
 ///
@@ -54,75 +41,122 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
     let netfilter = Netlink::open_netfilter()?;
     let devices = observe::devices(&rtnetlink)?;
     let indices = devices.iter().map(|(name, device)| (name.clone(), device.index)).collect();
-    let remover = Remover { rtnetlink: &rtnetlink, names, indices };
-    let mut report = ResetReport::default();
+    let mut remover = Remover { rtnetlink, netfilter, names, indices, report: ResetReport::default() };
 
     for name in own_devices(names, &devices) {
-        remover.remove_device(name, &mut report);
+        remover.remove_device(name);
     }
-    let are_devices_gone = report.errors.is_empty();
+    let are_devices_gone = remover.report.errors.is_empty();
 
-    let unreachable = remover.remove_routing(&mut report);
+    let mut unreachable = Vec::new();
+    for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
+        unreachable.extend(remover.remove_routes_except_unreachable(family));
+        remover.remove_routing_rules(family);
+    }
+
     if are_devices_gone {
-        remove_tables(&netfilter, &mut report);
+        remover.remove_tables();
         for key in unreachable {
-            remover.remove_route(key, Route::Unreachable, &mut report);
+            remover.remove_route(key, Route::Unreachable);
         }
     } else {
-        report.errors.push(KernelError::Step {
+        remover.report.errors.push(KernelError::Step {
             step: "remove the nftables tables and the unreachable routes".to_owned(),
             error: io::Error::other("they protect the remaining devices; run `weave reset` again"),
         });
     }
-    remove_accept_rules(&netfilter, &mut report);
-    Ok(report)
+    remover.remove_accept_rules();
+    Ok(remover.report)
 }
 
-/// Executes the steps that delete devices, routes and routing rules.
+/// Removes objects, and records each success and each failure in its report.
 struct Remover<'a> {
-    rtnetlink: &'a Netlink,
+    rtnetlink: Netlink,
+    netfilter: Netlink,
     names: &'a Names,
     indices: Indices,
+    report: ResetReport,
 }
 
 impl Remover<'_> {
-    /// Removes the routes and the routing rules. Returns the keys of the `unreachable` routes, which stay.
-    fn remove_routing(&self, report: &mut ResetReport) -> Vec<RouteKey> {
+    fn remove_device(&mut self, name: &str) {
+        let kind = if name == self.names.bridge { "bridge" } else { "device" };
+        self.remove(&device_deletion(name), format!("{kind} {name}"));
+    }
+
+    /// Returns the keys of the `unreachable` routes, which stay.
+    fn remove_routes_except_unreachable(&mut self, family: IpFamily) -> Vec<RouteKey> {
         let by_index = self.indices.iter().map(|(name, &index)| (index, name.clone())).collect();
-        let mut unreachable = Vec::new();
-        for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
-            let routes = observe::own_routes(self.rtnetlink, &by_index, &[], family);
-            for (key, route) in report.listed_or_note_error(routes) {
-                if route == Route::Unreachable {
-                    unreachable.push(key);
-                } else {
-                    self.remove_route(key, route, report);
-                }
+        let routes = match observe::own_routes(&self.rtnetlink, &by_index, &[], family) {
+            Ok(routes) => routes,
+            Err(error) => {
+                self.report.errors.push(error);
+                return Vec::new();
             }
-            let rules = report.listed_or_note_error(RoutingRules::observe(self.rtnetlink, family));
-            for &OwnRule { destination, priority } in rules.own() {
-                let object = format!("routing rule {priority} to {destination}");
-                self.remove(&Step::DeleteRule { destination, priority }, object, report);
+        };
+
+        let mut unreachable = Vec::new();
+        for (key, route) in routes {
+            if route == Route::Unreachable {
+                unreachable.push(key);
+            } else {
+                self.remove_route(key, route);
             }
         }
         unreachable
     }
 
-    fn remove_device(&self, name: &str, report: &mut ResetReport) {
-        let kind = if name == self.names.bridge { "bridge" } else { "device" };
-        self.remove(&device_deletion(name), format!("{kind} {name}"), report);
+    fn remove_route(&mut self, key: RouteKey, route: Route) {
+        let object = format!("route {key} {route}");
+        self.remove(&Step::DeleteRoute { key, route }, object);
     }
 
-    fn remove_route(&self, key: RouteKey, route: Route, report: &mut ResetReport) {
-        let object = format!("route {key} {route}");
-        self.remove(&Step::DeleteRoute { key, route }, object, report);
+    fn remove_routing_rules(&mut self, family: IpFamily) {
+        let rules = match RoutingRules::observe(&self.rtnetlink, family) {
+            Ok(rules) => rules,
+            Err(error) => {
+                self.report.errors.push(error);
+                return;
+            }
+        };
+        for &OwnRule { destination, priority } in rules.own() {
+            let object = format!("routing rule {priority} to {destination}");
+            self.remove(&Step::DeleteRule { destination, priority }, object);
+        }
+    }
+
+    fn remove_tables(&mut self) {
+        for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
+            for table_family in TABLE_FAMILIES {
+                let object = format!("nftables table {} {name}", table_family.name());
+                let mut batch = Batch::new();
+                batch.delete_table(table_family, name);
+                match self.netfilter.transaction(&batch.finish()) {
+                    Ok(()) => self.report.removed.push(object),
+                    Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
+                    Err(error) => {
+                        let step = format!("remove the {object}");
+                        self.report.errors.push(KernelError::Step { step, error });
+                    }
+                }
+            }
+        }
+    }
+
+    fn remove_accept_rules(&mut self) {
+        let removal = firewall::accept_rules::remove_accepts(&self.netfilter);
+        self.report.removed.extend(removal.removed);
+        if let Some(error) = removal.first_error {
+            let step = "remove the rules from FORWARD".to_owned();
+            self.report.errors.push(KernelError::Step { step, error });
+        }
     }
 
     /// Executes a step. `object` names what it deletes, for the operator.
-    fn remove(&self, step: &Step, object: String, report: &mut ResetReport) {
-        match execute_deletion(self.rtnetlink, step, &self.indices) {
-            Ok(()) => report.removed.push(object),
-            Err(error) => report.errors.push(error),
+    fn remove(&mut self, step: &Step, object: String) {
+        match execute_deletion(&self.rtnetlink, step, &self.indices) {
+            Ok(()) => self.report.removed.push(object),
+            Err(error) => self.report.errors.push(error),
         }
     }
 }
@@ -153,27 +187,4 @@ pub fn delete_device(name: &str, index: u32) -> Result<(), KernelError> {
 
 fn device_deletion(name: &str) -> Step {
     Step::DeleteDevice { name: name.to_owned(), reason: "reset".to_owned() }
-}
-
-fn remove_accept_rules(netfilter: &Netlink, report: &mut ResetReport) {
-    if let Err(error) = firewall::accept_rules::remove_accepts(netfilter, &mut report.removed) {
-        report.errors.push(KernelError::Step { step: "remove the rules from FORWARD".to_owned(), error });
-    }
-}
-
-fn remove_tables(netfilter: &Netlink, report: &mut ResetReport) {
-    for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
-        for table_family in TABLE_FAMILIES {
-            let mut batch = Batch::new();
-            batch.delete_table(table_family, name);
-            match netfilter.transaction(&batch.finish()) {
-                Ok(()) => report.removed.push(format!("nftables table {} {name}", table_family.name())),
-                Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
-                Err(error) => {
-                    let step = format!("remove the nftables table {} {name}", table_family.name());
-                    report.errors.push(KernelError::Step { step, error });
-                }
-            }
-        }
-    }
 }

@@ -72,12 +72,11 @@ fn inspect_range(
 
 /// Removes the accept rules. Logs each removed one, even if a later one fails.
 fn remove_accept_rules(kernel: &Kernel) -> io::Result<()> {
-    let mut removed = Vec::new();
-    let result = accept_rules::remove_accepts(&kernel.netfilter, &mut removed);
-    for rule in removed {
+    let removal = accept_rules::remove_accepts(&kernel.netfilter);
+    for rule in removal.removed {
         tracing::info!(%rule, "removed an accept rule from another program's firewall");
     }
-    result
+    removal.first_error.map_or(Ok(()), Err)
 }
 
 /// Returns a warning if the agent's accept rules override a rule of the operator.
