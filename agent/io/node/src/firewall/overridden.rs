@@ -36,8 +36,9 @@ enum Reach {
 
 /// Returns a rule that would deny packets of pods without the agent's accept rules. `range` has the addresses of pods.
 pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) -> Option<&'a str> {
+    let rules: Vec<_> = listing.lines().filter_map(ListedRule::parse).collect();
     let mut pending = Vec::new();
-    for rule in rules_of(listing, IPTABLES_FORWARD).skip_while(|rule| !has_our_comment(rule.line)) {
+    for rule in rules_of(&rules, IPTABLES_FORWARD).skip_while(|rule| !has_our_comment(rule.line)) {
         pending.push((rule, Reach::AllPackets));
     }
 
@@ -46,93 +47,159 @@ pub(crate) fn overridden_rule<'a>(listing: &'a str, names: &Names, range: Cidr) 
         if !rule.can_match_pods(names, range) {
             continue;
         }
-        let reach = if rule.selects_packets() { Reach::SelectedPackets } else { reach_of_chain };
+        let reach = if rule.selects_packets { Reach::SelectedPackets } else { reach_of_chain };
         if rule.is_denial() && reach == Reach::SelectedPackets {
             return Some(rule.line);
         }
 
         // A target that is no chain, such as ACCEPT, has no rules.
-        let Some(chain) = rule.target().and_then(operators_chain) else { continue };
+        let Some(chain) = rule.target.and_then(operators_chain) else { continue };
         let is_new = visited.insert((chain, reach));
         if is_new {
-            pending.extend(rules_of(listing, chain).map(|rule| (rule, reach)));
+            pending.extend(rules_of(&rules, chain).map(|rule| (rule, reach)));
         }
     }
     None
 }
 
-fn rules_of<'a>(listing: &'a str, chain: &'a str) -> impl Iterator<Item = ListedRule<'a>> {
-    listing.lines().map(|line| ListedRule { line }).filter(move |rule| rule.value(APPEND_TO) == Some(chain))
+fn rules_of<'a>(rules: &[ListedRule<'a>], chain: &str) -> impl Iterator<Item = ListedRule<'a>> {
+    rules.iter().copied().filter(move |rule| rule.chain == chain)
 }
 
 /// A line of `iptables -S`, such as `-A FORWARD ! -s 10.0.0.0/8 -j DROP`.
 #[derive(Clone, Copy)]
 struct ListedRule<'a> {
     line: &'a str,
+    chain: &'a str,
+    /// The verdict, or the chain in which a matching packet continues. `None` if the rule only counts.
+    target: Option<&'a str>,
+    source: AddressCondition,
+    destination: AddressCondition,
+    input_device: DeviceCondition<'a>,
+    output_device: DeviceCondition<'a>,
+    /// Whether it has one of the [`SELECTORS`].
+    selects_packets: bool,
 }
 
 impl<'a> ListedRule<'a> {
-    /// Returns the words outside of comments, which are in quotes.
-    fn words(self) -> impl Iterator<Item = &'a str> {
-        let unquoted = self.line.split('"').step_by(2);
-        unquoted.flat_map(str::split_whitespace)
+    /// Returns `None` if the line is no rule, but declares a chain or its policy.
+    fn parse(line: &'a str) -> Option<Self> {
+        let words = Words::new(line);
+        Some(Self {
+            line,
+            chain: words.value(APPEND_TO)?,
+            target: words.value(JUMP).or_else(|| words.value(GOTO)),
+            source: AddressCondition::new(&words, SOURCE),
+            destination: AddressCondition::new(&words, DESTINATION),
+            input_device: DeviceCondition::new(&words, INPUT_DEVICE),
+            output_device: DeviceCondition::new(&words, OUTPUT_DEVICE),
+            selects_packets: SELECTORS.iter().any(|option| words.value(option).is_some()),
+        })
     }
 
-    /// Returns the word after an option.
-    fn value(self, option: &str) -> Option<&'a str> {
-        self.words().skip_while(|word| *word != option).nth(1)
-    }
-
-    fn is_negated(self, option: &str) -> bool {
-        self.words().zip(self.words().skip(1)).any(|pair| pair == ("!", option))
-    }
-
-    /// Returns the verdict, or the chain in which a matching packet continues.
-    fn target(self) -> Option<&'a str> {
-        self.value(JUMP).or_else(|| self.value(GOTO))
-    }
-
-    fn is_denial(self) -> bool {
-        matches!(self.target(), Some("DROP" | "REJECT"))
-    }
-
-    fn selects_packets(self) -> bool {
-        SELECTORS.iter().any(|option| self.value(option).is_some())
+    fn is_denial(&self) -> bool {
+        matches!(self.target, Some("DROP" | "REJECT"))
     }
 
     /// Returns whether a pod can be the sender or the receiver of a packet that the rule matches.
-    fn can_match_pods(self, names: &Names, range: Cidr) -> bool {
-        // The agent uses its second set of device names next to Weave Net. Its rules then leave out Weave Net's bridge.
-        let devices = [self.value(INPUT_DEVICE), self.value(OUTPUT_DEVICE)];
-        if names.are_second() && devices.contains(&Some(USUAL.bridge)) {
+    fn can_match_pods(&self, names: &Names, range: Cidr) -> bool {
+        // The agent uses its second set of device names next to its predecessor, Weave Net. Its rules then
+        // leave out Weave Net's bridge.
+        let is_about_usual_bridge =
+            self.input_device.mentions(USUAL.bridge) || self.output_device.mentions(USUAL.bridge);
+        if names.are_second() && is_about_usual_bridge {
             return false;
         }
 
-        let fits_sender = self.fits_address(SOURCE, range) && self.fits_device(INPUT_DEVICE, names);
-        let fits_receiver = self.fits_address(DESTINATION, range) && self.fits_device(OUTPUT_DEVICE, names);
+        let fits_sender = self.source.fits(range) && self.input_device.fits(names);
+        let fits_receiver = self.destination.fits(range) && self.output_device.fits(names);
         fits_sender || fits_receiver
     }
+}
 
-    /// Returns whether an address of `range` can meet the rule's condition on the source or the destination.
-    fn fits_address(self, option: &str, range: Cidr) -> bool {
-        // A condition that is no prefix, such as a mask with gaps, may fit any address.
-        let Some(Ok(network)) = self.value(option).map(str::parse::<Cidr>) else { return true };
-        if self.is_negated(option) {
-            let covers_range = network.contains(range.first()) && network.contains(range.last());
-            !covers_range
-        } else {
-            network.overlaps(range)
+/// A rule's condition on the source or the destination address.
+#[derive(Clone, Copy)]
+enum AddressCondition {
+    /// The rule has none, or one that is no prefix, such as a mask with gaps. Any address may meet it.
+    Any,
+    Within(Cidr),
+    Outside(Cidr),
+}
+
+impl AddressCondition {
+    fn new(words: &Words<'_>, option: &str) -> Self {
+        match words.value(option).map(str::parse::<Cidr>) {
+            Some(Ok(network)) if words.is_negated(option) => Self::Outside(network),
+            Some(Ok(network)) => Self::Within(network),
+            Some(Err(_)) | None => Self::Any,
         }
     }
 
-    /// Returns whether a device of the agent can meet the rule's condition on the input or the output device.
-    fn fits_device(self, option: &str, names: &Names) -> bool {
-        let Some(pattern) = self.value(option) else { return true };
-        let is_ours = names.is_port(pattern)
-            || matches_device(pattern, names.port_prefix)
-            || routed_devices(names).into_iter().any(|device| matches_device(pattern, device));
-        if self.is_negated(option) { !is_ours } else { is_ours }
+    /// Returns whether an address of `range` can meet the condition.
+    fn fits(self, range: Cidr) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Within(network) => network.overlaps(range),
+            Self::Outside(network) => !network.contains(range.first()) || !network.contains(range.last()),
+        }
     }
+}
+
+/// A rule's condition on the input or the output device, with a pattern for [`matches_device`].
+#[derive(Clone, Copy)]
+enum DeviceCondition<'a> {
+    Any,
+    Matches(&'a str),
+    Differs(&'a str),
+}
+
+impl<'a> DeviceCondition<'a> {
+    fn new(words: &Words<'a>, option: &str) -> Self {
+        match words.value(option) {
+            Some(pattern) if words.is_negated(option) => Self::Differs(pattern),
+            Some(pattern) => Self::Matches(pattern),
+            None => Self::Any,
+        }
+    }
+
+    fn mentions(self, device: &str) -> bool {
+        matches!(self, Self::Matches(pattern) | Self::Differs(pattern) if pattern == device)
+    }
+
+    /// Returns whether a device of the agent can meet the condition.
+    fn fits(self, names: &Names) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Matches(pattern) => matches_own_device(pattern, names),
+            Self::Differs(pattern) => !matches_own_device(pattern, names),
+        }
+    }
+}
+
+/// The words of a line outside of its comments, which are in quotes.
+struct Words<'a>(Vec<&'a str>);
+
+impl<'a> Words<'a> {
+    fn new(line: &'a str) -> Self {
+        let unquoted = line.split('"').step_by(2);
+        Self(unquoted.flat_map(str::split_whitespace).collect())
+    }
+
+    /// Returns the word after an option.
+    fn value(&self, option: &str) -> Option<&'a str> {
+        let position = self.0.iter().position(|&word| word == option)?;
+        self.0.get(position + 1).copied()
+    }
+
+    fn is_negated(&self, option: &str) -> bool {
+        self.0.windows(2).any(|pair| pair == ["!", option])
+    }
+}
+
+fn matches_own_device(pattern: &str, names: &Names) -> bool {
+    names.is_port(pattern)
+        || matches_device(pattern, names.port_prefix)
+        || routed_devices(names).into_iter().any(|device| matches_device(pattern, device))
 }
 
 /// Compares a device's name with a pattern of iptables, in which a final `+` stands for any rest.
