@@ -30,27 +30,29 @@ pub type Members = BTreeMap<IpAddr, BTreeSet<String>>;
 /// The limits that the pods have reached.
 #[derive(Debug, Default)]
 pub(super) struct Excess {
-    /// The ports that have all the groups that a pod may have.
-    full_ports: BTreeSet<String>,
-    /// The ports with groups that the node's listing has no room for.
-    unlisted_ports: BTreeSet<String>,
+    pub(super) ports: LimitedPorts,
     /// When the bridge was last seen with a full multicast database.
     pub(super) bridge_full_at: Option<Instant>,
 }
 
-/// Returns the members within the limits, and notes in `excess` the ports that reach a limit. Takes the first
-/// group of every port, then the second of every port, and so on. So the pods with the most groups lose some
-/// first.
-pub(super) fn admit_members(
-    groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>,
-    excess: &mut Excess,
-) -> Members {
-    let full = groups_by_port.iter().filter(|(_, groups)| groups.len() >= MAX_PER_POD);
-    excess.full_ports = full.map(|(port, _)| port.clone()).collect();
-    excess.unlisted_ports.clear();
+/// The ports whose pods have reached a limit.
+#[derive(Debug, Default)]
+pub(super) struct LimitedPorts {
+    /// The ports that have all the groups that a pod may have.
+    full: BTreeSet<String>,
+    /// The ports with groups that the node's listing has no room for.
+    unlisted: BTreeSet<String>,
+}
 
+/// Returns the members within the limits, and the ports that reach a limit. Takes the first group of every
+/// port, then the second of every port, and so on. So the pods with the most groups lose some first.
+pub(super) fn admit_members(groups_by_port: &BTreeMap<String, BTreeSet<IpAddr>>) -> (Members, LimitedPorts) {
+    let mut limited = LimitedPorts::default();
     let mut joins = Vec::new();
     for (port, groups) in groups_by_port {
+        if groups.len() >= MAX_PER_POD {
+            limited.full.insert(port.clone());
+        }
         // Link-local groups reach all nodes anyway, so they need no room in the listing.
         let listed = groups.iter().copied().filter(|&group| !is_link_local(group)).take(MAX_PER_POD);
         joins.extend(listed.enumerate().map(|(position, group)| (position, group, port)));
@@ -62,16 +64,16 @@ pub(super) fn admit_members(
         if members.len() < MAX_GROUPS || members.contains_key(&group) {
             members.entry(group).or_default().insert(port.clone());
         } else {
-            excess.unlisted_ports.insert(port.clone());
+            limited.unlisted.insert(port.clone());
         }
     }
-    members
+    (members, limited)
 }
 
 impl Excess {
     /// Returns whether [`Self::warning`] names pods.
     pub(super) fn has_ports(&self) -> bool {
-        !(self.full_ports.is_empty() && self.unlisted_ports.is_empty())
+        !(self.ports.full.is_empty() && self.ports.unlisted.is_empty())
     }
 
     /// Returns the warning for the status. `None` if no limit is reached.
@@ -84,17 +86,17 @@ impl Excess {
                 names.bridge
             ));
         }
-        if !self.full_ports.is_empty() {
-            let pods = labels(&self.full_ports, pods);
+        if !self.ports.full.is_empty() {
+            let pods = labels(&self.ports.full, pods);
             parts.push(format!(
                 "a pod has {MAX_PER_POD} multicast groups, and further ones do not reach it: {pods}"
             ));
         }
-        if !self.unlisted_ports.is_empty() {
+        if !self.ports.unlisted.is_empty() {
             parts.push(format!(
                 "the pods of this node have more than {MAX_GROUPS} multicast groups, so those with the most miss some from other \
                  nodes: {}",
-                labels(&self.unlisted_ports, pods)
+                labels(&self.ports.unlisted, pods)
             ));
         }
         if parts.is_empty() { None } else { Some(parts.join("; ")) }
@@ -122,11 +124,9 @@ mod tests {
     }
 
     fn limited(ports: impl IntoIterator<Item = (String, BTreeSet<IpAddr>)>) -> (Members, Option<String>) {
-        let mut excess = Excess::default();
-        (
-            admit_members(&ports.into_iter().collect(), &mut excess),
-            excess.warning(&USUAL, &[], Instant::now()),
-        )
+        let (members, ports) = admit_members(&ports.into_iter().collect());
+        let excess = Excess { ports, bridge_full_at: None };
+        (members, excess.warning(&USUAL, &[], Instant::now()))
     }
 
     #[test]

@@ -98,14 +98,6 @@ impl EntryCache {
     }
 }
 
-/// What an update does with the entries of a peer whose listing has not arrived.
-#[derive(Clone, Copy)]
-enum Unlisted {
-    /// They may be from the agent's last run, and still right.
-    Keep,
-    Remove,
-}
-
 /// The task that keeps the groups and the forwarding entries up to date.
 #[derive(Debug)]
 pub struct Multicast {
@@ -128,32 +120,20 @@ impl Multicast {
     ///
     /// # Errors
     /// Returns an error if a netlink socket cannot be opened. A failed update is reported and repeated.
-    pub async fn run(mut self) -> Result<(), KernelError> {
+    pub async fn run(self) -> Result<(), KernelError> {
         let netlink = Netlink::open_route()?;
-        let mut groups = GroupWatch::open()?;
-        let keeps_earlier_until = Instant::now() + EARLIER_ENTRIES_LIFETIME;
-        let mut cache = EntryCache { entries: None, verify_at: Instant::now() };
-        let mut excess = Excess::default();
-        loop {
-            let now = Instant::now();
-            let applied = cache.take(now);
-            let unlisted = if now < keeps_earlier_until { Unlisted::Keep } else { Unlisted::Remove };
-            let result = block_in_place(|| self.update(&netlink, applied, unlisted, &mut excess));
-            self.report(&excess, result.as_ref().err()).await;
-            if let Ok(Update::Applied(entries)) = result {
-                cache.entries = Some(entries);
-            } else {
-                cache.verify_at = Instant::now() + RETRY_INTERVAL;
-            }
-
-            sleep(UPDATE_INTERVAL).await;
-            tokio::select! {
-                () = groups.changed() => {}
-                changed = self.directory.changed() => if changed.is_err() { return Ok(()) },
-                changed = self.remotes.changed() => if changed.is_err() { return Ok(()) },
-                () = sleep_until(cache.verify_at) => {}
-            }
-        }
+        let groups = GroupWatch::open()?;
+        let now = Instant::now();
+        let updater = Updater {
+            context: self,
+            netlink,
+            groups,
+            cache: EntryCache { entries: None, verify_at: now },
+            keeps_earlier_until: now + EARLIER_ENTRIES_LIFETIME,
+            excess: Excess::default(),
+        };
+        updater.run().await;
+        Ok(())
     }
 
     /// Sets the warnings about the limits that pods have reached, and about the error of the last update.
@@ -171,59 +151,85 @@ impl Multicast {
         let warning = error.map(|error| format!("multicast between nodes may be lost: {error}"));
         self.notes.set(ProblemKind::MulticastForwarding, warning);
     }
+}
 
-    /// Reads the groups of the bridge's ports, publishes their members, and notes the `excess`.
-    fn publish_members(
-        &self,
-        netlink: &Netlink,
-        bridge: &ObservedDevice,
-        excess: &mut Excess,
-    ) -> Result<(), KernelError> {
+/// The state of the running [`Multicast`] task.
+struct Updater {
+    context: Multicast,
+    netlink: Netlink,
+    groups: GroupWatch,
+    cache: EntryCache,
+    /// Until then, a peer whose listing has not arrived keeps its entries. They may be from the agent's last
+    /// run, and still right.
+    keeps_earlier_until: Instant,
+    excess: Excess,
+}
+
+impl Updater {
+    async fn run(mut self) {
+        loop {
+            let now = Instant::now();
+            let result = block_in_place(|| self.update(now));
+            self.context.report(&self.excess, result.as_ref().err()).await;
+            match result {
+                Ok(Update::Applied(entries)) => self.cache.entries = Some(entries),
+                Ok(Update::NotReady) | Err(_) => self.cache.verify_at = Instant::now() + RETRY_INTERVAL,
+            }
+
+            sleep(UPDATE_INTERVAL).await;
+            tokio::select! {
+                () = self.groups.changed() => {}
+                changed = self.context.directory.changed() => if changed.is_err() { return },
+                changed = self.context.remotes.changed() => if changed.is_err() { return },
+                () = sleep_until(self.cache.verify_at) => {}
+            }
+        }
+    }
+
+    /// Publishes the members, and updates the device and its forwarding entries.
+    fn update(&mut self, now: Instant) -> Result<Update, KernelError> {
+        let cached = self.cache.take(now);
+        let names = self.context.names;
+        let Some(bridge) = observe::device_by_name(&self.netlink, names.bridge)? else {
+            return Ok(Update::NotReady);
+        };
+        self.update_members(&bridge)?;
+
+        let Some(remotes) = self.context.remotes.borrow_and_update().clone() else {
+            return Ok(Update::NotReady);
+        };
+        let device = kernel::ensure_device(&self.netlink, names, bridge.index)?;
+        let found = match cached {
+            Some(entries) if !device.has_changed => entries,
+            _ => observe::tunnels(&self.netlink, device.index)?.into_iter().collect(),
+        };
+
+        let earlier = if now < self.keeps_earlier_until { Some(&found) } else { None };
+        let remotes = remotes.into_iter().map(|(peer, remote)| (peer, remote.address(bridge.mtu))).collect();
+        let desired = entries::desired(&self.context.directory.borrow_and_update(), &remotes, earlier);
+        kernel::change_entries(&self.netlink, device.index, &found, &desired)?;
+        Ok(Update::Applied(desired))
+    }
+
+    /// Reads the groups of the bridge's ports, publishes their members, and notes the reached limits.
+    fn update_members(&mut self, bridge: &ObservedDevice) -> Result<(), KernelError> {
         if bridge.snooping == Snooping::Overflowed {
-            excess.bridge_full_at = Some(Instant::now());
+            self.excess.bridge_full_at = Some(Instant::now());
             // Without snooping, some kernels list no groups. The last members then stay.
-            if self.members.borrow().is_some() {
+            if self.context.members.borrow().is_some() {
                 return Ok(());
             }
         }
-        let groups = kernel::groups_by_port(netlink, self.names, bridge.index)?;
-        let members = Some(limits::admit_members(&groups, excess));
-        self.members.send_if_modified(|published| {
-            let is_new = *published != members;
-            *published = members;
+
+        let groups = kernel::groups_by_port(&self.netlink, self.context.names, bridge.index)?;
+        let (members, limited_ports) = limits::admit_members(&groups);
+        self.excess.ports = limited_ports;
+        self.context.members.send_if_modified(|published| {
+            let is_new = published.as_ref() != Some(&members);
+            *published = Some(members);
             is_new
         });
         Ok(())
-    }
-
-    /// Publishes the members, notes the `excess`, and updates the device. `applied` are its entries, if known.
-    fn update(
-        &mut self,
-        netlink: &Netlink,
-        applied: Option<ForwardingEntries>,
-        unlisted: Unlisted,
-        excess: &mut Excess,
-    ) -> Result<Update, KernelError> {
-        let Some(bridge) = observe::device_by_name(netlink, self.names.bridge)? else {
-            return Ok(Update::NotReady);
-        };
-        self.publish_members(netlink, &bridge, excess)?;
-
-        let Some(remotes) = self.remotes.borrow_and_update().clone() else { return Ok(Update::NotReady) };
-        let device = kernel::ensure_device(netlink, self.names, bridge.index)?;
-        let found = match applied {
-            Some(entries) if !device.has_changed => entries,
-            _ => observe::tunnels(netlink, device.index)?.into_iter().collect(),
-        };
-
-        let earlier = match unlisted {
-            Unlisted::Keep => Some(&found),
-            Unlisted::Remove => None,
-        };
-        let remotes = remotes.into_iter().map(|(peer, remote)| (peer, remote.address(bridge.mtu))).collect();
-        let desired = entries::desired(&self.directory.borrow_and_update(), &remotes, earlier);
-        kernel::change_entries(netlink, device.index, &found, &desired)?;
-        Ok(Update::Applied(desired))
     }
 }
 
