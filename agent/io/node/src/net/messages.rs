@@ -88,7 +88,9 @@ pub(super) fn encode_step(
         Step::PutTunnel { device, mac, underlay } => {
             put(NewNeighbour(tunnel(index(device)?, *mac, Some(*underlay))))
         }
-        Step::EnslavePort { port, bridge } => enslave(index(port)?, index(bridge)?, has_ipv6(port)),
+        Step::EnslavePort { port, bridge } => {
+            enslave(Port { index: index(port)?, has_ipv6: has_ipv6(port) }, index(bridge)?)
+        }
         Step::SetPortFlags { port, has_multicast } => port_flags(index(port)?, *has_multicast),
         Step::PutPortMac { port, mac } => put(NewNeighbour(port_mac(index(port)?, *mac))),
         Step::DeleteDevice { .. }
@@ -308,12 +310,18 @@ fn set_attributes(index: u32, change: &DeviceChange) -> Vec<u8> {
     set_link(message)
 }
 
+/// The host's end of a pod's veth pair.
+struct Port {
+    index: u32,
+    has_ipv6: bool,
+}
+
 /// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because
 /// the kernel would send router solicitations from it to the pod.
-fn enslave(port: u32, bridge: u32, has_ipv6: bool) -> Vec<u8> {
+fn enslave(port: Port, bridge: u32) -> Vec<u8> {
     let mut message =
-        up(by_index(port, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
-    if has_ipv6 {
+        up(by_index(port.index, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
+    if port.has_ipv6 {
         message.attributes.push(no_ipv6_addresses());
     }
     set_link(message)

@@ -62,9 +62,9 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
     let mut is_off = false;
     loop {
         match run_blocking(refresh_devices).await {
-            Ok(warning) => {
-                is_off = warning.is_some();
-                notes.set(ProblemKind::VxlanOffload, warning);
+            Ok(disabled) => {
+                is_off = disabled.is_some();
+                notes.set(ProblemKind::VxlanOffload, disabled.as_ref().map(DisabledOffloads::warning));
             }
             // An earlier warning stays until the devices can be read again.
             Err(error) => tracing::debug!(%error, "cannot read the offloads of the VXLAN devices"),
@@ -121,23 +121,41 @@ fn set_alias(rtnetlink: &Netlink, device: &str, alias: String) -> io::Result<()>
     rtnetlink.requests(&[request])?.into_iter().collect()
 }
 
-/// Returns a warning about the first device whose offloads an agent has turned off. Removes outdated aliases.
-/// Fails if no such device is found, but one could not be read.
-fn refresh_devices() -> io::Result<Option<String>> {
-    let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
-    let mut result = Ok(None);
-    for device in [VXLAN, VXLAN6] {
-        match refresh_device(&rtnetlink, device) {
-            Ok(Some(nic)) => return Ok(Some(warning(device, &nic))),
-            Ok(None) => {}
-            Err(error) => result = Err(error),
-        }
-    }
-    result
+/// A device whose offloads an agent has turned off.
+struct DisabledOffloads {
+    device: &'static str,
+    /// The NIC that was the reason, as a phrase such as "the NIC eth0".
+    nic: String,
 }
 
-/// Returns the NIC because of which the device's offloads are off. If they are on again, removes the alias.
-fn refresh_device(rtnetlink: &Netlink, device: &str) -> io::Result<Option<String>> {
+impl DisabledOffloads {
+    fn warning(&self) -> String {
+        let Self { device, nic } = self;
+        format!(
+            "{nic} damages VXLAN packets that use its offloads, so the agent has turned checksum and \
+             segmentation offload off on {device}, which costs throughput: upgrade the NIC's driver or \
+             firmware, and run `ethtool -K {device} tx on`"
+        )
+    }
+}
+
+/// Returns the first device whose offloads an agent has turned off, and removes outdated aliases. Fails if no
+/// such device is found, but one could not be read.
+fn refresh_devices() -> io::Result<Option<DisabledOffloads>> {
+    let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
+    let mut first_error = None;
+    for device in [VXLAN, VXLAN6] {
+        match refresh_device(&rtnetlink, device) {
+            Ok(Some(disabled)) => return Ok(Some(disabled)),
+            Ok(None) => {}
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    first_error.map_or(Ok(None), Err)
+}
+
+/// Returns `None` unless an agent has turned the offloads off. If they are on again, removes the alias.
+fn refresh_device(rtnetlink: &Netlink, device: &'static str) -> io::Result<Option<DisabledOffloads>> {
     // The device is missing until the node is configured, and on most nodes for IPv6.
     let Some(found) = rtnetlink.device(device).map_err(io::Error::other)? else { return Ok(None) };
     let Some(nic) = nic_in_alias(&found) else { return Ok(None) };
@@ -146,7 +164,7 @@ fn refresh_device(rtnetlink: &Netlink, device: &str) -> io::Result<Option<String
         set_alias(rtnetlink, device, String::new())?;
         return Ok(None);
     }
-    Ok(Some(nic.to_owned()))
+    Ok(Some(DisabledOffloads { device, nic: nic.to_owned() }))
 }
 
 fn nic_in_alias(device: &LinkMessage) -> Option<&str> {
@@ -154,11 +172,4 @@ fn nic_in_alias(device: &LinkMessage) -> Option<&str> {
         let LinkAttribute::IfAlias(alias) = attribute else { return None };
         alias.strip_prefix(ALIAS_PREFIX)
     })
-}
-
-fn warning(device: &str, nic: &str) -> String {
-    format!(
-        "{nic} damages VXLAN packets that use its offloads, so the agent has turned checksum and segmentation offload off on {device}, \
-         which costs throughput: upgrade the NIC's driver or firmware, and run `ethtool -K {device} tx on`"
-    )
 }

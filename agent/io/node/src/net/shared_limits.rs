@@ -61,6 +61,22 @@ pub struct Thresholds {
     pub fragments: u64,
 }
 
+/// One of the [`Thresholds`].
+#[derive(Clone, Copy)]
+struct Percent(u64);
+
+/// How much of a limit is used.
+struct Usage {
+    used: u64,
+    max: u64,
+}
+
+impl Percent {
+    const fn is_reached_by(self, usage: Usage) -> bool {
+        usage.max > 0 && usage.used * 100 >= usage.max * self.0
+    }
+}
+
 /// Returns the limits whose use has reached their threshold. `sysctl_root` is the directory of the
 /// kernel's settings. The list has an error for each table that cannot be listed, so that this does not hide
 /// the other limits. Unreadable settings and statistics are only logged, because a healthy host may hide them.
@@ -69,29 +85,29 @@ pub fn shortages(sysctl_root: &Path, thresholds: Thresholds) -> Vec<io::Result<S
     // The kernel lacks this setting until it tracks connections.
     let connections = read_number_or_log(&sysctls, "net/netfilter/nf_conntrack_count").unwrap_or(0);
     let checks = [
-        Ok(connection_shortage(&sysctls, connections, thresholds.connections)),
-        port_shortage(connections, thresholds.masquerade_ports),
-        neighbour_shortage(&sysctls, IpFamily::V4, connections, thresholds.neighbours),
-        neighbour_shortage(&sysctls, IpFamily::V6, connections, thresholds.neighbours),
-        Ok(fragment_shortage(&sysctls, thresholds.fragments)),
+        Ok(connection_shortage(&sysctls, connections, Percent(thresholds.connections))),
+        port_shortage(connections, Percent(thresholds.masquerade_ports)),
+        neighbour_shortage(&sysctls, IpFamily::V4, connections, Percent(thresholds.neighbours)),
+        neighbour_shortage(&sysctls, IpFamily::V6, connections, Percent(thresholds.neighbours)),
+        Ok(fragment_shortage(&sysctls, Percent(thresholds.fragments))),
     ];
     checks.into_iter().filter_map(Result::transpose).collect()
 }
 
 /// Checks the table of tracked connections. `None` also if the kernel does not show its size.
-fn connection_shortage(sysctls: &Sysctls, connections: u64, percent: u64) -> Option<Shortage> {
+fn connection_shortage(sysctls: &Sysctls, connections: u64, threshold: Percent) -> Option<Shortage> {
     let max = read_number_or_log(sysctls, "net/netfilter/nf_conntrack_max")?;
-    is_nearly_full(connections, max, percent).then_some(Shortage::Connections { max })
+    threshold.is_reached_by(Usage { used: connections, max }).then_some(Shortage::Connections { max })
 }
 
 /// Checks the source ports for masquerading. Each has a tracked connection, so the slow listing is skipped if
 /// there are few `connections`.
-fn port_shortage(connections: u64, percent: u64) -> io::Result<Option<Shortage>> {
-    if !is_nearly_full(connections, MASQUERADE_PORTS, percent) {
+fn port_shortage(connections: u64, threshold: Percent) -> io::Result<Option<Shortage>> {
+    if !threshold.is_reached_by(Usage { used: connections, max: MASQUERADE_PORTS }) {
         return Ok(None);
     }
     let Some((destination, ports)) = busiest_masqueraded_destination()? else { return Ok(None) };
-    if !is_nearly_full(ports, MASQUERADE_PORTS, percent) {
+    if !threshold.is_reached_by(Usage { used: ports, max: MASQUERADE_PORTS }) {
         return Ok(None);
     }
     Ok(Some(Shortage::MasqueradePorts(destination)))
@@ -103,7 +119,7 @@ fn neighbour_shortage(
     sysctls: &Sysctls,
     family: IpFamily,
     connections: u64,
-    percent: u64,
+    threshold: Percent,
 ) -> io::Result<Option<Shortage>> {
     let limit = match family {
         IpFamily::V4 => "net/ipv4/neigh/default/gc_thresh3",
@@ -112,24 +128,24 @@ fn neighbour_shortage(
     // The neighbours of other network namespaces fill the same table, and cannot be listed here. Half of it
     // is left to them.
     let max = read_number_or_log(sysctls, limit).unwrap_or(DEFAULT_MAX_NEIGHBOURS) / 2;
-    if !is_nearly_full(connections, max, percent) {
+    if !threshold.is_reached_by(Usage { used: connections, max }) {
         return Ok(None);
     }
     let unresolved = unresolved_neighbours(family)?;
-    if !is_nearly_full(unresolved.len() as u64, max, percent) {
+    if !threshold.is_reached_by(Usage { used: unresolved.len() as u64, max }) {
         return Ok(None);
     }
     Ok(Some(Shortage::Neighbours(unresolved)))
 }
 
 /// Checks the memory for IPv4 fragments. `None` also if the kernel does not show it.
-fn fragment_shortage(sysctls: &Sysctls, percent: u64) -> Option<Shortage> {
+fn fragment_shortage(sysctls: &Sysctls, threshold: Percent) -> Option<Shortage> {
     let max = read_number_or_log(sysctls, "net/ipv4/ipfrag_high_thresh")?;
     let used = fragment_memory().unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot read the memory of IPv4 fragments");
         None
     })?;
-    is_nearly_full(used, max, percent).then_some(Shortage::Fragments)
+    threshold.is_reached_by(Usage { used, max }).then_some(Shortage::Fragments)
 }
 
 fn read_number_or_log(sysctls: &Sysctls, key: &str) -> Option<u64> {
@@ -146,10 +162,6 @@ fn read_number(sysctls: &Sysctls, key: &str) -> io::Result<Option<u64>> {
 
 fn parse_number(text: &str) -> io::Result<u64> {
     text.trim().parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
-const fn is_nearly_full(used: u64, max: u64, percent: u64) -> bool {
-    max > 0 && used * 100 >= max * percent
 }
 
 /// Returns the destination with the most connections whose source the node has translated to an ephemeral

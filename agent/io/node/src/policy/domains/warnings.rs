@@ -17,6 +17,19 @@ const WARNING_SECONDS: u64 = 120;
 /// thousands.
 const MAX_JUDGED_DENIALS: usize = 100;
 
+/// The last [`WARNING_SECONDS`]. Earlier events cause no warning.
+#[derive(Clone, Copy)]
+struct WarningPeriod {
+    /// Its start, in seconds since the boot.
+    start_uptime: u64,
+}
+
+impl WarningPeriod {
+    fn ending_now() -> Self {
+        Self { start_uptime: uptime().saturating_sub(WARNING_SECONDS) }
+    }
+}
+
 impl Domains {
     /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.
     pub(in crate::policy) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
@@ -41,12 +54,12 @@ impl Domains {
 
     /// Returns the reasons for which pods may not reach the names that their policies allow.
     pub(in crate::policy) fn warning(&self, compiler: &Compiler) -> Option<String> {
-        let since = uptime().saturating_sub(WARNING_SECONDS);
+        let period = WarningPeriod::ending_now();
         let warnings = [
             self.reader_warning(compiler),
-            self.refused_name_warning(since),
-            self.last_error_warning(since),
-            self.full_pods_warning(compiler, since),
+            self.refused_name_warning(period),
+            self.last_error_warning(period),
+            self.full_pods_warning(compiler, period),
         ];
         let found: Vec<_> = warnings.into_iter().flatten().collect();
         if found.is_empty() { None } else { Some(found.join("; ")) }
@@ -62,24 +75,24 @@ impl Domains {
         }
     }
 
-    /// `since` is an uptime in seconds, as in the next two functions. Earlier events cause no warning.
-    fn refused_name_warning(&self, since: u64) -> Option<String> {
+    fn refused_name_warning(&self, period: WarningPeriod) -> Option<String> {
         let resolutions = lock(&self.shared.resolutions);
-        let name = resolutions.refused_name(since)?;
+        let name = resolutions.refused_name(period.start_uptime)?;
         Some(format!(
             "{name} has an address in the pods' range, which no outside name opens: to allow a pod, select it by its labels"
         ))
     }
 
-    fn last_error_warning(&self, since: u64) -> Option<String> {
+    fn last_error_warning(&self, period: WarningPeriod) -> Option<String> {
         let last_error = lock(&self.shared.last_error);
-        let ReaderError { text, .. } = last_error.as_ref().filter(|error| error.uptime >= since)?;
+        let ReaderError { text, .. } =
+            last_error.as_ref().filter(|error| error.uptime >= period.start_uptime)?;
         Some(format!("network policies may deny connections to allowed domain names: {text}"))
     }
 
-    fn full_pods_warning(&self, compiler: &Compiler, since: u64) -> Option<String> {
+    fn full_pods_warning(&self, compiler: &Compiler, period: WarningPeriod) -> Option<String> {
         let name = |pod| compiler.pod_name(pod).map_or_else(|| format!("{pod}"), ToString::to_string);
-        let full: Vec<_> = lock(&self.shared.resolutions).full_pods(since).map(name).collect();
+        let full: Vec<_> = lock(&self.shared.resolutions).full_pods(period.start_uptime).map(name).collect();
         if full.is_empty() {
             return None;
         }
