@@ -1,4 +1,5 @@
-//! The responses of Docker's API and of podman's, reduced to the fields that the agent reads.
+//! The responses of Docker's API and of podman's, reduced to the fields that the agent reads, and the filters
+//! of their requests.
 //!
 //! The fields differ by runtime and by version, and both runtimes send `null` for an empty list or map. So a
 //! field that is missing, `null` or of another type has its default value, and the others still count.
@@ -7,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -15,16 +17,33 @@ use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::rules::named_namespace;
 
-/// Reads a response. Returns the default for `null`. Any other unexpected type is logged, and also gives the
-/// default.
-pub(super) fn parse<T: DeserializeOwned + Default>(json: Value) -> T {
-    if json.is_null() {
-        return T::default();
+/// Returns the query parameter that restricts a list, or a stream of events, to the matches of `filters`.
+pub(super) fn filters_parameter(filters: &Value) -> String {
+    let mut parameter = "filters=".to_owned();
+    for byte in filters.to_string().bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~:,".contains(&byte) {
+            parameter.push(char::from(byte));
+        } else {
+            parameter.push_str(&format!("%{byte:02X}"));
+        }
     }
-    serde_json::from_value(json).unwrap_or_else(|error| {
-        tracing::debug!(%error, "ignoring an unexpected response of a container runtime");
-        T::default()
-    })
+    parameter
+}
+
+/// Parses a response with a list. `response` is `None` after the status 404, which is an error: even a
+/// runtime without containers has a list.
+pub(super) fn parse_list<T: DeserializeOwned>(response: Option<Value>) -> Result<Vec<T>> {
+    let json = response.context("the answer has the status 404")?;
+    if json.is_null() {
+        return Ok(Vec::new());
+    }
+    serde_json::from_value(json).context("the answer is invalid")
+}
+
+/// Parses a response with one object. Returns `None` if the runtime does not know the object.
+pub(super) fn parse_object<T: DeserializeOwned>(response: Option<Value>) -> Result<Option<T>> {
+    let Some(json) = response else { return Ok(None) };
+    serde_json::from_value(json).context("the answer is invalid")
 }
 
 /// Reads a field, or returns its default. A mismatch is routine here: Docker sends `""` for a missing address.
@@ -368,6 +387,33 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::identity::tests::parse;
+
+    #[test]
+    fn missing_or_unreadable_list_is_an_error() {
+        let list = parse_list::<ListedContainer>;
+        assert!(list(None).is_err());
+        assert!(list(Some(json!({"message": "page not found"}))).is_err());
+        assert!(list(Some(json!([{"Id": "c"}, "d"]))).is_err());
+        assert!(list(Some(Value::Null)).unwrap().is_empty());
+        assert!(list(Some(json!([{"Id": "c"}]))).unwrap()[0].has_id("c"));
+    }
+
+    #[test]
+    fn unknown_container_differs_from_an_unreadable_one() {
+        let details = parse_object::<ContainerDetails>;
+        assert!(details(None).unwrap().is_none());
+        assert!(details(Some(json!("c"))).is_err());
+        assert_eq!(details(Some(json!({"Id": "c"}))).unwrap().unwrap().id, "c");
+    }
+
+    #[test]
+    fn filters_are_percent_encoded() {
+        assert_eq!(
+            filters_parameter(&json!({"label": ["a.b=c_d", "e&f"]})),
+            "filters=%7B%22label%22:%5B%22a.b%3Dc_d%22,%22e%26f%22%5D%7D"
+        );
+    }
 
     #[test]
     fn old_name_is_outdated_while_docker_lists_both() {

@@ -19,20 +19,12 @@ pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &st
     list.into_iter().flat_map(|list| list.split_terminator(',')).filter_map(|item| item.split(':').next())
 }
 
-/// Returns the path in Docker's API that lists the project of a listed container, with the containers that do
-/// not run. `None` if the container has no project, or one with a name that Compose would refuse.
-pub(super) fn project_path(listed: &ListedContainer) -> Option<String> {
+/// Returns the project of a listed container. `None` if it has none, or one with a name that Compose would
+/// refuse.
+pub(super) fn project(listed: &ListedContainer) -> Option<&str> {
     let project = listed.labels.get(COMPOSE_PROJECT)?;
-    // Compose allows no other characters, and these need no escaping.
     let is_valid = project.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    if !is_valid {
-        return None;
-    }
-
-    // The filter is `{"label":["COMPOSE_PROJECT=PROJECT"]}` in percent-encoding.
-    Some(format!(
-        "/containers/json?all=1&filters=%7B%22label%22:%5B%22{COMPOSE_PROJECT}%3D{project}%22%5D%7D"
-    ))
+    if is_valid { Some(project.as_str()) } else { None }
 }
 
 /// Returns the service and the namespace of a container in Docker's list.
@@ -67,7 +59,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::identity::api::parse;
+    use crate::identity::tests::parse;
 
     #[test]
     fn dependencies_count_only_in_the_namespace_of_the_project() {

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use tokio::time::sleep;
 use weave_cni_server::descriptions::Runtime;
 use weave_http_client::get_json;
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse};
+use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse_list};
 use super::registry::Identities;
 use super::rules::LocalContainer;
 
@@ -74,7 +74,7 @@ struct RuntimeSockets {
 impl RuntimeSockets {
     /// Returns the names of the detached containers of those runtimes that respond.
     async fn detached_containers(&self, attached: &[LocalContainer]) -> BTreeSet<String> {
-        let docker = self.docker.as_ref().filter(|_| may_ask_docker());
+        let docker = if may_ask_docker() { self.docker.as_ref() } else { None };
         let mut names = BTreeSet::new();
         for socket in docker.into_iter().chain(&self.podman) {
             match find_detached(socket, attached).await {
@@ -93,9 +93,10 @@ impl RuntimeSockets {
 
 /// Returns the names of the runtime's running containers that have no interface in `attached`.
 async fn find_detached(socket: &Path, attached: &[LocalContainer]) -> Result<Vec<String>> {
-    let networks: Vec<ListedNetwork> = get_json(socket, "/networks").await?.map(parse).unwrap_or_default();
+    let networks: Vec<ListedNetwork> =
+        parse_list(get_json(socket, "/networks").await?).context("cannot list the networks")?;
     let containers: Vec<ListedContainer> =
-        get_json(socket, "/containers/json").await?.map(parse).unwrap_or_default();
+        parse_list(get_json(socket, "/containers/json").await?).context("cannot list the containers")?;
 
     let mut names = Vec::new();
     for network in networks.iter().filter(|network| network.driver == NetworkDriver::Weave) {

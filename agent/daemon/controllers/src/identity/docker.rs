@@ -6,11 +6,15 @@
 //! afterwards, until each endpoint has a name. A short job ends before that, so the driver asks once more
 //! when an endpoint leaves. A driver does not learn of `docker rename`, so the agent also reads Docker's
 //! events while it has endpoints.
+//!
+//! Docker's list of containers also has their published ports, their networks and their health. The task
+//! passes these on to the identities and to DNS, and keeps the warnings about Docker's containers up to date.
 
 mod containers;
 mod endpoint_names;
 mod engine;
 mod observed;
+mod policies;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,10 +32,10 @@ use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::containers::{client_networks, names};
 use self::endpoint_names::{EndpointNames, Naming};
-use self::engine::{Events, inspect, list_containers, open_events};
+use self::engine::{Events, Selection, inspect, list_containers, open_events};
 use self::observed::ObservedContainers;
 pub use super::api::ListedContainer;
-use super::api::{Event, EventAction, NetworkSharer};
+use super::api::{Event, EventAction};
 use super::compose;
 use super::published_ports;
 use super::registry::Identities;
@@ -48,9 +52,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The warnings that the end of a container can clear.
 const CONTAINER_WARNINGS: [ProblemKind; 3] =
     [ProblemKind::DockerSharedNetwork, ProblemKind::DockerDifferences, ProblemKind::MixedProjects];
-
-/// The path of the list of running containers.
-const RUNNING: &str = "/containers/json";
 
 /// What the task does after a read from Docker's event stream.
 enum AfterEvent {
@@ -195,7 +196,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         if events.is_none() {
             *events = subscribe(engine).await;
         }
-        let list = match list_containers(engine, RUNNING).await {
+        let list = match list_containers(engine, Selection::Running).await {
             Ok(list) => list,
             // Without the list, only a rename could be missed. That is not worth a warning.
             Err(error) if known.naming() == Naming::Complete => {
@@ -227,22 +228,6 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         Ok(known.naming())
     }
 
-    /// Refreshes the DNS options and the warning about shared networks, which matter only with policies.
-    async fn update_for_policies(
-        &self,
-        engine: &Path,
-        list: &[ListedContainer],
-        endpoint_ids: &[String],
-    ) -> Result<()> {
-        if self.policy_hash.borrow().is_none() {
-            return Ok(());
-        }
-        self.read_dns_options(engine, list, endpoint_ids).await?;
-        let warning = list.iter().find_map(|listed| self.sharing_warning(listed, list));
-        self.notes.set(ProblemKind::DockerSharedNetwork, warning);
-        Ok(())
-    }
-
     /// Ends the warnings and the health reports that only containers in weave can cause.
     fn forget_containers(&self) {
         self.notes.set(ProblemKind::DockerSharedNetwork, None);
@@ -271,7 +256,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.add_services_of_project(engine, listed).await?;
 
         // Ask for the container's details, because the list has no aliases.
-        let container = inspect(engine, id).await?;
+        let Some(container) = inspect(engine, id).await? else {
+            // The container has been removed since Docker has listed it.
+            return Ok(());
+        };
         for (endpoint_id, endpoint) in container.network_settings.by_id() {
             if !known.contains(endpoint_id) {
                 continue;
@@ -312,56 +300,16 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
     }
 
-    /// Finds out, once per endpoint, whether its container was started with `--dns`.
-    async fn read_dns_options(
-        &self,
-        engine: &Path,
-        list: &[ListedContainer],
-        endpoint_ids: &[String],
-    ) -> Result<()> {
-        let mut has_own_dns = self.identities.has_own_dns.borrow().clone();
-        has_own_dns.retain(|id, _| endpoint_ids.contains(id));
-        for listed in list {
-            let of_weave =
-                listed.network_settings.endpoint_ids().find(|id| endpoint_ids.iter().any(|own| own == id));
-            if let Some(endpoint_id) = of_weave
-                && !has_own_dns.contains_key(endpoint_id)
-                && let Some(id) = listed.id.as_deref()
-            {
-                let container = inspect(engine, id).await?;
-                has_own_dns.insert(endpoint_id.to_owned(), !container.dns_servers().is_empty());
-            }
-        }
-        self.identities.has_own_dns.send_replace(has_own_dns);
-        Ok(())
-    }
-
     /// Reports the services of a new container's project to DNS. Compose creates all containers before it
     /// starts the first.
     async fn add_services_of_project(&self, engine: &Path, listed: &ListedContainer) -> Result<()> {
-        if let (Some(services), Some(path)) = (&self.dns_services, compose::project_path(listed)) {
-            let members = list_containers(engine, &path).await?;
-            for (name, namespace) in members.iter().filter_map(compose::service) {
-                services.add(name, &namespace);
-            }
+        let Some(services) = &self.dns_services else { return Ok(()) };
+        let Some(project) = compose::project(listed) else { return Ok(()) };
+        let members = list_containers(engine, Selection::Project(project)).await?;
+        for (name, namespace) in members.iter().filter_map(compose::service) {
+            services.add(name, &namespace);
         }
         Ok(())
-    }
-
-    /// Returns a warning if a listed container uses the network of an attached one in another namespace.
-    fn sharing_warning(&self, listed: &ListedContainer, list: &[ListedContainer]) -> Option<String> {
-        let sharer = NetworkSharer::new(listed, &listed.host_config)?;
-        let owner =
-            list.iter().find(|other| other.has_id(&sharer.owner) || other.is_named_only(&sharer.owner))?;
-        let local = self.identities.local.borrow();
-        let attached = local.values().find(|container| {
-            owner
-                .network_settings
-                .endpoint_ids()
-                .any(|id| Some(id) == container.attached.docker_endpoint_id())
-        })?;
-        let identity = attached.identity.as_ref().ok()?;
-        sharer.warning(&identity.namespace, &identity.name)
     }
 }
 
@@ -388,7 +336,7 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     if !EndpointNames::read(cni).await?.is_unnamed(endpoint_id) {
         return Ok(());
     }
-    let list = timeout(LEAVE_TIMEOUT, list_containers(engine, RUNNING)).await??;
+    let list = timeout(LEAVE_TIMEOUT, list_containers(engine, Selection::Running)).await??;
     let listed = list
         .into_iter()
         .find(|listed| listed.network_settings.endpoint_ids().any(|id| id == endpoint_id))

@@ -137,7 +137,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::identity::api::parse;
+    use crate::identity::tests::parse;
 
     fn identity(project: &str, name: &str) -> LabelledContainer {
         let labels = [(COMPOSE_SERVICE.to_owned(), name.to_owned())].into();

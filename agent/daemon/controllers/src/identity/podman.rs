@@ -7,6 +7,9 @@
 //! Of a pod, podman attaches only the *infra container*, which has the pod's labels. If these name no
 //! namespace, the pod gets that of a member. No plugin is called when a member joins a running pod, so an
 //! agent with policies checks regularly.
+//!
+//! The task also warns of what it finds in podman's responses: a container in the wrong namespace, an ignored
+//! `--dns`, and networks in which DNS or the policies work differently than the operator may expect.
 
 mod sharers;
 
@@ -17,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result};
 use futures_util::future::join_all;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
@@ -28,7 +31,7 @@ use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sharers::{SharerCache, adopt_namespace};
-use super::api::{ContainerDetails, Event, ListedContainer, parse};
+use super::api::{ContainerDetails, Event, ListedContainer, filters_parameter, parse_object};
 use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 use super::rules::LocalContainer;
@@ -133,7 +136,12 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = self.inspect(id).await?.context("podman does not know it")?;
         let mut networks = Vec::new();
         for name in details.network_settings.networks.as_ref().context("it has no networks")?.keys() {
-            networks.push(self.get(&format!("networks/{name}/json")).await?.map(parse).unwrap_or_default());
+            let response = self.get(&format!("networks/{name}/json")).await?;
+            let network = parse_object(response).with_context(|| format!("cannot inspect network {name}"))?;
+            // A network that has been removed meanwhile needs no warning.
+            if let Some(network) = network {
+                networks.push(network);
+            }
         }
         Ok(ContainerNetworks::from_podman(&details, &networks))
     }
@@ -237,27 +245,26 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Returns the description of an ended container, from its details or else from its event. `None` if
     /// podman reports neither. The container is not asked for again, because it has no more packets.
     async fn description_after_end(&self, id: &str) -> Option<ContainerDescription> {
-        let log = |error: &Error| {
-            tracing::debug!(
-                container = id,
-                error = format!("{error:#}"),
-                "cannot describe an ended container"
-            );
-        };
         match self.inspect(id).await {
             Ok(Some(details)) => return Some(details.description()),
             Ok(None) => {}
-            Err(error) => log(&error),
+            Err(error) => log_undescribed(id, &error),
         }
-        self.description_from_event(id).await.inspect_err(log).ok()
+        match self.description_from_event(id).await {
+            Ok(description) => Some(description),
+            Err(error) => {
+                log_undescribed(id, &error);
+                None
+            }
+        }
     }
 
     /// Reads a description from the `start` event. A container that was removed at its end has exactly one.
     async fn description_from_event(&self, id: &str) -> Result<ContainerDescription> {
-        // This is `{"container":["ID"],"event":["start"]}` in percent-encoding.
-        let filters = format!("%7B%22container%22:%5B%22{id}%22%5D,%22event%22:%5B%22start%22%5D%7D");
-        let event = self.get(&format!("events?stream=false&since=2m&filters={filters}")).await?;
-        let mut labels = event.map(parse::<Event>).unwrap_or_default().actor.attributes;
+        let filters = filters_parameter(&json!({"container": [id], "event": ["start"]}));
+        let response = self.get(&format!("events?stream=false&since=2m&{filters}")).await?;
+        let event: Event = parse_object(response)?.context("podman has no event of its start")?;
+        let mut labels = event.actor.attributes;
         let name = labels.remove("name").context("podman has no event with its name")?;
         labels.retain(|key, _| !EVENT_PROPERTIES.contains(&key.as_str()));
         Ok(ContainerDescription { name: Some(name), labels })
@@ -287,21 +294,19 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = self.inspect(&key.container).await?;
         // Without its labels, the container could escape the policies that select it. So it stays isolated.
         let details = details.with_context(|| format!("podman does not know {}", key.container))?;
-        let mut description = details.description();
-        if details.is_infra {
-            self.describe_pod(key, &details, &mut description).await?;
-        }
+        let description =
+            if details.is_infra { self.pod_description(key, &details).await? } else { details.description() };
         self.store(key, description).await?;
         Ok(details)
     }
 
-    /// Gives the description of an infra container the name of its pod, and the namespace of a member.
-    async fn describe_pod(
+    /// Returns the description of an infra container, with the name of its pod and the namespace of a member.
+    async fn pod_description(
         &self,
         key: &AttachmentKey,
         infra: &ContainerDetails,
-        description: &mut ContainerDescription,
-    ) -> Result<()> {
+    ) -> Result<ContainerDescription> {
+        let mut description = infra.description();
         let mut members = self.list().await?;
         members.retain(|listed| listed.pod == infra.pod);
         if let Some(member) = members.first()
@@ -311,8 +316,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
 
         let sharers = self.sharers(&members, &mut SharerCache::new()).await?;
-        adopt_namespace(description, key, &sharers);
-        Ok(())
+        adopt_namespace(&mut description, key, &sharers);
+        Ok(description)
     }
 
     async fn store(&self, key: &AttachmentKey, description: ContainerDescription) -> Result<()> {
@@ -332,7 +337,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     /// Returns the details of a container. `None` if podman does not know it.
     async fn inspect(&self, id: &str) -> Result<Option<ContainerDetails>> {
-        Ok(self.get(&format!("containers/{id}/json")).await?.and_then(parse))
+        let response = self.get(&format!("containers/{id}/json")).await?;
+        parse_object(response).with_context(|| format!("cannot inspect container {id}"))
     }
 
     async fn get(&self, path: &str) -> Result<Option<Value>> {
@@ -340,6 +346,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let answer = weave_http_client::get_json(socket, &format!("{LIBPOD}/{path}")).await;
         answer.with_context(|| format!("cannot ask {}", socket.display()))
     }
+}
+
+fn log_undescribed(id: &str, error: &Error) {
+    tracing::debug!(container = id, error = format!("{error:#}"), "cannot describe an ended container");
 }
 
 /// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names

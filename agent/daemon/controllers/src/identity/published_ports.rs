@@ -28,7 +28,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::identity::api::parse;
+    use crate::identity::tests::parse;
 
     #[test]
     fn only_ports_that_other_hosts_reach_are_published() {

@@ -1,9 +1,16 @@
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, PodPort};
 use weave_proto::peer::directory::Content as _;
 use weave_proto::peer::labels::{NAMESPACE_LABEL, NodeLabels};
 
 use super::rules::{LocalContainer, Unidentified};
+
+/// Parses a response of a runtime. `null` gives the default.
+pub(super) fn parse<T: DeserializeOwned + Default>(json: Value) -> T {
+    serde_json::from_value::<Option<T>>(json).unwrap().unwrap_or_default()
+}
 
 pub(crate) fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> LocalContainer {
     let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();

@@ -4,41 +4,60 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use http::StatusCode;
-use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use weave_http_client::{API_TIMEOUT, BodyReader};
+use weave_http_client::{API_TIMEOUT, BodyReader, get_json};
 
-use crate::identity::api::{ContainerDetails, ListedContainer, parse};
+use crate::identity::api::{ContainerDetails, ListedContainer, filters_parameter, parse_list, parse_object};
+use crate::identity::rules::COMPOSE_PROJECT;
 
-/// The path of the events `start`, `rename`, `die`, `disconnect` and `health_status`.
-const EVENTS: &str = "/events?filters=%7B%22event%22:%5B%22start%22,%22rename%22,%22die%22,%22disconnect%22,%22health_status%22%5D%7D";
+/// The events that can change a container's name, its health or its networks.
+const EVENT_ACTIONS: [&str; 5] = ["start", "rename", "die", "disconnect", "health_status"];
 
-/// Docker's answer for [`EVENTS`], with one event per line.
+/// Docker's stream of events, with one per line.
 pub(super) type Events = Lines<BodyReader>;
 
-/// Subscribes to Docker's events.
+/// Subscribes to the events with one of the [`EVENT_ACTIONS`].
 pub(super) async fn open_events(engine: &Path) -> Result<Events> {
-    let request = async { weave_http_client::get(UnixStream::connect(engine).await?, EVENTS).await };
+    let path = format!("/events?{}", filters_parameter(&json!({"event": EVENT_ACTIONS})));
+    let request = async { weave_http_client::get(UnixStream::connect(engine).await?, &path).await };
     let (status, body) = timeout(API_TIMEOUT, request).await??;
     ensure!(status == StatusCode::OK, "the answer has the status {status}");
     Ok(body.lines())
 }
 
-/// Returns the details of a container. They are empty if it is gone.
-pub(super) async fn inspect(engine: &Path, id: &str) -> Result<ContainerDetails> {
-    get(engine, &format!("/containers/{id}/json")).await
+/// Returns the details of a container. `None` if it is gone.
+pub(super) async fn inspect(engine: &Path, id: &str) -> Result<Option<ContainerDetails>> {
+    let failed = || format!("cannot inspect container {id}");
+    let response = get_json(engine, &format!("/containers/{id}/json")).await.with_context(failed)?;
+    parse_object(response).with_context(failed)
 }
 
-/// Returns the containers that a path of the API lists.
-pub(super) async fn list_containers(engine: &Path, path: &str) -> Result<Vec<ListedContainer>> {
-    get(engine, path).await
+/// Returns the selected containers. A missing or unreadable list is an error.
+pub(super) async fn list_containers(engine: &Path, selection: Selection<'_>) -> Result<Vec<ListedContainer>> {
+    const FAILED: &str = "cannot list the containers";
+    let response = get_json(engine, &selection.path()).await.context(FAILED)?;
+    parse_list(response).context(FAILED)
 }
 
-/// Returns the object at a path of the API, or the default if it is gone.
-async fn get<T: DeserializeOwned + Default>(engine: &Path, path: &str) -> Result<T> {
-    // The text continues the warning "containers of Docker get no DNS names".
-    let found = weave_http_client::get_json(engine, path).await.context("cannot ask Docker for them")?;
-    Ok(found.map(parse).unwrap_or_default())
+/// Which containers Docker lists.
+#[derive(Clone, Copy)]
+pub(super) enum Selection<'a> {
+    /// Those of the Compose project with this name, even if they do not run.
+    Project(&'a str),
+    Running,
+}
+
+impl Selection<'_> {
+    fn path(self) -> String {
+        match self {
+            Self::Project(name) => {
+                let filters = json!({"label": [format!("{COMPOSE_PROJECT}={name}")]});
+                format!("/containers/json?all=1&{}", filters_parameter(&filters))
+            }
+            Self::Running => "/containers/json".to_owned(),
+        }
+    }
 }

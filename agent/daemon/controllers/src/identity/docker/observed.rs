@@ -93,11 +93,19 @@ fn is_service_with_address(listed: &ListedContainer) -> bool {
     has_address && compose::service(listed).is_some()
 }
 
-/// Returns empty details, which lead to no warning, if Docker fails. A container that hangs is not asked for
-/// again, because the names of new ones would wait each time.
+/// Returns empty details, which lead to no warning, if the container is gone or Docker fails. A container
+/// that hangs is not asked for again, because the names of new ones would wait each time.
 async fn details_or_empty(engine: &Path, id: &str) -> ContainerDetails {
-    inspect(engine, id).await.unwrap_or_else(|error| {
-        tracing::debug!(container = id, error = format!("{error:#}"), "cannot inspect a container of Docker");
-        ContainerDetails::default()
-    })
+    match inspect(engine, id).await {
+        Ok(Some(details)) => details,
+        Ok(None) => ContainerDetails::default(),
+        Err(error) => {
+            tracing::debug!(
+                container = id,
+                error = format!("{error:#}"),
+                "cannot inspect a container of Docker"
+            );
+            ContainerDetails::default()
+        }
+    }
 }
