@@ -9,6 +9,9 @@
 //! | no list | an invitation | trust its admin key, and ask to be admitted |
 //! | no list, but the node has had one | anything | refuse, because the node would accept revoked peers |
 //! | nothing | `--locked` | create an admin key and the first list; refuse if there is a key already |
+//!
+//! Before that, [`finish_restore`] installs a staged backup. Afterwards, [`router_config`] passes the list to
+//! the router.
 
 mod absence;
 mod admin_key;
@@ -23,6 +26,7 @@ use weave_members::{Admin, Lists, MembersConfig, sign_request};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
 use weave_peer::InvitationKeys;
+use weave_proto::PeerKey;
 use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
@@ -175,38 +179,53 @@ fn missing_list_error(data_dir: &Path) -> anyhow::Error {
 impl MembershipPlan {
     /// Stores the first list, or the admin key of the token and the request to join.
     pub fn save(&self, resolved: &Resolved, store: &Store, loaded: &mut Loaded) -> Result<()> {
-        let Loaded { identity, members, .. } = loaded;
         if self.origin == ListOrigin::Founded {
-            members.lists = create_key_and_first_list(resolved, identity)?.stored().clone();
-            return Ok(store.commit(vec![StoreOp::Members(members.lists.clone())])?);
+            loaded.members.lists = create_key_and_first_list(resolved, &loaded.identity)?.stored().clone();
+            return Ok(store.commit(vec![StoreOp::Members(loaded.members.lists.clone())])?);
         }
 
-        if let TokenKind::Invitation(keys) = &self.token {
-            let signer = Identity::from_seed(keys.seed, UNUSED_UID)?;
-            let invitation = Some(signer.key());
-            // A node that has changed its identity has saved a request to succeed its former self. The
-            // invitation of an earlier start must not replace that request.
-            if members.request.as_ref().is_none_or(|saved| saved.invitation != invitation) {
-                let action =
-                    MemberAction::Join { key: identity.key(), nickname: resolved.settings.nickname() };
-                let saved = SavedRequest { invitation, request: sign_request(action, &signer) };
-                store.save_request(&saved)?;
-                members.request = Some(saved);
+        match &self.token {
+            TokenKind::Missing => Ok(()),
+            TokenKind::Plain => save_trusted_key(None, store, loaded),
+            TokenKind::Invitation(keys) => {
+                save_join_request(keys, &resolved.settings, store, loaded)?;
+                save_trusted_key(Some(keys.admin_key), store, loaded)
             }
         }
-
-        // Until the node has a list, the latest token decides which admin key it trusts, if any.
-        let admin_key = match &self.token {
-            TokenKind::Missing => return Ok(()),
-            TokenKind::Plain => None,
-            TokenKind::Invitation(keys) => Some(keys.admin_key),
-        };
-        if members.lists.lists.is_empty() && members.lists.admin_key != admin_key {
-            members.lists.admin_key = admin_key;
-            store.commit(vec![StoreOp::Members(members.lists.clone())])?;
-        }
-        Ok(())
     }
+}
+
+/// Signs a request to join with an invitation and saves it, unless that invitation has been used before.
+fn save_join_request(
+    keys: &InvitationKeys,
+    settings: &Settings,
+    store: &Store,
+    loaded: &mut Loaded,
+) -> Result<()> {
+    let signer = Identity::from_seed(keys.seed, UNUSED_UID)?;
+    let invitation = Some(signer.key());
+    // A node that has changed its identity has saved a request to succeed its former self. The invitation of
+    // an earlier start must not replace that request.
+    if loaded.members.request.as_ref().is_some_and(|saved| saved.invitation == invitation) {
+        return Ok(());
+    }
+
+    let action = MemberAction::Join { key: loaded.identity.key(), nickname: settings.nickname() };
+    let saved = SavedRequest { invitation, request: sign_request(action, &signer) };
+    store.save_request(&saved)?;
+    loaded.members.request = Some(saved);
+    Ok(())
+}
+
+/// Saves the admin key of the latest token as the trusted one, unless the node has a list already. With
+/// `None`, the node trusts no admin key.
+fn save_trusted_key(admin_key: Option<PeerKey>, store: &Store, loaded: &mut Loaded) -> Result<()> {
+    let stored = &mut loaded.members.lists;
+    if stored.lists.is_empty() && stored.admin_key != admin_key {
+        stored.admin_key = admin_key;
+        store.commit(vec![StoreOp::Members(stored.clone())])?;
+    }
+    Ok(())
 }
 
 /// Creates and saves an admin key, and returns a list with this node as the only member.
