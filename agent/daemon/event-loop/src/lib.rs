@@ -74,6 +74,8 @@ pub struct EventLoop {
     next_request: u64,
     /// The callers that wait for answers of other peers.
     asking: BTreeMap<QueryId, QuerySender>,
+    /// The callers whose changes this turn has made. They wait until its batch is on the disk.
+    confirmations: Vec<CommitSender>,
     status: status_publisher::StatusPublisher,
 }
 
@@ -99,6 +101,7 @@ impl EventLoop {
             callers: BTreeMap::new(),
             next_request: 1,
             asking: BTreeMap::new(),
+            confirmations: Vec::new(),
             status,
         }
     }
@@ -133,73 +136,73 @@ impl EventLoop {
         let mut inputs = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
             // Flush before waiting: a new router has outputs before its first input.
-            if self.end_turn(Vec::new()).await.is_err() {
+            if self.end_turn().await.is_err() {
                 return;
             }
 
-            let wake = self.wake_at();
-            let mut event = None;
-            let mut report = None;
-            tokio::select! {
-                taken = self.inbox.inputs.recv_many(&mut inputs, INPUTS_PER_TURN) => {
-                    if taken == 0 {
-                        return;
-                    }
-                }
-                Some(taken) = self.inbox.events.recv() => event = Some(taken),
-                Some(taken) = self.inbox.reports.recv() => report = Some(taken),
-                Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
-                Ok(()) = self.status.notes.changed() => self.status.mark_notes_changed(),
-                Some(request) = self.status.requests.recv() => self.status.add_request(request),
-                () = sleep_until(wake) => {}
-            }
+            let Some(messages) = self.wait_for_work(&mut inputs).await else { return };
 
             let now = Instant::now();
             self.router.set_wall_clock(unix_time(), now);
-            let mut confirmations = Vec::new();
             for input in inputs.drain(..) {
-                self.handle_input(input, &mut confirmations, now);
+                self.handle_input(input, now);
             }
-            self.handle_messages(event, report, &mut confirmations, now);
+            self.handle_messages(messages, now);
 
             if self.router.poll_timeout().is_some_and(|(at, _)| at <= now) {
                 self.router.handle_timeout(now);
             }
             self.drop_cancelled(now);
 
-            if self.end_turn(confirmations).await.is_err() {
+            if self.end_turn().await.is_err() {
                 return;
             }
             recorder().turns.observe(now.elapsed().as_secs_f64());
         }
     }
 
-    /// Handles the event or report that has started the turn, and further ones until [`MESSAGES_TIME`] is
-    /// over.
-    fn handle_messages(
-        &mut self,
-        mut event: Option<PeerEvent>,
-        mut report: Option<DriverEvent>,
-        confirmations: &mut Vec<CommitSender>,
-        now: Instant,
-    ) {
-        while event.is_some() || report.is_some() {
+    /// Waits until a turn is due, and returns the event or report that starts it, if any. Inputs that start
+    /// it are received into the buffer `inputs`. Returns `None` if all senders of inputs are gone.
+    async fn wait_for_work(&mut self, inputs: &mut Vec<Input>) -> Option<Messages> {
+        let wake = self.wake_at();
+        tokio::select! {
+            taken = self.inbox.inputs.recv_many(inputs, INPUTS_PER_TURN) => {
+                if taken == 0 {
+                    return None;
+                }
+            }
+            Some(event) = self.inbox.events.recv() => {
+                return Some(Messages { event: Some(event), report: None });
+            }
+            Some(report) = self.inbox.reports.recv() => {
+                return Some(Messages { event: None, report: Some(report) });
+            }
+            Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
+            Ok(()) = self.status.notes.changed() => self.status.mark_notes_changed(),
+            Some(request) = self.status.requests.recv() => self.status.add_request(request),
+            () = sleep_until(wake) => {}
+        }
+        Some(Messages::default())
+    }
+
+    /// Handles the messages that have started the turn, and further ones until [`MESSAGES_TIME`] is over.
+    fn handle_messages(&mut self, mut messages: Messages, now: Instant) {
+        while !messages.is_empty() {
             // Handle the inputs first. One of them may report the new link to which this event or report
             // belongs.
             while let Ok(input) = self.inbox.inputs.try_recv() {
-                self.handle_input(input, confirmations, now);
+                self.handle_input(input, now);
             }
-            if let Some(event) = event {
+            if let Some(event) = messages.event {
                 self.on_event(event, now);
             }
-            if let Some(report) = report {
+            if let Some(report) = messages.report {
                 self.on_report(report, now);
             }
             if now.elapsed() >= MESSAGES_TIME {
                 return;
             }
-            event = self.inbox.events.try_recv().ok();
-            report = self.inbox.reports.try_recv().ok();
+            messages = Messages::take_ready(&mut self.inbox);
         }
     }
 
@@ -208,8 +211,7 @@ impl EventLoop {
         earliest(router, self.status.due())
     }
 
-    /// Handles an input. `confirmations` collects the callers that wait for the disk.
-    fn handle_input(&mut self, input: Input, confirmations: &mut Vec<CommitSender>, now: Instant) {
+    fn handle_input(&mut self, input: Input, now: Instant) {
         match input {
             Input::Peer(event) => self.on_event(event, now),
             Input::Resolved(target, found) => self.router.handle_resolved(&target, found, now),
@@ -228,11 +230,11 @@ impl EventLoop {
                     EarlierTargets::Keep => self.router.add_targets(targets, now),
                     EarlierTargets::Remove => self.router.replace_targets(targets, now),
                 }
-                confirmations.push(done);
+                self.confirmations.push(done);
             }
             Input::Forget { targets, done } => {
                 self.router.forget(&targets, now);
-                confirmations.push(done);
+                self.confirmations.push(done);
             }
             Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
@@ -253,7 +255,7 @@ impl EventLoop {
             Input::Read(read) => read(&self.router),
             Input::Change(change, done) => {
                 change(&mut self.router, now);
-                confirmations.push(done);
+                self.confirmations.push(done);
             }
             Input::Refresh => self.status.mark_changed(),
         }
@@ -302,6 +304,25 @@ impl EventLoop {
         for (id, _) in self.asking.extract_if(.., |_, caller| caller.is_closed()) {
             self.router.cancel_query(id, now);
         }
+    }
+}
+
+/// The next event of a peer, and the next report of the data plane. Both queues advance together, so that
+/// neither delays the other.
+#[derive(Default)]
+struct Messages {
+    event: Option<PeerEvent>,
+    report: Option<DriverEvent>,
+}
+
+impl Messages {
+    /// Takes one message from each queue that has one. Does not wait.
+    fn take_ready(inbox: &mut Inbox) -> Self {
+        Self { event: inbox.events.try_recv().ok(), report: inbox.reports.try_recv().ok() }
+    }
+
+    const fn is_empty(&self) -> bool {
+        self.event.is_none() && self.report.is_none()
     }
 }
 

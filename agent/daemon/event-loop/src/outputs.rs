@@ -10,21 +10,21 @@ use weave_proto::peer::directory::ListedPeer;
 use weave_router::Output;
 
 use crate::effect::{Batch, Effect, QueryEvent};
-use crate::input::{CommitSender, respond};
+use crate::input::respond;
 use crate::{EventLoop, log};
 
 /// The executor has ended, so the event loop must end, too.
 pub(crate) struct ExecutorGone;
 
 impl EventLoop {
-    /// Passes the router's outputs to the executor, and then the `confirmations` of changes. Updates the
+    /// Passes the router's outputs to the executor, and then the confirmations of changes. Updates the
     /// status if it is due.
-    pub(crate) async fn end_turn(&mut self, confirmations: Vec<CommitSender>) -> Result<(), ExecutorGone> {
+    pub(crate) async fn end_turn(&mut self) -> Result<(), ExecutorGone> {
         let mut batch = Batch::default();
         while let Some(output) = self.router.poll_output() {
             self.dispatch(output, &mut batch);
         }
-        batch.effects.extend(confirmations.into_iter().map(Effect::Ack));
+        batch.effects.extend(self.confirmations.drain(..).map(Effect::Ack));
 
         // Allocations are stored, so they can only have changed if the store changes.
         if !batch.store_ops.is_empty() {
