@@ -50,6 +50,13 @@ pub enum DaemonSet {
     Second,
 }
 
+impl DaemonSet {
+    fn from_environment() -> Self {
+        let Some(switch) = SECOND_NAMES.variable().and_then(std::env::var_os) else { return Self::Usual };
+        if parse_switch(&switch.to_string_lossy()) == Ok(true) { Self::Second } else { Self::Usual }
+    }
+}
+
 impl fmt::Display for DaemonSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -63,14 +70,10 @@ impl Deployment {
     /// Detects the deployment from the environment and from systemd. That also works for a command in the
     /// agent's pod, which has the same variables as the agent.
     pub fn of_this_node() -> Self {
-        let has = |variable: &str| std::env::var_os(variable).is_some();
-        if has("INSTALLED_BY_HELM") {
+        if has_variable("INSTALLED_BY_HELM") {
             Self::Helm
-        } else if has("KUBERNETES_SERVICE_HOST") && has("NODE_NAME") {
-            let switch = SECOND_NAMES.variable().and_then(std::env::var_os);
-            let has_second_names =
-                switch.is_some_and(|text| parse_switch(&text.to_string_lossy()) == Ok(true));
-            Self::Manifest(if has_second_names { DaemonSet::Second } else { DaemonSet::Usual })
+        } else if has_variable("KUBERNETES_SERVICE_HOST") && has_variable("NODE_NAME") {
+            Self::Manifest(DaemonSet::from_environment())
         } else if !has_unit() {
             Self::Manual
         } else if is_unit_active() {
@@ -107,7 +110,7 @@ impl Deployment {
 
     /// Like [`Self::how_to_set`], for any option.
     pub fn how_to_set_option(self, option: OptionSpec, value: &str) -> String {
-        self.steps(option.name, option.variable, value)
+        self.steps(Assignment { name: option.name, variable: option.variable, value })
     }
 
     /// Returns the steps that change an option, whichever source has decided it.
@@ -140,26 +143,34 @@ impl Deployment {
 
     /// Returns the steps that change an option which only this node decides.
     fn how_to_change_on_node(self, name: &str, decision: &Decision) -> String {
-        let variable = decision.variable.as_deref();
-        match (decision.is_flag, decision.chosen.source) {
-            (true, Source::Option) => format!("start the agent without `--{name}`"),
+        let any_value = Assignment { name, variable: decision.variable.as_deref(), value: PLACEHOLDER };
+        match decision.chosen.source {
+            Source::Option if decision.is_flag => format!("start the agent without `--{name}`"),
             // A variable would not overrule the option.
-            (false, Source::Option) => self.steps(name, None, PLACEHOLDER),
-            (true, Source::Default) => self.steps(name, variable, SWITCH_ON),
-            _ => self.steps(name, variable, PLACEHOLDER),
+            Source::Option => self.steps(Assignment { variable: None, ..any_value }),
+            Source::Default if decision.is_flag => self.steps(Assignment { value: SWITCH_ON, ..any_value }),
+            Source::Default
+            | Source::Token
+            | Source::UnlockedMesh
+            | Source::Variable
+            | Source::Joining
+            | Source::LastGood
+            | Source::Mesh
+            | Source::Password
+            | Source::Cluster => self.steps(any_value),
         }
     }
 
-    /// Returns the steps that set an option, by its variable if one is given.
-    fn steps(self, name: &str, variable: Option<&str>, value: &str) -> String {
-        match variable {
-            Some(variable) => self.steps_for_variable(name, variable, value),
-            None => self.steps_for_option(name, value),
+    /// Returns the steps that set an option, by its variable if it has one.
+    fn steps(self, assignment: Assignment<'_>) -> String {
+        match assignment.variable {
+            Some(variable) => self.steps_for_variable(variable, assignment),
+            None => self.steps_for_option(assignment),
         }
     }
 
-    fn steps_for_option(self, name: &str, value: &str) -> String {
-        let option = option_text(name, &shell_word(value));
+    fn steps_for_option(self, assignment: Assignment<'_>) -> String {
+        let option = option_text(assignment.name, &shell_word(assignment.value));
         match self {
             Self::Manual | Self::InactiveUnit => format!("restart the agent with {option}"),
             Self::Unit => {
@@ -170,7 +181,8 @@ impl Deployment {
         }
     }
 
-    fn steps_for_variable(self, name: &str, variable: &str, unquoted: &str) -> String {
+    fn steps_for_variable(self, variable: &str, assignment: Assignment<'_>) -> String {
+        let Assignment { name, value: unquoted, .. } = assignment;
         let value = shell_word(unquoted);
         match self {
             Self::Manual => {
@@ -204,6 +216,21 @@ impl Deployment {
             Self::InactiveUnit | Self::Unit | Self::Manifest(_) => format!("`{variable}={value}`"),
         }
     }
+}
+
+fn has_variable(name: &str) -> bool {
+    std::env::var_os(name).is_some()
+}
+
+/// A value that the operator should give to an option.
+#[derive(Clone, Copy)]
+struct Assignment<'a> {
+    /// The option without its hyphens.
+    name: &'a str,
+    /// The environment variable that has the same effect. `None` if only the option helps.
+    variable: Option<&'a str>,
+    /// The value, not yet quoted for a shell.
+    value: &'a str,
 }
 
 /// Returns an option as the operator types it. A switch needs no value to be on.

@@ -19,15 +19,19 @@ pub mod access_key;
 pub mod advice;
 mod conflict;
 mod domains;
+mod http;
 mod identity;
 mod ipalloc_init;
+mod ipam;
 mod kubernetes;
 mod listen;
+mod log_options;
 pub mod logging;
 mod mesh;
 mod migration;
 mod node;
 mod option_spec;
+mod paths;
 mod refusal;
 pub mod resolve;
 pub mod second_names;
@@ -44,24 +48,25 @@ pub mod warnings;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
-use std::path::PathBuf;
 
-use clap::{ArgAction, Args, ValueEnum};
-use weave_proto::{Cidr, Names};
-
-use crate::values::parse_lenient_switch;
+use clap::Args;
+use weave_proto::Names;
 
 pub use conflict::{Admission, Conflict};
 pub(crate) use domains::DomainSettings;
+pub use http::HttpSettings;
 pub use identity::IdentitySettings;
 pub use ipalloc_init::{IpallocInit, IpallocInitError};
+pub use ipam::IpamSettings;
 pub use kubernetes::KubernetesSettings;
 pub use listen::{ListenAddress, ListenAddressError};
+pub use log_options::{LogFormat, LogLevel, LogSettings};
 pub use mesh::{ConnLimit, MeshSettings, parse_port};
 pub(crate) use migration::MigrationSettings;
 pub use migration::SKIP_MIGRATION;
 pub use node::{Accelerate, NodeSettings};
 pub use option_spec::OptionSpec;
+pub use paths::PathSettings;
 pub use services::DnsSettings;
 pub(crate) use services::{MulticastSettings, PolicySettings};
 pub use table::NetworkSettings;
@@ -130,104 +135,6 @@ pub struct Settings {
     pub has_mesh_policies: bool,
 }
 
-/// How pods get their addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Addresses")]
-pub struct IpamSettings {
-    /// Give new Kubernetes pods only an IPv6 address. Needs --ipv6-prefix
-    ///
-    /// This is for a cluster without IPv4.
-    #[arg(long, value_name = "SWITCH", env = "WEAVE_IPV6_ONLY", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set,
-          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
-    pub ipv6_only: bool,
-
-    /// Who takes part in the initial allocation: consensus[=N], seed=NAME,… or observer
-    ///
-    /// consensus=N: N peers divide the pod CIDR once a majority of them has agreed. All need the same N.
-    /// consensus: the peer gets N from the others. A peer that is given no others takes the whole pod CIDR.
-    /// seed=NAME,…: the listed peers divide the pod CIDR without an agreement. All need the same list.
-    /// observer: the peer waits for the others and then requests a share.
-    /// After the initial allocation, the option has no effect.
-    #[arg(long = "ipalloc-init", value_name = "MODE", env = "IPALLOC_INIT", default_value = "consensus")]
-    pub init: IpallocInit,
-}
-
-/// Status and metrics over HTTP.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Status and metrics")]
-pub struct HttpSettings {
-    /// Where to serve the status, read-only: IP:PORT, the path of a unix socket, or off
-    #[arg(long, value_name = "ADDR", env = "WEAVE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR)]
-    pub http_addr: ListenAddress,
-
-    /// Where to serve metrics for Prometheus: IP:PORT, the path of a unix socket, or off
-    #[arg(long, value_name = "ADDR", env = "WEAVE_METRICS_ADDR", default_value = "127.0.0.1:6782")]
-    pub metrics_addr: ListenAddress,
-}
-
-/// The log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Log")]
-pub struct LogSettings {
-    /// The lowest level to log
-    #[arg(long = "log-level", value_name = "LEVEL", default_value = "info")]
-    pub level: LogLevel,
-
-    /// The format of log lines
-    #[arg(long = "log-format", value_name = "FORMAT", default_value = "text")]
-    pub format: LogFormat,
-}
-
-/// Files and directories.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Files")]
-pub struct PathSettings {
-    /// Directory for the state that must survive a reboot: identity, ownership and addresses
-    #[arg(long, value_name = "DIR", env = "WEAVE_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
-    pub data_dir: PathBuf,
-
-    /// Directory of the sysctls
-    ///
-    /// In a container, mount the host's /proc/sys/net elsewhere, because /proc/sys is read-only.
-    #[arg(long, value_name = "DIR", env = "WEAVE_PROC_SYS", default_value = "/proc/sys")]
-    pub proc_sys: PathBuf,
-
-    /// Replace a running agent after checking these settings, and stand by when replaced
-    ///
-    /// The DaemonSet sets this.
-    #[arg(long, env = "WEAVE_HANDOVER", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
-    pub handover: bool,
-
-    /// The directory of the sockets, from the option that all commands share.
-    #[arg(skip)]
-    pub run_dir: PathBuf,
-}
-
-/// The lowest level that is logged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum LogLevel {
-    /// Failures
-    Error,
-    /// What the operator should check
-    #[value(alias = "warn")]
-    Warning,
-    /// Changes of state
-    Info,
-    /// Decisions and their reasons
-    Debug,
-    /// Everything
-    Trace,
-}
-
-/// The format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// Text in Weave Net's format
-    Text,
-    /// One JSON object per line
-    Json,
-}
-
 impl Settings {
     /// Returns whether the settings name a source of the secret, or allow every host to join.
     pub fn has_secret_source(&self) -> bool {
@@ -265,29 +172,6 @@ impl Settings {
         }
         let variables = variables.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         self.notes.extend(unused_variables::notes(variables, known));
-    }
-}
-
-impl NetworkSettings {
-    /// Returns the ranges of pods that are known before the first split: the IPv4 range, and that of a given
-    /// IPv6 prefix.
-    pub fn ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
-        // The prefix `auto` derives from the mesh's ID, which does not exist yet.
-        let ipv6 = self.ipv6_prefix.and_then(|prefix| prefix.range(self.range, None));
-        [self.range].into_iter().chain(ipv6.map(Cidr::from))
-    }
-}
-
-impl HttpSettings {
-    /// Returns the TCP ports on which the agent listens.
-    pub fn ports(&self) -> BTreeSet<u16> {
-        let mut ports = BTreeSet::new();
-        for address in [&self.http_addr, &self.metrics_addr] {
-            if let ListenAddress::Tcp(address) = address {
-                ports.insert(address.port());
-            }
-        }
-        ports
     }
 }
 

@@ -213,6 +213,16 @@ table! {
     }
 }
 
+impl NetworkSettings {
+    /// Returns the ranges of pods that are known before the first split: the IPv4 range, and that of a given
+    /// IPv6 prefix.
+    pub fn ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
+        // The prefix `auto` derives from the mesh's ID, which does not exist yet.
+        let ipv6 = self.ipv6_prefix.and_then(|prefix| prefix.range(self.range, None));
+        [self.range].into_iter().chain(ipv6.map(Cidr::from))
+    }
+}
+
 /// All commands have this option, so the command line declares it.
 pub const SECOND_NAMES: Setting = Setting {
     chart_key: Some("secondNames"),

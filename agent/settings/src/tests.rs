@@ -4,6 +4,7 @@ use std::path::Path;
 use clap::Parser;
 use weave_node::spec::ForwardAccept;
 use weave_paths::Method;
+use weave_proto::Cidr;
 
 use super::*;
 
