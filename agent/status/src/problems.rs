@@ -19,6 +19,7 @@ mod connections;
 mod drops;
 mod model;
 mod node;
+mod other_peers;
 mod reachability;
 mod start_times;
 
@@ -29,13 +30,15 @@ use weave_proto::Names;
 use weave_proto::local::status::{NodeStatus, Status};
 use weave_reporting::notes::ProblemKind;
 
+use self::connections::TargetOrigin;
 use self::drops::{DropCounter, FaultyDrop, faulty_drops};
 use self::model::Affected;
 use self::start_times::StartTimes;
 
 pub use self::drops::BAD_CHECKSUM;
 pub use self::model::{Problem, Problems};
-pub use self::reachability::{methods, reached_peers};
+pub use self::other_peers::reached_peers;
+pub use self::reachability::methods;
 
 /// Finds the problems, and remembers since when each exists.
 #[derive(Debug, Default)]
@@ -77,8 +80,9 @@ impl ProblemTracker {
         self.note_first_targets(status);
         let targets = &status.router.targets;
         let has_new_targets = targets.iter().any(|target| !self.first_targets.contains(&target.target));
+        let origin = if has_new_targets { TargetOrigin::AddedLater } else { TargetOrigin::Start };
 
-        let mut periodic = find_periodic(self.names, status, has_new_targets);
+        let mut periodic = find_periodic(self.names, status, origin);
         periodic.extend(self.track_drops(&status.node, now));
         self.periodic = periodic.into();
 
@@ -137,13 +141,13 @@ impl ProblemTracker {
     }
 }
 
-fn find_periodic(names: &Names, status: &Status, has_new_targets: bool) -> Vec<Problem> {
-    let peers = reachability::other_peers(status);
+fn find_periodic(names: &Names, status: &Status, origin: TargetOrigin) -> Vec<Problem> {
+    let peers = other_peers::other_peers(status);
     let mut problems = Vec::new();
     problems.extend(node::lost_containers(status));
     problems.extend(reachability::no_path(&peers));
     problems.extend(reachability::unreachable_peers(names, status, &peers));
-    problems.extend(connections::failed_connections(status, &peers, has_new_targets));
+    problems.extend(connections::failed_connections(status, &peers, origin));
     problems.extend(connections::secret_mismatch(status));
     problems.extend(reachability::slow_path(names, status, &peers));
     problems.extend(reachability::narrow_path(status, &peers));

@@ -96,7 +96,14 @@ impl PolicyObjects {
         selection: &PodSelection,
         status: &Status,
     ) -> Self {
-        let mut connectivity = None;
+        // This needs all pods, so it comes before their removal.
+        let connectivity = match selection {
+            PodSelection::Connectivity(name) => {
+                cluster.pods.get(&ObjectName::from(name.clone())).map(|pod| connectivity(&cluster, pod))
+            }
+            PodSelection::Workloads(_) | PodSelection::Local | PodSelection::Named(_) => None,
+        };
+
         match selection {
             PodSelection::Workloads(namespaces) => return Self::select_workloads(cluster, namespaces),
             PodSelection::Local => {
@@ -109,9 +116,6 @@ impl PolicyObjects {
                 retain_selected(&mut cluster, names, |pod| filters.iter().any(|selects| selects(pod)));
             }
             PodSelection::Connectivity(name) => {
-                if let Some(pod) = cluster.pods.get(&ObjectName::from(name.clone())) {
-                    connectivity = Some(self::connectivity(&cluster, pod));
-                }
                 retain_by_full_name(&mut cluster, std::slice::from_ref(name));
             }
         }

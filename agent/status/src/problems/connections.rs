@@ -9,21 +9,31 @@ use weave_proto::local::status::{
 use weave_reporting::notes::ProblemKind;
 
 use super::model::{Affected, Problem, if_affected};
-use super::reachability::{OtherPeer, OtherPeers};
+use super::other_peers::{OtherPeer, OtherPeers};
 use crate::absence::excused;
 use crate::peers::{lacks_live_share, locked_membership};
+
+/// Where the targets that the agent dials come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TargetOrigin {
+    /// The agent has had all since its start. They may come from an invitation.
+    Start,
+    /// Some were added later, for example by `weave connect`.
+    AddedLater,
+}
 
 /// Reports the connections that fail without an explanation.
 ///
 /// An invitation can have the addresses of nodes that have left since. Dials to these are tolerated while this
-/// node reaches its mesh. `has_new_targets` ends that, because a target of `weave connect` may be mistyped.
+/// node reaches its mesh. A target that is added later ends that, because it may be mistyped.
 pub(super) fn failed_connections(
     status: &Status,
     peers: &OtherPeers<'_>,
-    has_new_targets: bool,
+    origin: TargetOrigin,
 ) -> Option<Problem> {
     let is_connected = peers.values().any(|peer| peer.is_reachable);
-    let tolerates_stale_dials = is_connected && !has_new_targets && absences_explain_dials(status);
+    let tolerates_stale_dials =
+        is_connected && origin == TargetOrigin::Start && absences_explain_dials(status);
 
     let mut affected = Vec::new();
     for connection in &status.router.connections {

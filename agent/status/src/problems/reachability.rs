@@ -1,19 +1,18 @@
-//! Finds the peers whose pods this node reaches, and the problems of the others: no path, a slow one, or a
-//! narrow one.
+//! Finds the problems of the paths to other peers: an unreachable peer, no path, a slow one, or a narrow one.
 //!
-//! A *method* is the transport that carries packets to a peer. A peer is *listed* if the router's part of the
-//! status has it. A *brief* status, as a large mesh publishes it, lists no peers.
+//! A *method* is the transport that carries packets to a peer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use weave_proto::local::status::{MethodName, MethodStatus, PeerStatus, ShareStatus, Status};
+use weave_proto::local::status::{MethodName, MethodStatus, Status};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 use weave_reporting::notes::ProblemKind;
 
 use super::model::{Affected, Problem, if_affected};
+use super::other_peers::{OtherPeers, Role};
 use crate::absence::excused;
-use crate::peers::{has_left, locked_membership};
+use crate::peers::locked_membership;
 
 /// Returns the methods from the best to the worst, with their UDP ports.
 pub const fn methods(names: &Names) -> [(MethodName, u16); 3] {
@@ -22,91 +21,6 @@ pub const fn methods(names: &Names) -> [(MethodName, u16); 3] {
         (MethodName::Sleeve, SLEEVE_PORT),
         (MethodName::Quic, names.control_port),
     ]
-}
-
-/// Another peer that is listed or owns addresses.
-pub(super) struct OtherPeer<'a> {
-    /// The host name, or the name if that is unknown.
-    label: String,
-    pub(super) is_reachable: bool,
-    role: Role,
-    pub(super) method: Option<&'a MethodStatus>,
-}
-
-/// What is known of a peer's addresses and its key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// It is listed, and owns no addresses.
-    WithoutAddresses,
-    Owner,
-    /// It owns addresses, but this agent has never received an advertisement that it has signed.
-    UnprovedOwner,
-}
-
-impl<'a> OtherPeer<'a> {
-    fn from_share(share: &ShareStatus) -> Self {
-        Self {
-            label: share.nickname.as_ref().map_or_else(|| share.peer.to_string(), ToString::to_string),
-            is_reachable: share.reachable,
-            role: if share.key_unproved { Role::UnprovedOwner } else { Role::Owner },
-            method: None,
-        }
-    }
-
-    fn from_listed(peer: &'a PeerStatus, role: Role) -> Self {
-        Self {
-            label: peer.nickname.to_string(),
-            is_reachable: peer.reachable,
-            role,
-            method: peer.method.as_ref(),
-        }
-    }
-
-    fn owns_addresses(&self) -> bool {
-        self.role != Role::WithoutAddresses
-    }
-}
-
-pub(super) type OtherPeers<'a> = BTreeMap<PeerName, OtherPeer<'a>>;
-
-/// Returns the other peers that have not left.
-pub(super) fn other_peers(status: &Status) -> OtherPeers<'_> {
-    let mut peers = BTreeMap::new();
-    // An unreachable peer is listed for a minute only, but it keeps its addresses.
-    let shares = status.ipam.iter().flat_map(|ipam| &ipam.shares);
-    for share in shares.filter(|share| share.peer != status.name && !share.node_deleted) {
-        peers.insert(share.peer, OtherPeer::from_share(share));
-    }
-
-    // A brief status lists no peers, but its connections show some of the methods.
-    if status.router.peers.is_empty() {
-        for connection in &status.router.connections {
-            if let Some(peer) = connection.peer.and_then(|name| peers.get_mut(&name)) {
-                peer.method = connection.method.as_ref();
-            }
-        }
-    }
-
-    for peer in &status.router.peers {
-        if peer.name != status.name && !has_left(status, peer) {
-            // A listed peer has proved its key.
-            let role = if peers.contains_key(&peer.name) { Role::Owner } else { Role::WithoutAddresses };
-            peers.insert(peer.name, OtherPeer::from_listed(peer, role));
-        }
-    }
-    peers
-}
-
-/// Returns the other peers whose pods this node reaches.
-pub fn reached_peers(status: &Status) -> BTreeSet<PeerName> {
-    let mut peers = other_peers(status);
-    peers.retain(|_, peer| peer.is_reachable);
-    // The brief status of a large mesh has the paths of only the peers with a control connection. The others are
-    // assumed to have a path, unless all of those lack one.
-    let known: Vec<_> = peers.values().filter_map(|peer| peer.method).collect();
-    let is_path_likely = known.is_empty() || known.into_iter().any(MethodStatus::has_path);
-    peers.retain(|_, peer| peer.method.map_or(is_path_likely, MethodStatus::has_path));
-    peers.into_keys().collect()
 }
 
 pub(super) fn no_path(peers: &OtherPeers<'_>) -> Option<Problem> {

@@ -18,6 +18,7 @@ use crate::peers::{has_left, is_revoked, locked_membership};
 const MAX_OUTSIDE: usize = 5;
 const BITS_PER_MEGABIT: u64 = 1_000_000;
 
+/// The text so far. The functions below each add some lines to it.
 #[derive(Default)]
 struct Summary(String);
 
@@ -49,17 +50,17 @@ impl Summary {
 
 pub(super) fn summary(status: &Status) -> String {
     let mut out = Summary::default();
-    problems(status, &mut out);
+    add_problems(status, &mut out);
     out.line("Version", &status.version);
     out.line("Ready", &readiness(status));
     out.empty_line();
-    router_summary(status, &mut out);
+    add_router(status, &mut out);
     if let Some(ipam) = &status.ipam {
         out.empty_line();
-        ipam_summary(ipam, &mut out);
+        add_ipam(ipam, &mut out);
     }
     out.empty_line();
-    node_summary(&status.node, &mut out);
+    add_node(&status.node, &mut out);
     if let Some(tunnels) = &status.tunnels {
         // Records of an unknown session are no sign of a fault. The JSON counts them.
         let faults = tunnels.drops.iter().filter(|(kind, _)| *kind != TunnelStatus::UNKNOWN_SESSION);
@@ -69,7 +70,7 @@ pub(super) fn summary(status: &Status) -> String {
 }
 
 /// Adds one line per problem. For a ready node without any, adds a line that says so.
-fn problems(status: &Status, out: &mut Summary) {
+fn add_problems(status: &Status, out: &mut Summary) {
     for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
         let label = match severity {
             Severity::Error => "Error",
@@ -103,11 +104,13 @@ pub fn since_text(status: &Status, since: u64) -> String {
 
 /// Describes a node without problems.
 pub fn health_text(status: &Status) -> String {
+    if crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer)) {
+        return "pods can be attached, and only peers that may be absent are offline".to_owned();
+    }
+
     let present = status.router.peers.iter().filter(|peer| !has_left(status, peer));
-    let is_one_absent = crate::absence::excused(status).keys().any(|peer| !is_revoked(status, *peer));
     // The list of peers includes this node.
     let peers = match present.count().saturating_sub(1) {
-        _ if is_one_absent => "only peers that may be absent are offline".to_owned(),
         0 => "no other peer is known".to_owned(),
         1 => "the other peer is reachable".to_owned(),
         others => format!("all {others} other peers are reachable"),
@@ -119,13 +122,13 @@ fn readiness(status: &Status) -> String {
     if status.is_ready() { "yes".to_owned() } else { format!("no, {}", status.waiting_for.join("; ")) }
 }
 
-fn router_summary(status: &Status, out: &mut Summary) {
+fn add_router(status: &Status, out: &mut Summary) {
     let router = &status.router;
     out.line("Service", "router");
     out.line("Protocol", &format!("weave {}..{}", status.wire.lowest.0, status.wire.highest.0));
     out.line("Name", &named(status.name, Some(&status.nickname)));
     out.line("Encryption", &crate::encryption::summary(router));
-    out.line("ControlTrust", trust(router.encryption.control, locked_membership(status).is_some()));
+    out.line("ControlTrust", trust(status));
     if let Some(membership) = &status.membership {
         out.line("Members", &crate::membership::summary(membership, crate::peers::admin_name(status)));
     }
@@ -148,9 +151,10 @@ fn router_summary(status: &Status, out: &mut Summary) {
     }
 }
 
-const fn trust(control: ControlTrust, is_locked: bool) -> &'static str {
-    match control {
-        ControlTrust::ClusterSecret if is_locked => {
+/// Says who can join the mesh.
+fn trust(status: &Status) -> &'static str {
+    match status.router.encryption.control {
+        ControlTrust::ClusterSecret if locked_membership(status).is_some() => {
             "mesh secret and member list (only invited nodes can join)"
         }
         ControlTrust::ClusterSecret => "mesh secret (only nodes that have it can join)",
@@ -174,9 +178,10 @@ fn connection_counts(connections: &[ConnectionStatus]) -> String {
 
 fn peer_counts(peers: &[PeerStatus]) -> String {
     // The last advertisement of an unreachable peer does not describe its present links.
-    let links = || peers.iter().filter(|peer| peer.reachable).flat_map(|peer| peer.links.iter());
-    let established = links().filter(|link| link.established).count();
-    let pending = links().count() - established;
+    let reachable = peers.iter().filter(|peer| peer.reachable);
+    let links = reachable.flat_map(|peer| peer.links.iter());
+    let established = links.clone().filter(|link| link.established).count();
+    let pending = links.filter(|link| !link.established).count();
 
     let mut details = Vec::new();
     if established > 0 {
@@ -191,7 +196,7 @@ fn peer_counts(peers: &[PeerStatus]) -> String {
     }
 }
 
-fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
+fn add_ipam(ipam: &IpamStatus, out: &mut Summary) {
     out.line("Service", "ipam");
     out.line("Status", &ipam.state);
     out.line("Range", &ipam.range.to_string());
@@ -204,15 +209,15 @@ fn ipam_summary(ipam: &IpamStatus, out: &mut Summary) {
         out.line("Outside", &abridged(outside, MAX_OUTSIDE));
     }
 
-    pending_requests(ipam, out);
-    removed_peers(ipam, out);
+    add_pending_requests(ipam, out);
+    add_removed_peers(ipam, out);
     for refused in &ipam.refused {
         out.line("Refused", refused);
     }
 }
 
 /// Adds a line for each removal that is under way, and one for all that have ended.
-fn removed_peers(ipam: &IpamStatus, out: &mut Summary) {
+fn add_removed_peers(ipam: &IpamStatus, out: &mut Summary) {
     let (done, open): (Vec<_>, Vec<_>) =
         ipam.removed.iter().partition(|removed| removed.state == RemovalState::Acknowledged);
     for removed in open {
@@ -229,7 +234,7 @@ fn removed_peers(ipam: &IpamStatus, out: &mut Summary) {
 }
 
 /// Adds the waiting requests. A reason that the line `Status` shows already is not repeated.
-fn pending_requests(ipam: &IpamStatus, out: &mut Summary) {
+fn add_pending_requests(ipam: &IpamStatus, out: &mut Summary) {
     for item in &ipam.pending {
         match PendingRequest::parse(item) {
             Some(request) if request.reason == ipam.state => {
@@ -243,10 +248,10 @@ fn pending_requests(ipam: &IpamStatus, out: &mut Summary) {
     }
 }
 
-fn node_summary(node: &NodeStatus, out: &mut Summary) {
+fn add_node(node: &NodeStatus, out: &mut Summary) {
     out.line("Service", "node");
     out.line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
-    node_addresses(node, out);
+    add_node_addresses(node, out);
     out.line("MTU", &node.mtu.map_or_else(|| "not known yet".to_owned(), |mtu| mtu.to_string()));
     out.line("Pods", &node.pods.to_string());
     if let Some(PolicyStatus { policies, pods, denied, .. }) = &node.policies {
@@ -255,7 +260,7 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
     }
 
     if let Some(cache) = &node.flow_cache {
-        flow_cache(cache, out);
+        add_flow_cache(cache, out);
     }
     if let Some(log) = &node.flow_log {
         out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
@@ -267,7 +272,7 @@ fn node_summary(node: &NodeStatus, out: &mut Summary) {
     out.counters("Drops", &node.drops);
 }
 
-fn node_addresses(node: &NodeStatus, out: &mut Summary) {
+fn add_node_addresses(node: &NodeStatus, out: &mut Summary) {
     let hidden = if node.hidden { " (hidden from containers until `weave expose`)" } else { "" };
     let address = node.address.map_or_else(|| "none yet".to_owned(), |address| format!("{address}{hidden}"));
     out.line("Address", &address);
@@ -289,7 +294,7 @@ fn top_senders(node: &NodeStatus) -> String {
     Vec::from_iter(texts).join(", ")
 }
 
-fn flow_cache(cache: &FlowCacheStatus, out: &mut Summary) {
+fn add_flow_cache(cache: &FlowCacheStatus, out: &mut Summary) {
     let state = match cache.state {
         CacheState::On => format!("{} flows ({} packets forwarded)", cache.flows, cache.packets),
         CacheState::Off => "off (--accelerate=never)".to_owned(),
