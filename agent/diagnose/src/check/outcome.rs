@@ -76,51 +76,60 @@ pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<S
 
 /// Returns the problems on the path to a peer. `mtu` is the largest packet of this node's pods, in bytes.
 pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outcome) -> Vec<Finding> {
-    let found = |problem, reason: &str| vec![finding(target, problem, reason)];
-    let (pings, size, connection, ipv6_loss) = match outcome {
+    match outcome {
         // This is no failure, because the other node's pods may well be connected.
         Outcome::NoAddress => {
             let reason = "one node does not know the other's address in the overlay";
-            return found(PathProblem::NotTested, reason);
+            vec![finding(target, PathProblem::NotTested, reason)]
         }
-        Outcome::Failed(error) => return found(PathProblem::NotTested, &format!("cannot send: {error}")),
-        Outcome::Tested { pings, size, connection, ipv6_loss } => (*pings, *size, connection, ipv6_loss),
+        Outcome::Failed(error) => {
+            vec![finding(target, PathProblem::NotTested, format!("cannot send: {error}"))]
+        }
+        Outcome::Tested { pings: Pings::AllLost, connection, .. } if !connection.was_open() => {
+            vec![finding(target, PathProblem::NoReply, path_reason(target))]
+        }
+        Outcome::Tested { pings, size, connection, ipv6_loss } => {
+            let mut findings = Vec::new();
+            if let Some(reason) = ipv6_loss {
+                findings.push(finding(target, PathProblem::Ipv6Lost, reason));
+            }
+            // If all pings are lost although TCP works, the node only ignores pings. Then assume that large
+            // packets arrive.
+            if *pings == Pings::LargeLost {
+                let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
+                findings.push(finding(target, PathProblem::LargePacketsLost, reason));
+            }
+            findings.extend(connection_finding(target, connection, *pings));
+            findings.extend(slow_method(names, target));
+
+            // Small packets are the least important finding. They count only on a path without another.
+            if findings.is_empty()
+                && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
+            {
+                findings.extend(small_packets(target, *size, mtu.min(*peer_mtu)));
+            }
+            findings
+        }
+    }
+}
+
+/// Returns the problem of the TCP connection on a path that carries packets.
+fn connection_finding(target: &Target, connection: &Connection, pings: Pings) -> Option<Finding> {
+    let error = match connection {
+        Connection::NotTried(reason) => return Some(finding(target, PathProblem::NotTested, reason)),
+        Connection::Tried { result: Ok(()), .. } => return None,
+        Connection::Tried { result: Err(error), .. } => error,
     };
-    if pings == Pings::AllLost && !connection.was_open() {
-        return found(PathProblem::NoReply, &path_reason(target));
+    // If large packets are lost, that explains a failed connection, so it gets no finding of its own.
+    if pings == Pings::LargeLost {
+        return None;
     }
 
-    // If all pings are lost although TCP works, the node only ignores pings. Then assume that large packets
-    // arrive.
-    let carries_large = pings != Pings::LargeLost;
-    let mut findings = Vec::new();
-    if let Some(reason) = ipv6_loss {
-        findings.push(finding(target, PathProblem::Ipv6Lost, reason));
-    }
-    if !carries_large {
-        let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
-        findings.push(finding(target, PathProblem::LargePacketsLost, reason));
-    }
-
-    match connection {
-        Connection::NotTried(reason) => findings.push(finding(target, PathProblem::NotTested, reason)),
-        // If large packets are lost, that explains a failed connection, so it gets no finding of its own.
-        Connection::Tried { result: Err(error), .. } if carries_large => findings.push(match error {
-            // The path carries packets, so the other node drops those of the connection.
-            ConnectionError::NotConnected(error) => finding(target, PathProblem::NodeFirewall, error),
-            ConnectionError::NoData(error) => finding(target, PathProblem::NoData, error),
-        }),
-        Connection::Tried { .. } => {}
-    }
-
-    findings.extend(slow_method(names, target));
-    // Small packets are the least important finding, and are reported only for a path without another.
-    if findings.is_empty()
-        && let Connection::Tried { mtu: Some(peer_mtu), .. } = connection
-    {
-        findings.extend(small_packets(target, size, mtu.min(*peer_mtu)));
-    }
-    findings
+    Some(match error {
+        // The path carries packets, so the other node drops those of the connection.
+        ConnectionError::NotConnected(error) => finding(target, PathProblem::NodeFirewall, error),
+        ConnectionError::NoData(error) => finding(target, PathProblem::NoData, error),
+    })
 }
 
 /// Returns a warning if the path carries only `size` bytes, although the devices of both nodes allow the

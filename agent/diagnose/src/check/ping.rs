@@ -94,7 +94,7 @@ impl TestPacket {
 /// A socket for pings to one address.
 pub struct Pinger {
     socket: AsyncFd<OwnedFd>,
-    is_ipv6: bool,
+    version: IcmpVersion,
 }
 
 impl Pinger {
@@ -102,10 +102,10 @@ impl Pinger {
     pub fn open(from: impl Into<IpAddr>, to: impl Into<IpAddr>) -> io::Result<Self> {
         let from = SocketAddr::new(from.into(), 0);
         let to = SocketAddr::new(to.into(), 0);
-        let (family, protocol) = if to.is_ipv6() {
-            (AddressFamily::INET6, ipproto::ICMPV6)
-        } else {
-            (AddressFamily::INET, ipproto::ICMP)
+        let version = if to.is_ipv6() { IcmpVersion::V6 } else { IcmpVersion::V4 };
+        let (family, protocol) = match version {
+            IcmpVersion::V4 => (AddressFamily::INET, ipproto::ICMP),
+            IcmpVersion::V6 => (AddressFamily::INET6, ipproto::ICMPV6),
         };
 
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -114,33 +114,25 @@ impl Pinger {
         // The socket then receives only packets from there.
         rustix::net::connect(&socket, &to)?;
 
-        let (level, option) = if to.is_ipv6() {
-            (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER)
-        } else {
-            (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER)
+        let (level, option) = match version {
+            IcmpVersion::V4 => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER),
+            IcmpVersion::V6 => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER),
         };
         // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the
         // same value.
         sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
-        Ok(Self { socket: sys::register_for_reading(socket)?, is_ipv6: to.is_ipv6() })
+        Ok(Self { socket: sys::register_for_reading(socket)?, version })
     }
 
     /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
     ///
     /// A packet that the kernel refuses, for example without a route, is logged and counts as lost.
     pub async fn ping(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
-        let payload = packet.payload(number, size, if self.is_ipv6 { HEADERS6 } else { HEADERS });
+        let payload = packet.payload(number, size, self.version.headers_len());
         let begun = Instant::now();
         for attempt in 1..=ATTEMPTS {
             let echo = IcmpEchoHeader { id: packet.id(), seq: attempt };
-            let header = if self.is_ipv6 {
-                // The kernel computes the checksum.
-                Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec()
-            } else {
-                Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &payload).to_bytes().to_vec()
-            };
-            let request = [&header[..], &payload].concat();
-
+            let request = self.version.echo_request(echo, &payload);
             if let Err(error) = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT) {
                 tracing::debug!(%error, size, "cannot send a ping");
             }
@@ -154,14 +146,13 @@ impl Pinger {
 
     /// Waits for the echo reply with this identifier and payload.
     async fn wait_for_reply(&self, id: u16, payload: &[u8]) {
-        let is_reply = if self.is_ipv6 { is_reply6 } else { is_reply };
         let mut packet = vec![0; Ipv4Header::MAX_LEN + Icmpv4Header::MIN_LEN + payload.len()];
         loop {
             let read = self.socket.async_io(Interest::READABLE, |socket| {
                 Ok(rustix::net::recv(socket, packet.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
             });
             match read.await {
-                Ok(len) if is_reply(&packet[..len], id, payload) => return,
+                Ok(len) if self.version.is_echo_reply(&packet[..len], id, payload) => return,
                 Ok(_) => {}
                 // The socket also reports ICMP errors about earlier packets, so the reply may still come.
                 Err(error) => tracing::debug!(%error, "cannot receive the reply to a ping"),
@@ -170,16 +161,49 @@ impl Pinger {
     }
 }
 
-fn is_reply(packet: &[u8], id: u16, payload: &[u8]) -> bool {
-    let Ok((_, message)) = Ipv4Header::from_slice(packet) else { return false };
-    let Ok((header, content)) = Icmpv4Header::from_slice(message) else { return false };
-    matches!(header.icmp_type, Icmpv4Type::EchoReply(echo) if echo.id == id) && content == payload
+/// ICMP for IPv4 (RFC 792), or ICMPv6 (RFC 4443).
+#[derive(Clone, Copy)]
+enum IcmpVersion {
+    V4,
+    V6,
 }
 
-/// Reads the ICMPv6 message directly, because a raw socket for IPv6 receives no IP header.
-fn is_reply6(message: &[u8], id: u16, payload: &[u8]) -> bool {
-    let Ok((header, content)) = Icmpv6Header::from_slice(message) else { return false };
-    matches!(header.icmp_type, Icmpv6Type::EchoReply(echo) if echo.id == id) && content == payload
+impl IcmpVersion {
+    const fn headers_len(self) -> usize {
+        match self {
+            Self::V4 => HEADERS,
+            Self::V6 => HEADERS6,
+        }
+    }
+
+    /// Returns an echo request without its IP header, which the kernel adds.
+    fn echo_request(self, echo: IcmpEchoHeader, payload: &[u8]) -> Vec<u8> {
+        let mut request = match self {
+            Self::V4 => {
+                Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), payload).to_bytes().to_vec()
+            }
+            // The kernel computes the checksum.
+            Self::V6 => Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec(),
+        };
+        request.extend_from_slice(payload);
+        request
+    }
+
+    /// Returns whether a raw socket has received the echo reply with this identifier and payload.
+    fn is_echo_reply(self, received: &[u8], id: u16, payload: &[u8]) -> bool {
+        match self {
+            Self::V4 => {
+                let Ok((_, message)) = Ipv4Header::from_slice(received) else { return false };
+                let Ok((header, content)) = Icmpv4Header::from_slice(message) else { return false };
+                matches!(header.icmp_type, Icmpv4Type::EchoReply(echo) if echo.id == id) && content == payload
+            }
+            // A raw socket for IPv6 receives no IP header.
+            Self::V6 => {
+                let Ok((header, content)) = Icmpv6Header::from_slice(received) else { return false };
+                matches!(header.icmp_type, Icmpv6Type::EchoReply(echo) if echo.id == id) && content == payload
+            }
+        }
+    }
 }
 
 #[cfg(test)]

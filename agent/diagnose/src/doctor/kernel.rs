@@ -4,23 +4,24 @@
 //! A feature is tested by a request that changes nothing. The kernel loads modules for it as it does for the
 //! agent.
 
+mod probes;
+
 use std::io;
 use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_kernel::{Netlink, conntrack, errno};
-use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, KeyField, Rule, Set, SourcePorts, Table, TableFamily,
-};
+use weave_nftables::{BaseHook, Batch, Field, Hook, KeyField, Rule, Set, SourcePorts, Table, TableFamily};
 use weave_node::net;
 
+use self::probes::{
+    PROBE_NAME, batch_for, check_batch, empty_table, try_field, try_hook, try_rule, try_with_counter,
+};
 use super::{Finding, Node, Severity, or_ok};
 use crate::optional_files::read;
 
 const CHECK: &str = "kernel";
-/// The name of the chains, sets and counters in the requests. The kernel never commits them.
-const PROBE_NAME: &str = "probe";
 
 pub(super) fn features(node: &Node) -> Vec<Finding> {
     let devices = match net::missing_devices() {
@@ -38,9 +39,10 @@ pub(super) fn features(node: &Node) -> Vec<Finding> {
     // A missing permission makes all probes fail alike.
     found.dedup();
 
-    let release = read(&node.root.join("proc/sys/kernel/osrelease"));
-    let release = match release {
-        Ok(release) => release.unwrap_or_default(),
+    let release = match read(&node.root.join("proc/sys/kernel/osrelease")) {
+        Ok(Some(release)) => release,
+        // The version only completes the text, and no finding depends on it.
+        Ok(None) => String::new(),
         Err(error) => format!("of unknown version: {error}"),
     };
     let text = format!("it has the devices and firewall features that the agent uses (Linux {release})");
@@ -85,8 +87,8 @@ impl Feature {
 fn required_features(node: &Node) -> Vec<Feature> {
     use TableFamily::{Bridge, Inet};
 
-    let filter = Some(BaseHook::filter(Hook::Prerouting, 0));
-    let nat = Some(BaseHook::nat(Hook::Postrouting, 0));
+    let filter = BaseHook::filter(Hook::Prerouting, 0);
+    let nat = BaseHook::nat(Hook::Postrouting, 0);
     let from_port = Rule::new().has_prefix(Field::INPUT_NAME, node.names.port_prefix);
     let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
     let masquerade = Rule::new().masquerade(SourcePorts::Keep);
@@ -116,20 +118,20 @@ fn required_features(node: &Node) -> Vec<Feature> {
 /// Returns a finding for each recent feature of nftables that `check` refuses. No module adds these.
 pub(super) fn missing_recent_features(check: impl Fn(Batch) -> io::Result<()>) -> Vec<Finding> {
     const REMEDY: &str = "install a newer kernel. Linux 5.15 has this feature";
-    let empty = || empty_table(TableFamily::Inet);
+    let empty = empty_table(TableFamily::Inet);
     // If even an empty table fails, so do the probes of `required_features`, which report the error.
-    if check(batch_for(&empty())).is_err() {
+    if check(batch_for(&empty)).is_err() {
         return Vec::new();
     }
     let mut found = Vec::new();
 
     let set = Set { has_ranges: true, ..Set::new(PROBE_NAME, vec![KeyField::Ipv4, KeyField::Port]) };
-    let probe = check(batch_for(&Table { sets: vec![set], ..empty() }));
+    let probe = check(batch_for(&Table { sets: vec![set], ..empty_table(TableFamily::Inet) }));
     let text = "nftables has no sets with ranges in several fields, so the agent's rules are refused";
     found.extend(judge_probe(probe, Finding::problem(CHECK, text, REMEDY)));
 
     let mut owned = Batch::new();
-    owned.create_owned_table(&empty());
+    owned.create_owned_table(&empty);
     let text = "nftables has no tables with an owner, so `weave trace` cannot name the rule that drops a \
                 packet. Such a kernel may also refuse other rules of the agent";
     found.extend(judge_probe(check(owned), Finding::warning(CHECK, text, REMEDY)));
@@ -163,50 +165,4 @@ fn missing(modules: &str, text: String) -> Finding {
         "run `modprobe -a {modules}`. If that does not help, install further modules (Ubuntu: linux-modules-extra, RHEL: kernel-modules-extra) or another kernel"
     );
     Finding::problem(CHECK, text, remedy)
-}
-
-fn try_hook(table_family: TableFamily, hook: Option<BaseHook>) -> io::Result<()> {
-    try_table(table_family, hook, Rule::new().accept(), Vec::new())
-}
-
-fn try_rule(table_family: TableFamily, rule: Rule) -> io::Result<()> {
-    try_table(table_family, None, rule, Vec::new())
-}
-
-/// Probes a rule that reads a field of four bytes.
-fn try_field(field: Field) -> io::Result<()> {
-    try_rule(TableFamily::Inet, Rule::new().equals(field, [0; 4]))
-}
-
-fn try_with_counter(rule: Rule) -> io::Result<()> {
-    try_table(TableFamily::Inet, None, rule, vec![PROBE_NAME])
-}
-
-/// Lets the kernel check a chain with one rule, in a table with these counters, as `nft --check` does.
-fn try_table(
-    table_family: TableFamily,
-    hook: Option<BaseHook>,
-    rule: Rule,
-    counters: Vec<&'static str>,
-) -> io::Result<()> {
-    let chains = vec![Chain { name: PROBE_NAME.into(), hook, rules: vec![rule] }];
-    check_batch(batch_for(&Table { counters, chains, ..empty_table(table_family) }))
-}
-
-const fn empty_table(table_family: TableFamily) -> Table {
-    Table { table_family, name: "weave-doctor", counters: Vec::new(), sets: Vec::new(), chains: Vec::new() }
-}
-
-fn batch_for(table: &Table) -> Batch {
-    let mut batch = Batch::new();
-    batch.extend_table(table, |_| std::iter::empty::<&Element>());
-    batch
-}
-
-/// Lets the kernel check a transaction without committing it.
-fn check_batch(batch: Batch) -> io::Result<()> {
-    let mut messages = batch.finish();
-    // The kernel answers a transaction without its end message, and then undoes it.
-    messages.pop();
-    Netlink::open(NETLINK_NETFILTER)?.transaction(&messages)
 }

@@ -1,8 +1,8 @@
-//! The check of `weave doctor` for settings of kube-proxy that do not suit weave.
+//! Finds settings of kube-proxy that do not suit weave: once for `weave doctor`, and repeatedly for the
+//! agent's status ([`watch`]).
 //!
 //! kube-proxy masquerades a connection to a Service unless it recognises the client as a pod. The server and
-//! its network policies then see a node in place of the client. The agent also reports such settings, by
-//! [`watch`].
+//! its network policies then see a node in place of the client.
 
 mod configz;
 mod settings;
@@ -50,16 +50,23 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 /// returns.
 pub async fn watch(policies: PolicyHandle, range: Cidr, status: StatusReceiver, notes: Notes) {
     loop {
-        // Many clusters have no kube-proxy. An empty configuration causes no problem, and clears earlier
-        // ones.
-        let configuration = running_configuration().await.unwrap_or_default();
+        // Many clusters have no kube-proxy. Without its settings no problem is known, so earlier ones end.
+        let configuration = running_configuration().await;
+        let settings = configuration.as_ref().map(ProxySettings::new);
         let ranges = pod_cidrs(range, &status.borrow().node);
-        let error = ranges.iter().find_map(|&range| pod_cidr_error(&configuration, range));
+        let has_policies = policies.status().is_some_and(|status| status.policies > 0);
+
+        let error = match &settings {
+            Some(settings) => ranges.iter().find_map(|&range| pod_cidr_error(settings, range)),
+            None => None,
+        };
         notes.set(ProblemKind::HiddenClients, error);
 
         // `masqueradeAll` and `detectLocalMode` may be deliberate, and do little harm without policies.
-        let has_policies = policies.status().is_some_and(|status| status.policies > 0);
-        let warning = if has_policies { policy_warning(&configuration, &ranges) } else { None };
+        let warning = match &settings {
+            Some(settings) if has_policies => policy_warning(settings, &ranges),
+            Some(_) | None => None,
+        };
         notes.set(ProblemKind::KubeProxy, warning);
 
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -73,8 +80,7 @@ fn pod_cidrs(ipv4_range: Cidr, node: &NodeStatus) -> Vec<Cidr> {
 }
 
 /// Returns the text of the problem if kube-proxy's clusterCIDR does not contain the pod CIDR `range`.
-fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
-    let settings = ProxySettings::new(configuration);
+fn pod_cidr_error(settings: &ProxySettings<'_>, range: Cidr) -> Option<String> {
     if settings.local_mode != LocalMode::ClusterCidr {
         return None;
     }
@@ -91,8 +97,7 @@ fn pod_cidr_error(configuration: &Value, range: Cidr) -> Option<String> {
 }
 
 /// Returns a warning if `masqueradeAll` or `detectLocalMode` hides the addresses of pods from Services.
-fn policy_warning(configuration: &Value, ranges: &[Cidr]) -> Option<String> {
-    let settings = ProxySettings::new(configuration);
+fn policy_warning(settings: &ProxySettings<'_>, ranges: &[Cidr]) -> Option<String> {
     let remedy = if settings.masquerades_all {
         MASQUERADE_ALL_REMEDY.to_owned()
     } else if settings.local_mode == LocalMode::NodeCidr {
@@ -137,9 +142,9 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         found.push(Finding::problem(CHECK, text, remedy));
     }
 
-    let is_listed =
-        |range: &Cidr| cidrs.iter().any(|text| text.parse().is_ok_and(|cidr| suits(cidr, *range)));
-    if local_mode == LocalMode::ClusterCidr && !ranges.iter().all(is_listed) {
+    let valid: Vec<Cidr> = cidrs.iter().filter_map(|text| text.parse().ok()).collect();
+    let suits_all = ranges.iter().all(|&range| valid.iter().any(|&cidr| suits(cidr, range)));
+    if local_mode == LocalMode::ClusterCidr && !suits_all {
         let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
         let text = format!("clusterCIDR is {shown}, but pods have addresses of {pod_cidrs}");
         found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {pod_cidrs}")));
@@ -174,9 +179,9 @@ mod tests {
             let node = NodeStatus { ipv6_only, ipv6_range, ..NodeStatus::default() };
             let ranges = pod_cidrs("10.32.0.0/12".parse().unwrap(), &node);
 
-            let warning = policy_warning(&node_cidr, &ranges).unwrap();
+            let warning = policy_warning(&ProxySettings::new(&node_cidr), &ranges).unwrap();
             assert!(warning.ends_with(&format!("clusterCIDR to {expected}")), "{warning}");
-            assert_eq!(policy_warning(&serde_json::json!({}), &ranges), None);
+            assert_eq!(policy_warning(&ProxySettings::new(&serde_json::json!({})), &ranges), None);
         }
     }
 
@@ -192,7 +197,8 @@ mod tests {
         ] {
             let parsed = serde_json::from_str(configuration).unwrap();
             let range = "10.32.0.0/12".parse().unwrap();
-            let found = pod_cidr_error(&parsed, range).or_else(|| policy_warning(&parsed, &[range]));
+            let settings = ProxySettings::new(&parsed);
+            let found = pod_cidr_error(&settings, range).or_else(|| policy_warning(&settings, &[range]));
             assert_eq!(found.is_some(), remedy.is_some(), "{configuration}");
             assert!(found.unwrap_or_default().contains(remedy.unwrap_or_default()), "{configuration}");
         }

@@ -9,7 +9,7 @@ use std::io;
 use weave_kernel::names::DEVICE_PREFIX;
 use weave_proto::Names;
 
-use super::systemd::{CONFIGURATION_DIRS, SystemdFile, files_in};
+use super::systemd::{CONFIGURATION_DIRS, FileKind, SystemdFile, files_in};
 use super::{ConfigFile, Finding, Fix, Node, or_ok};
 use crate::optional_files::read;
 
@@ -89,7 +89,7 @@ fn check_networkd(node: &Node) -> io::Result<Option<Finding>> {
         return Ok(None);
     }
 
-    let files = SystemdFile::find_applied(node, "network")?;
+    let files = SystemdFile::find_applied(node, FileKind::Network)?;
     let Some(file) = files.into_iter().find(|file| !file.is_unmanaged()) else { return Ok(None) };
     let text = format!("systemd-networkd configures the agent's devices by {}", file.path.display());
     let fix = ConfigFile {
@@ -110,7 +110,7 @@ pub(super) fn udev(node: &Node) -> Vec<Finding> {
     if let Some(skipped) = skip_in_container(CHECK, node) {
         return vec![skipped];
     }
-    let files = match SystemdFile::find_applied(node, "link") {
+    let files = match SystemdFile::find_applied(node, FileKind::Link) {
         Ok(files) => files,
         Err(error) => return vec![Finding::from_error(CHECK, error.to_string())],
     };

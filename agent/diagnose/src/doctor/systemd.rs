@@ -33,6 +33,24 @@ fn samples(names: &Names) -> [Device; 4] {
     ]
 }
 
+/// The kinds of files that apply to devices.
+#[derive(Clone, Copy)]
+pub(super) enum FileKind {
+    /// Read by udev, when a device appears.
+    Link,
+    /// Read by systemd-networkd.
+    Network,
+}
+
+impl FileKind {
+    const fn extension(self) -> &'static str {
+        match self {
+            Self::Link => "link",
+            Self::Network => "network",
+        }
+    }
+}
+
 /// A `.network` or `.link` file.
 #[derive(Clone)]
 pub(super) struct SystemdFile {
@@ -52,9 +70,9 @@ const TRUE_WORDS: [&str; 6] = ["1", "yes", "y", "true", "t", "on"];
 impl SystemdFile {
     /// Returns the files that apply to the agent's devices: for each device, the first one that matches.
     /// A file that applies to several devices is returned for each.
-    pub(super) fn find_applied(node: &Node, extension: &str) -> io::Result<Vec<Self>> {
+    pub(super) fn find_applied(node: &Node, kind: FileKind) -> io::Result<Vec<Self>> {
         let mut files = Vec::new();
-        for path in systemd_files(&node.root, Path::new(NETWORK_DIR), extension)? {
+        for path in systemd_files(&node.root, Path::new(NETWORK_DIR), kind.extension())? {
             files.push(Self::load(&node.root, path)?);
         }
 
@@ -92,24 +110,20 @@ impl SystemdFile {
     /// Returns the settings of a `.link` file that change a device, as `KEY=VALUE`.
     pub(super) fn device_changes(&self) -> Vec<String> {
         let mut changes = Vec::new();
-        for key in ["MACAddress", "Name", "MTUBytes"] {
-            if let Some(value) = self.link_setting(key)
-                && !self.is_overridden_by_policy(key)
-            {
-                changes.push(format!("{key}={value}"));
-            }
+        // A policy in the file takes precedence over a fixed value.
+        if self.link_setting("MACAddressPolicy").is_none_or(|policy| policy == "none") {
+            changes.extend(self.link_assignment("MACAddress"));
         }
+        if self.link_setting("NamePolicy").is_none_or(|policy| !policy.contains("keep")) {
+            changes.extend(self.link_assignment("Name"));
+        }
+        changes.extend(self.link_assignment("MTUBytes"));
         changes
     }
 
-    /// Returns whether systemd ignores the fixed value of a key, because a policy in the file takes
-    /// precedence.
-    fn is_overridden_by_policy(&self, key: &str) -> bool {
-        match key {
-            "MACAddress" => self.link_setting("MACAddressPolicy").is_some_and(|policy| policy != "none"),
-            "Name" => self.link_setting("NamePolicy").is_some_and(|policy| policy.contains("keep")),
-            _ => false,
-        }
+    /// Returns a setting of `[Link]` as `KEY=VALUE`.
+    fn link_assignment(&self, key: &str) -> Option<String> {
+        Some(format!("{key}={}", self.link_setting(key)?))
     }
 
     /// Returns whether the device meets all conditions of the section `[Match]`.
@@ -156,12 +170,17 @@ fn parse_section(text: &str, header: &str) -> Section {
 /// Returns whether the lists of patterns that a key has in `[Match]` select `value`. A list that begins with
 /// `!` excludes.
 fn is_selected(value: &str, lists: &[String]) -> bool {
-    let has_value = |list: &&str| {
-        list.trim_start_matches('!').split_whitespace().any(|pattern| matches_pattern(value, pattern))
-    };
-    let (excluding, including): (Vec<&str>, Vec<&str>) =
-        lists.iter().map(String::as_str).partition(|list| list.starts_with('!'));
-    !excluding.iter().any(has_value) && (including.is_empty() || including.iter().any(has_value))
+    let (excluding, including): (Vec<&String>, Vec<&String>) =
+        lists.iter().partition(|list| list.starts_with('!'));
+    if excluding.iter().any(|list| matches_list(value, list.trim_start_matches('!'))) {
+        return false;
+    }
+    including.is_empty() || including.iter().any(|list| matches_list(value, list))
+}
+
+/// Returns whether `value` matches one of the patterns, which are separated by blanks.
+fn matches_list(value: &str, patterns: &str) -> bool {
+    patterns.split_whitespace().any(|pattern| matches_pattern(value, pattern))
 }
 
 /// Returns the files in a subdirectory of all [`CONFIGURATION_DIRS`], sorted by name. A file hides those with

@@ -1,13 +1,14 @@
 //! Each fault is created as files, found, repaired as the finding says, and no longer found.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use serde_json::json;
 use tempfile::TempDir;
 use weave_status::samples::sample;
 
 use super::*;
+use crate::weave_net::WeaveNetPaths;
 
 /// A node with these files under its root.
 fn node(files: &[(&str, &str)]) -> (TempDir, Node) {
@@ -93,7 +94,7 @@ fn full_connection_table_is_doubled() {
     let count = "host/proc/sys/net/netfilter/nf_conntrack_count";
     let max = "host/proc/sys/net/netfilter/nf_conntrack_max";
     let (_dir, node) = node(&[(count, "950\n"), (max, "1000\n")]);
-    assert_fixed(&node, files::connections, Severity::Problem, "950");
+    assert_fixed(&node, connections::check, Severity::Problem, "950");
 }
 
 #[test]
@@ -217,16 +218,16 @@ fn only_clocks_outside_of_the_round_trip_differ() {
 #[test]
 fn missing_plugin_is_no_problem_before_the_unit_starts() {
     let (_dir, mut node) = node(&[("usr/lib/systemd/system/weave.service", "")]);
-    assert_eq!(files::cni(&node)[0].severity, Severity::Problem);
+    assert_eq!(cni::check(&node)[0].severity, Severity::Problem);
     node.agent = AgentState::NotRunning;
-    assert_eq!(files::cni(&node)[0].severity, Severity::Skipped);
+    assert_eq!(cni::check(&node)[0].severity, Severity::Skipped);
 }
 
 #[test]
 fn link_to_a_plugin_is_judged_only_on_the_host() {
     let (_dir, node) = node(&[("bin/weave-net", ""), ("conf/10-weave.conflist", "{}")]);
     std::os::unix::fs::symlink("gone", node.paths.bin_dir.join("portmap")).unwrap();
-    let is_named = || files::cni(&node).iter().any(|it| it.text.contains("portmap is a broken"));
+    let is_named = || cni::check(&node).iter().any(|it| it.text.contains("portmap is a broken"));
     assert!(is_named());
     fs::remove_file(node.root.join("etc/os-release")).unwrap();
     assert!(!is_named());
@@ -239,7 +240,7 @@ fn node_with_only_docker_needs_no_standard_plugins() {
         ("conf/10-weave.conflist", "{}"),
         ("etc/docker/plugins/weave.spec", ""),
     ]);
-    let warnings = || files::cni(&node).iter().filter(|it| it.severity == Severity::Warning).count();
+    let warnings = || cni::check(&node).iter().filter(|it| it.severity == Severity::Warning).count();
     assert_eq!(warnings(), 0);
     write(&node.root, "usr/bin/podman", "");
     assert_eq!(warnings(), 3);

@@ -14,6 +14,32 @@ pub struct Table {
     chains: Vec<String>,
 }
 
+impl Table {
+    /// Returns the input for `iptables-restore --noflush`. It is one transaction.
+    pub(super) fn removal(&self) -> String {
+        // A chain can be deleted only when it is empty, and no rule jumps to it.
+        let flush_chains = self.chains.iter().map(|chain| format!("-F {chain}\n"));
+        let delete_rules = self.rules.iter().map(|rule| format!("-D {rule}\n"));
+        let delete_chains = self.chains.iter().map(|chain| format!("-X {chain}\n"));
+        let lines: String = flush_chains.chain(delete_rules).chain(delete_chains).collect();
+        format!("*{}\n{lines}COMMIT\n", self.name)
+    }
+
+    /// Returns whether the table has anything that only Weave Net writes, so more than [`DNS_RULES`].
+    fn shows_weave_net(&self) -> bool {
+        !self.chains.is_empty() || self.rules.iter().any(|rule| !DNS_RULES.contains(&rule.as_str()))
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "table {}: ", self.name)?;
+        let chains = self.chains.iter().map(|chain| format!("chain {chain}"));
+        let rules = self.rules.iter().map(|rule| format!("rule {rule}"));
+        f.write_str(&chains.chain(rules).collect::<Vec<_>>().join(", "))
+    }
+}
+
 /// Weave Net's rules in built-in chains that jump to none of its own chains: the chain, and the rule as
 /// `iptables-save` writes it.
 const RULES: [(&str, &str); 13] = [
@@ -46,25 +72,48 @@ const DNS_RULES: [&str; 2] = [
 /// Returns what belongs to Weave Net in the output of `iptables-save`.
 pub(super) fn find(saved: &str) -> Vec<Table> {
     let mut tables: Vec<Table> = Vec::new();
-    // A table begins with `*NAME`. Its chains follow as `:NAME POLICY`, and its rules as `-A CHAIN WORDS`.
     for line in saved.lines() {
-        if let Some(name) = line.strip_prefix('*') {
-            tables.push(Table { name: name.trim().to_owned(), rules: Vec::new(), chains: Vec::new() });
-        }
-        let Some(table) = tables.last_mut() else { continue };
-        if let Some(chain) = line.strip_prefix(':').map(first_word)
-            && is_weave_net_chain(chain)
-        {
-            table.chains.push(chain.to_owned());
-        } else if let Some(rule) = line.strip_prefix("-A ")
-            && (is_weave_net_rule(rule) || DNS_RULES.contains(&rule))
-        {
-            table.rules.push(rule.to_owned());
+        match (Line::parse(line), tables.last_mut()) {
+            (Line::Table(name), _) => {
+                tables.push(Table { name: name.to_owned(), rules: Vec::new(), chains: Vec::new() });
+            }
+            (Line::Chain(chain), Some(table)) if is_weave_net_chain(chain) => {
+                table.chains.push(chain.to_owned())
+            }
+            (Line::Rule(rule), Some(table)) if is_weave_net_rule(rule) || DNS_RULES.contains(&rule) => {
+                table.rules.push(rule.to_owned());
+            }
+            (Line::Chain(_) | Line::Rule(_) | Line::Other, _) => {}
         }
     }
-    // This also drops a table that has only `DNS_RULES`.
-    tables.retain(|table| table.rules.iter().any(|rule| is_weave_net_rule(rule)) || !table.chains.is_empty());
+    tables.retain(Table::shows_weave_net);
     tables
+}
+
+/// A line of the output of `iptables-save`.
+enum Line<'a> {
+    /// `*NAME` begins a table.
+    Table(&'a str),
+    /// `:NAME POLICY` declares a chain.
+    Chain(&'a str),
+    /// `-A CHAIN WORDS` is a rule. It stays a text, because its removal must repeat it exactly.
+    Rule(&'a str),
+    /// A comment, or the end of a table.
+    Other,
+}
+
+impl<'a> Line<'a> {
+    fn parse(line: &'a str) -> Self {
+        if let Some(name) = line.strip_prefix('*') {
+            Self::Table(name.trim())
+        } else if let Some(declaration) = line.strip_prefix(':') {
+            Self::Chain(first_word(declaration))
+        } else if let Some(rule) = line.strip_prefix("-A ") {
+            Self::Rule(rule)
+        } else {
+            Self::Other
+        }
+    }
 }
 
 fn first_word(text: &str) -> &str {
@@ -118,27 +167,6 @@ fn after_quote(quoted: &str) -> &str {
         }
     }
     letters.as_str()
-}
-
-impl Table {
-    /// Returns the input for `iptables-restore --noflush`. It is one transaction.
-    pub(super) fn removal(&self) -> String {
-        // A chain can be deleted only when it is empty, and no rule jumps to it.
-        let flush_chains = self.chains.iter().map(|chain| format!("-F {chain}\n"));
-        let delete_rules = self.rules.iter().map(|rule| format!("-D {rule}\n"));
-        let delete_chains = self.chains.iter().map(|chain| format!("-X {chain}\n"));
-        let lines: String = flush_chains.chain(delete_rules).chain(delete_chains).collect();
-        format!("*{}\n{lines}COMMIT\n", self.name)
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "table {}: ", self.name)?;
-        let chains = self.chains.iter().map(|chain| format!("chain {chain}"));
-        let rules = self.rules.iter().map(|rule| format!("rule {rule}"));
-        f.write_str(&chains.chain(rules).collect::<Vec<_>>().join(", "))
-    }
 }
 
 #[cfg(test)]
