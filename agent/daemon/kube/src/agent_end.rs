@@ -10,8 +10,8 @@ use weave_settings::{KubernetesSettings, Settings};
 
 use super::api::{self, AccessError, ApiError};
 use super::condition::{Condition, WEAVE_READY};
+use super::events::{EventType, NodeEvent};
 use super::nodes;
-use super::report::{EventType, create_event};
 
 /// Maximum time for the report, which delays the next agent. It allows for the wait before a proxy is tried.
 const END_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,5 +74,5 @@ async fn report(client: &Client, node: &str, error: Option<&str>) -> Result<(), 
     }
 
     let event_type = if error.is_some() { EventType::Warning } else { EventType::Normal };
-    create_event(client, node, event_type, reason, message).await
+    NodeEvent { event_type, reason, message }.create(client, node).await
 }

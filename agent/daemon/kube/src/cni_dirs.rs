@@ -4,7 +4,7 @@
 //! runtime's errors: a missing network in the Node's condition `Ready`, and a missing plugin in the Events of
 //! a pod.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -31,8 +31,14 @@ const NO_NETWORK_WARNING: &str = "the container runtime does not find weave's ne
     and cni.binDir (in the manifest, the volumes cni-conf and cni-bin) to the runtime's CNI directories, which `crictl info` \
     shows";
 
-/// The namespaces of this node's pods that wait for an address, by the pods' UIDs.
-pub(super) type WaitingPods = BTreeMap<String, String>;
+/// A pod of this node that waits for an address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WaitingPod {
+    pub(super) uid: String,
+    pub(super) namespace: String,
+}
+
+pub(super) type WaitingPods = BTreeSet<WaitingPod>;
 
 impl Cluster {
     /// Reports a runtime that has no network, although the agent has written one.
@@ -64,28 +70,29 @@ impl Cluster {
     ) {
         // Earlier Events may be about the directory of an earlier DaemonSet.
         let started = Timestamp::now();
-        // The UIDs of the pods whose Events were read.
-        let mut checked = BTreeSet::<String>::new();
-        while waiting.wait_for(|pods| first_unchecked(pods, &checked).is_some()).await.is_ok() {
+        // The pods whose Events were read.
+        let mut checked = WaitingPods::new();
+        while waiting.wait_for(|pods| !pods.is_subset(&checked)).await.is_ok() {
             let before = waiting.borrow().clone();
             sleep(SANDBOX_TIMEOUT).await;
             // Forget the pods that no longer wait, so that the set stays small.
-            checked.retain(|uid| before.contains_key(uid));
+            checked.retain(|pod| before.contains(pod));
 
             if !self.are_pods_stuck(&before, &waiting) {
                 continue;
             }
-            let Some((uid, namespace)) = first_unchecked(&before, &checked) else { continue };
+            let Some(pod) = before.iter().find(|pod| !checked.contains(*pod)) else { continue };
 
-            match self.fetch_sandbox_error(namespace, uid, started).await {
-                Ok(Some(error)) => warn_of_missing_plugin(context, &error, uid, &mut waiting).await,
+            match self.fetch_sandbox_error(pod, started).await {
+                Ok(Some(error)) => warn_of_missing_plugin(context, &error, pod, &mut waiting).await,
                 Ok(None) => {}
+                // The pod stays unchecked, so the next round asks again.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read why a pod does not start");
                     continue;
                 }
             }
-            checked.insert(uid.clone());
+            checked.insert(pod.clone());
         }
     }
 
@@ -94,17 +101,17 @@ impl Cluster {
         // The kubelet starts no sandbox while the runtime has no network.
         let has_network = self.own_node(&self.nodes.borrow()).is_some_and(|node| !node.lacks_cni_network);
         // A pod that has started shows that the runtime finds the plugins.
-        let has_pod_started = before.keys().any(|uid| !waiting.borrow().contains_key(uid));
+        let has_pod_started = !before.is_subset(&waiting.borrow());
         has_network && !has_pod_started
     }
 
     /// Returns the runtime's last error for a pod's sandbox, if it has had one `since` that time.
     async fn fetch_sandbox_error(
         &self,
-        namespace: &str,
-        uid: &str,
+        pod: &WaitingPod,
         since: Timestamp,
     ) -> Result<Option<String>, api::ApiError> {
+        let WaitingPod { uid, namespace } = pod;
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "Event"));
         let events: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, &resource);
         let selection =
@@ -123,25 +130,17 @@ impl Cluster {
     }
 }
 
-/// Returns the UID and the namespace of a pod that is not in `checked`.
-fn first_unchecked<'a>(
-    pods: &'a WaitingPods,
-    checked: &BTreeSet<String>,
-) -> Option<(&'a String, &'a String)> {
-    pods.iter().find(|(uid, _)| !checked.contains(*uid))
-}
-
-/// If the runtime's `error` is about a plugin of weave, shows a warning until the pod `uid` no longer waits.
+/// If the runtime's `error` is about a plugin of weave, shows a warning until the pod no longer waits.
 async fn warn_of_missing_plugin(
     context: &AgentContext,
     error: &str,
-    uid: &str,
+    pod: &WaitingPod,
     waiting: &mut watch::Receiver<WaitingPods>,
 ) {
     let Some(dir) = searched_dir(error, context.conflist.paths.names.plugin) else { return };
     context.notes.set(ProblemKind::CniBinDir, Some(no_plugin_warning(dir)));
     // This fails only if the agent stops.
-    let _ = waiting.wait_for(|pods| !pods.contains_key(uid)).await;
+    let _ = waiting.wait_for(|pods| !pods.contains(pod)).await;
     context.notes.set(ProblemKind::CniBinDir, None);
 }
 

@@ -16,6 +16,7 @@
 
 mod error;
 mod ranges;
+mod waiting;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -34,23 +35,17 @@ use zeroize::Zeroizing;
 
 use self::error::{JoinError, WaitReason};
 use self::ranges::RangeSteps;
+use self::waiting::{WaitReporter, retry_interval};
 use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
 use super::membership::has_pods;
 use super::nodes::{self, Nodes};
 use super::pod_cidr::PodCidrChoice;
+use super::registration::Registration;
 use super::universe::{self, Decision, FoundingStep};
 use super::{Cluster, secret};
 
-/// Mean delay before the steps begin again after a wait for other agents.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay after another agent has filled an object first. The next attempt can read it at once.
 const CONFLICT_DELAY: Duration = Duration::from_millis(50);
-/// The delay grows by the duration of the wait divided by this.
-const RETRY_GROWTH_DIVISOR: u32 = 4;
-/// The delay grows to this while the agent waits for the operator.
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// A longer wait is reported at the Node. Agents of a new cluster wait for each other for less time.
-const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Maximum time that an agent with a ring waits for its own Node. Its pods keep their network meanwhile.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -72,6 +67,8 @@ pub struct JoinResult {
 impl Cluster {
     /// Completes all steps, however long that takes. Calls `on_wait` with the reason of each wait. May be
     /// cancelled at any time.
+    ///
+    /// An agent without a ring adopts the pod CIDR of the result, which [`Self::run`] then uses.
     pub async fn join(
         &mut self,
         choice: PodCidrChoice,
@@ -92,10 +89,11 @@ impl Cluster {
     }
 }
 
-/// Whether the own Node exists, and names this peer as a member.
-enum Registration {
-    Present,
-    Missing,
+/// What a request for the own Node has shown.
+enum OwnNode {
+    NamesThisPeer,
+    /// The Node does not exist, or does not name this peer as a member.
+    LacksThisPeer,
     /// The request has failed or timed out.
     Unknown,
 }
@@ -174,37 +172,40 @@ impl Joiner<'_> {
 
     /// Takes the steps of an agent that has a ring and a secret.
     async fn rejoin(&self, secret_file: Option<PathBuf>) -> Result<JoinResult, JoinError> {
-        let is_unregistered = !self.cluster.follows_ready_agent
-            && match self.fetch_registration().await {
-                Registration::Missing => true,
-                Registration::Present => false,
-                // The agent must start without the API server. The module `membership` checks again when the
-                // Nodes are listed.
-                Registration::Unknown => false,
-            };
-        let mut pod_cidr = None;
-        if is_unregistered {
-            self.cluster.needs_nodes.notify_one();
-            // The store may be from a former cluster, and must not give its pod CIDR to this one. Asking
-            // for the cluster's pod CIDR may cause a wait, so a node with running pods does not ask.
-            if self.ranges.choice == PodCidrChoice::MeshOrCluster && !may_have_pods() {
-                pod_cidr = self.ranges.find_pod_cidr(&self.nodes()?).await?;
-            }
+        let registered = JoinResult { secret_file, ..JoinResult::default() };
+        if self.cluster.follows_ready_agent {
+            return Ok(registered);
         }
-        Ok(JoinResult { pod_cidr, secret_file, is_unregistered, ..JoinResult::default() })
+        match self.fetch_registration().await {
+            // The agent must start without the API server. The module `membership` checks again when the
+            // Nodes are listed.
+            OwnNode::NamesThisPeer | OwnNode::Unknown => return Ok(registered),
+            OwnNode::LacksThisPeer => {}
+        }
+
+        // End the delay of the first list of Nodes.
+        self.cluster.needs_nodes.notify_one();
+        // The store may be from a former cluster, and must not give its pod CIDR to this one. Asking for the
+        // cluster's pod CIDR may cause a wait, so a node with running pods does not ask.
+        let pod_cidr = if self.ranges.choice == PodCidrChoice::MeshOrCluster && !may_have_pods() {
+            self.ranges.find_pod_cidr(&self.nodes()?).await?
+        } else {
+            None
+        };
+        Ok(JoinResult { pod_cidr, is_unregistered: true, ..registered })
     }
 
-    async fn fetch_registration(&self) -> Registration {
+    async fn fetch_registration(&self) -> OwnNode {
         match timeout(REMOVAL_CHECK_TIMEOUT, nodes::fetch(&self.cluster.client, &self.cluster.node)).await {
-            Ok(Ok(Some(node))) if node.names_member(self.cluster.name) => Registration::Present,
-            Ok(Ok(_)) => Registration::Missing,
+            Ok(Ok(Some(node))) if node.names_member(self.cluster.name) => OwnNode::NamesThisPeer,
+            Ok(Ok(_)) => OwnNode::LacksThisPeer,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "cannot check the registration of this peer");
-                Registration::Unknown
+                OwnNode::Unknown
             }
             Err(_elapsed) => {
                 tracing::debug!("the check of this peer's registration timed out");
-                Registration::Unknown
+                OwnNode::Unknown
             }
         }
     }
@@ -232,7 +233,8 @@ impl Joiner<'_> {
         // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer
         // removes it.
         let universe = if *has_ring { found.universe.as_deref() } else { None };
-        let Some(patch) = nodes::registration_patch(found, *key, universe, None) else { return Ok(()) };
+        let registration = Registration { key: *key, universe, overlay: found.overlay };
+        let Some(patch) = registration.patch_for(found) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");
         Ok(())
@@ -263,14 +265,13 @@ impl Joiner<'_> {
         nodes: &Nodes,
         copy: &DataFile,
     ) -> Result<Zeroizing<String>, JoinError> {
-        let now = Instant::now();
-        let empty_since = *self.secret_empty_since.get_or_insert(now);
+        let waited = self.secret_empty_since.get_or_insert_with(Instant::now).elapsed();
         // A copy that cannot be read is of no more use than a missing one, and is replaced.
         match secret_copy::read(copy) {
             Ok(text) => return Ok(Zeroizing::new(text)),
             Err(error) => tracing::debug!(%error, "this node has no usable copy of the secret"),
         }
-        match secret::reason_to_wait(nodes, &self.cluster.node, empty_since, now) {
+        match secret::reason_to_wait(nodes, &self.cluster.node, waited) {
             Some(reason) => Err(WaitReason::OtherAgents(reason).into()),
             None => Ok(weave_peer::random_secret()),
         }
@@ -287,9 +288,8 @@ impl Joiner<'_> {
             return Ok(decision.into_founding());
         }
 
-        let now = Instant::now();
-        let since = *self.universe_empty_since.get_or_insert(now);
-        let founders = match universe::next_step(nodes, own, *name, since, now) {
+        let waited = self.universe_empty_since.get_or_insert_with(Instant::now).elapsed();
+        let founders = match universe::next_step(nodes, own, *name, waited) {
             FoundingStep::Wait(reason) => return Err(WaitReason::OtherAgents(reason).into()),
             FoundingStep::Bootstrap(founders) => founders,
         };
@@ -306,48 +306,4 @@ fn may_have_pods() -> bool {
         tracing::warn!(%error, "cannot look for running pods");
         true
     })
-}
-
-/// Reports at the Node what the agent waits for, if the wait is long.
-#[derive(Default)]
-struct WaitReporter {
-    waiting_since: Option<Instant>,
-    /// The reason that the Node shows.
-    last_report: Option<String>,
-}
-
-impl WaitReporter {
-    /// Reports a new reason after [`REPORT_AFTER`]. After a failure, waits for that time again.
-    async fn report(&mut self, cluster: &Cluster, reason: &str) {
-        let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let is_reachable = cluster.nodes.borrow().current().is_some();
-        let is_shown = self.last_report.as_deref() == Some(reason);
-        if !is_reachable || is_shown || since.elapsed() < REPORT_AFTER {
-            return;
-        }
-        match cluster.report_waiting(reason).await {
-            Ok(()) => self.last_report = Some(reason.to_owned()),
-            Err(error) => {
-                tracing::debug!(%error, "cannot report at the Node what the agent waits for");
-                self.waiting_since = None;
-            }
-        }
-    }
-}
-
-/// Returns the mean delay before the next attempt. It grows once the wait is too long for that of a new
-/// cluster.
-fn retry_interval(waited: Duration) -> Duration {
-    (waited.saturating_sub(REPORT_AFTER) / RETRY_GROWTH_DIVISOR).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn attempts_are_quick_at_first_and_rare_later() {
-        assert_eq!(retry_interval(universe::FOUNDER_WAIT), RETRY_INTERVAL);
-        assert_eq!(retry_interval(Duration::from_secs(180)), MAX_RETRY_INTERVAL);
-    }
 }

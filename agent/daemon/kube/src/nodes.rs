@@ -1,4 +1,4 @@
-//! Reads addresses, names and keys of peers from the Nodes.
+//! The Nodes as the agent sees them: their needed parts, queries over all of them, and requests for one.
 //!
 //! Each agent writes the name of its peer into an annotation of its own Node before the peer can own
 //! addresses. The Node then *names* the peer, and the peer is *registered*. Once the peer is a confirmed
@@ -14,14 +14,13 @@ use std::net::IpAddr;
 
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client};
-use serde_json::{Value, json};
+use serde_json::Value;
 use weave_ipam::reclaim::{RegisteredNode, RegisteredNodes};
 use weave_policy::OVERLAY_ANNOTATION as OVERLAY;
 use weave_policy::v1;
 use weave_proto::peer::UniverseId;
 use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_reporting::notes::ProblemKind;
-use weave_state_files::identity::name_of;
 use weave_topology::Target;
 
 use super::api::{self, ApiError};
@@ -30,7 +29,7 @@ use super::condition::{NETWORK_UNAVAILABLE, WEAVE_READY};
 /// Annotation with the name of a Node's peer.
 pub(super) const PEER: &str = "weave-net/peer";
 /// Annotation with the public key of a Node's peer, in hexadecimal.
-const KEY: &str = "weave-net/key";
+pub(super) const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
 
@@ -167,7 +166,8 @@ pub(super) async fn fetch(client: &Client, name: &str) -> Result<Option<Node>, A
     Ok(api::request("read this Node", nodes.list(&selection)).await?.items.pop().map(Node::from))
 }
 
-fn key_text(key: PeerKey) -> String {
+/// Returns the annotation for a key.
+pub(super) fn key_text(key: PeerKey) -> String {
     key.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -227,28 +227,6 @@ pub(super) fn unregistered(nodes: &Nodes, own: &str) -> BTreeSet<String> {
     others(nodes, own).filter(|(_, node)| node.peer.is_none()).map(|(name, _)| name.clone()).collect()
 }
 
-/// Returns the patch that registers this peer at its Node. `None` if the Node is correct. Without `overlay`,
-/// the address that the Node has stays. Without `universe`, the patch removes that annotation.
-pub(super) fn registration_patch(
-    node: &Node,
-    key: PeerKey,
-    universe: Option<&str>,
-    overlay: Option<IpAddr>,
-) -> Option<Value> {
-    let name = name_of(&key);
-    let overlay = overlay.or(node.overlay);
-    let is_correct = node.peer == Some(name)
-        && node.key == Some(key)
-        && node.universe.as_deref() == universe
-        && node.overlay == overlay;
-    if is_correct {
-        return None;
-    }
-    let annotations =
-        json!({ PEER: name.to_string(), KEY: key_text(key), UNIVERSE: universe, OVERLAY: overlay });
-    Some(json!({ "metadata": { "annotations": annotations } }))
-}
-
 /// Changes annotations or conditions of the own Node.
 pub(super) async fn patch(client: &Client, own: &str, patch: &Value) -> Result<(), ApiError> {
     let nodes: Api<v1::Node> = Api::all(client.clone());
@@ -259,6 +237,8 @@ pub(super) async fn patch(client: &Client, own: &str, patch: &Value) -> Result<(
 
 #[cfg(test)]
 pub(super) mod samples {
+    use serde_json::json;
+
     use super::*;
 
     /// Returns one Node per word: `up`, `cut`, `failed` or `off`. Their names and peers count from 0.
@@ -286,6 +266,8 @@ pub(super) mod samples {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn node(name: &str, addresses: &[(&str, &str)], peer: Option<&str>) -> (String, Node) {
@@ -363,28 +345,5 @@ mod tests {
         for text in [String::new(), "0".repeat(63), "0".repeat(66), "g".repeat(64), "€".repeat(22)] {
             assert_eq!(listed(text), BTreeSet::new());
         }
-    }
-
-    #[test]
-    fn registration_is_written_until_correct_and_removes_a_former_universe() {
-        let key = PeerKey([0x0a; 32]);
-        let mut found = Node::default();
-        let patch = registration_patch(&found, key, None, None).unwrap();
-        assert_eq!(patch["metadata"]["annotations"][PEER], name_of(&key).to_string());
-        assert_eq!(patch["metadata"]["annotations"][KEY], "0a".repeat(32));
-        assert!(patch["metadata"]["annotations"][UNIVERSE].is_null());
-        found.peer = Some(name_of(&key));
-        assert!(registration_patch(&found, key, None, None).is_some(), "the key is missing");
-        found.key = Some(key);
-        assert_eq!(registration_patch(&found, key, None, None), None);
-        let overlay = "10.32.0.1".parse().ok();
-        let patch = registration_patch(&found, key, None, overlay).unwrap();
-        assert_eq!(patch["metadata"]["annotations"][OVERLAY], "10.32.0.1");
-        found.overlay = overlay;
-        assert_eq!(registration_patch(&found, key, None, None), None);
-        assert!(registration_patch(&found, key, Some("00ff"), None).is_some());
-        found.universe = Some("00ff".to_owned());
-        assert_eq!(registration_patch(&found, key, Some("00ff"), None), None);
-        assert!(registration_patch(&found, key, None, None).is_some());
     }
 }

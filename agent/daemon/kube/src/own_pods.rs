@@ -16,7 +16,7 @@ use weave_reporting::notes::ProblemKind;
 
 use super::Cluster;
 use super::api::{ApiError, ApiErrorKind};
-use super::cni_dirs::WaitingPods;
+use super::cni_dirs::{WaitingPod, WaitingPods};
 use super::context::AgentContext;
 use super::plugins::{self, PluginUse};
 use super::watcher::{ObjectSink, run_watcher};
@@ -51,12 +51,6 @@ struct OwnPod {
     is_agent: bool,
     /// Set while it waits for an address.
     waiting: Option<WaitingPod>,
-}
-
-#[derive(PartialEq)]
-struct WaitingPod {
-    uid: String,
-    namespace: String,
 }
 
 struct OwnPodSink<'a> {
@@ -111,9 +105,7 @@ impl ObjectSink<Pod> for OwnPodSink<'_> {
         for (name, pod) in &self.pods {
             workloads.insert(name.clone(), Arc::clone(&pod.workload));
             plugin_uses.extend_from_slice(&pod.plugin_uses);
-            if let Some(WaitingPod { uid, namespace }) = &pod.waiting {
-                waiting.insert(uid.clone(), namespace.clone());
-            }
+            waiting.extend(pod.waiting.clone());
         }
 
         if let Some(flow_log) = &self.context.own_pods {

@@ -1,4 +1,4 @@
-//! Removes the peers that [`weave_ipam::reclaim`] finds gone for good, and detects the removal of this one.
+//! Removes the peers that [`weave_ipam::reclaim`] finds gone for good.
 //!
 //! A peer is *gone* if it owns addresses, no Node has its name in an annotation, and no path leads to it.
 //! After a grace period, the agent requests its removal, so that other peers can use its addresses. Machines
@@ -13,13 +13,12 @@ use tokio::time::sleep;
 use weave_ipam::reclaim::{ReclaimStep, Reclaimer, RegisteredNodes};
 use weave_ipam::{Answer, Request};
 use weave_proto::PeerName;
-use weave_proto::local::status::{RemovalState, Status};
+use weave_proto::local::status::Status;
 use weave_reporting::notes::ProblemKind;
 use weave_status::StatusSnapshot;
 
 use super::Cluster;
 use super::context::AgentContext;
-use super::membership::RemovedForGood;
 use super::nodes::{self, Node};
 use super::universe::some_of;
 use super::watcher::ObjectCache;
@@ -83,6 +82,7 @@ impl Cluster {
             // An unconfirmed member may itself have been removed, and must not take over addresses.
             ring.can_allocate &= context.membership.borrow().is_confirmed();
             let port = inputs.status.borrow().router.port;
+            // This also marks the Nodes as seen, so it is needed even if the result is not.
             let registered = inputs.registered_nodes();
             // Without the roster, a machine outside the cluster would count as gone.
             let registered = if has_roster { registered } else { None };
@@ -128,19 +128,6 @@ impl Cluster {
             Err(error) => tracing::warn!(target: "weave_ipam", %error, %peer, "cannot remove a peer yet"),
         }
     }
-
-    /// Returns when the other peers have removed this one, after reporting which pods lose their addresses.
-    /// Returns an error if the agent stops.
-    pub(super) async fn wait_for_own_removal(
-        &self,
-        context: &AgentContext,
-    ) -> Result<RemovedForGood, watch::error::RecvError> {
-        let mut status = context.status.clone();
-        status.wait_for(|status| is_removed(status)).await?;
-        let pods = lost_pods(&status.borrow());
-        self.report_removal(&removal_message(self.name, &pods)).await;
-        Ok(RemovedForGood)
-    }
 }
 
 /// Warns while the agent has waited long for other Nodes. Ends the warning with the wait.
@@ -160,33 +147,6 @@ fn unreachable_warning(nodes: &BTreeSet<String>, port: u16) -> String {
          open UDP {port} between the Nodes, or start those agents, or delete their Nodes",
         some_of(nodes)
     )
-}
-
-fn removal_message(name: PeerName, pods: &BTreeSet<String>) -> String {
-    let pods: Vec<_> = pods.iter().map(String::as_str).collect();
-    let lost = if pods.is_empty() {
-        "no pod of this Node had an address".to_owned()
-    } else {
-        format!("these pods have no network until they are deleted: {}", pods.join(", "))
-    };
-    format!(
-        "the other peers removed this Node's peer {name} while it was away, and own its addresses now; the agent joins \
-         again as a new peer; {lost}"
-    )
-}
-
-/// Returns the pods of this Node that have an address.
-fn lost_pods(status: &Status) -> BTreeSet<String> {
-    let Some(ipam) = &status.ipam else { return BTreeSet::new() };
-    ipam.lost.iter().chain(&ipam.allocations).filter_map(|allocation| allocation.pod.clone()).collect()
-}
-
-/// Returns true if the owners of addresses have removed this peer.
-fn is_removed(status: &Status) -> bool {
-    let Some(ipam) = &status.ipam else { return false };
-    ipam.removed
-        .iter()
-        .any(|removed| removed.peer == status.name && removed.state == RemovalState::Acknowledged)
 }
 
 /// Returns the owners of addresses in the cluster.

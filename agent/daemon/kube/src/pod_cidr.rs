@@ -12,20 +12,17 @@
 //! Agents may see different sources. Only one of them writes the initial allocation, and the others then
 //! follow it.
 
+mod stated;
+
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
-use serde_json::Value;
 use weave_cni_server::running_pods::running_pods;
-use weave_diagnose::doctor::kube_proxy;
 use weave_kernel::KernelError;
 use weave_proto::Cidr;
 use weave_settings::table::RANGE;
 use weave_settings::values::ValueError;
 
-use super::Cluster;
-use super::api::{self, ApiError, ApiErrorKind};
+use self::stated::StatedCidr;
 use super::nodes::{Node, Nodes};
 
 /// The Nodes show only parts of the pod CIDR. This is the length of the whole in k3s, RKE2, kind, k0s and
@@ -41,13 +38,6 @@ pub enum PodCidrChoice {
     MeshOrCluster,
     /// The mesh decides, and a new mesh takes the default.
     MeshOrDefault,
-}
-
-/// The pod CIDR for IPv4 that one source states.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct StatedCidr {
-    source: &'static str,
-    cidr: Cidr,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,55 +65,6 @@ pub(super) enum UnusableReason {
     RunningPod(IpAddr),
     #[error(transparent)]
     PodsNotListed(Box<KernelError>),
-}
-
-impl Cluster {
-    /// Returns what kube-proxy and kubeadm state, the most important source first.
-    pub(super) async fn stated_pod_cidrs(&self) -> Result<Vec<StatedCidr>, ApiError> {
-        // A cluster need not have any of these sources. A missing one is null, and states nothing.
-        let running = kube_proxy::running_configuration().await.unwrap_or_default();
-        let configured = self.read_configuration("kube-proxy", "config.conf").await?;
-        let kubeadm = self.read_configuration("kubeadm-config", "ClusterConfiguration").await?;
-        let pod_subnets = kubeadm["networking"]["podSubnet"].as_str().unwrap_or_default();
-        let sources = [
-            ("kube-proxy", kube_proxy::cluster_cidrs(&running)),
-            ("the ConfigMap kube-proxy", kube_proxy::cluster_cidrs(&configured)),
-            ("the ConfigMap kubeadm-config", pod_subnets.split(',').collect()),
-        ];
-        let mut stated = Vec::new();
-        for (source, texts) in sources {
-            if let Some(cidr) = texts.into_iter().find_map(parse_ipv4) {
-                stated.push(StatedCidr { source, cidr });
-            }
-        }
-        Ok(stated)
-    }
-
-    /// Reads a YAML document from a ConfigMap in kube-system. Returns null if the cluster has none, or it is
-    /// invalid: the other sources then decide.
-    async fn read_configuration(&self, name: &str, key: &str) -> Result<Value, ApiError> {
-        let objects: Api<ConfigMap> = Api::namespaced(self.client.clone(), "kube-system");
-        let object = match api::request(&format!("read the ConfigMap {name}"), objects.get_opt(name)).await {
-            Ok(object) => object,
-            // An older manifest does not grant this right.
-            Err(error) if error.kind == ApiErrorKind::Forbidden => None,
-            Err(error) => return Err(error),
-        };
-        let Some(text) = object.and_then(|object| object.data?.remove(key)) else { return Ok(Value::Null) };
-        match weave_manifests::first_document(&text) {
-            Ok(document) => Ok(document.unwrap_or(Value::Null)),
-            Err(error) => {
-                tracing::debug!(name, key, %error, "ignoring a ConfigMap without a valid YAML document");
-                Ok(Value::Null)
-            }
-        }
-    }
-}
-
-/// Parses a CIDR as Kubernetes does, which ignores the bits behind the prefix.
-fn parse_ipv4(text: &str) -> Option<Cidr> {
-    let (address, prefix) = text.trim().split_once('/')?;
-    Cidr::containing(IpAddr::V4(address.parse().ok()?), prefix.parse().ok()?)
 }
 
 /// Returns the cluster's pod CIDR for IPv4. `None` if the cluster names none.
@@ -201,6 +142,7 @@ fn includes(block: Cidr, part: Cidr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::stated::parse_ipv4;
     use super::*;
     use crate::nodes::Node;
 

@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::time::Duration;
 
-use cluster_policy::{Availability, ClusterPolicyObject, Discovery};
+use cluster_policy::ClusterPolicyObject;
+use discovery::Availability;
 use errors::FeedErrors;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Config;
@@ -25,18 +26,19 @@ use sinks::PolicySink;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use weave_node::policy::PolicyHandle;
-use weave_policy::{Change, Compiler, Policy, Update};
+use weave_policy::{Change, Policy, Update};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Cluster;
 use super::api::{ApiBackoff, random_delay};
+use super::api_outage::OUTAGE_GRACE;
 use super::context::AgentContext;
 use super::list_delay::LARGE_CLUSTER;
 use super::nodes::Node;
-use super::tasks::OUTAGE_GRACE;
 use super::watcher::{ObjectCache, ObjectSink, run_watcher};
 
 mod cluster_policy;
+mod discovery;
 mod errors;
 pub(super) mod resolvers;
 mod selected;
@@ -191,47 +193,6 @@ impl<'a> PolicyFeed<'a> {
         }
     }
 
-    /// Returns whether the cluster has ClusterNetworkPolicies, as soon as this differs from `last`.
-    ///
-    /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two
-    /// such answers in a row.
-    async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
-        let mut was_absent = false;
-        loop {
-            let Discovery { availability, warning } = self.discover_with_retries().await;
-            self.notes.set(ProblemKind::UnsupportedPolicies, warning);
-
-            let is_absent = availability == Availability::Absent;
-            if Some(availability) != last {
-                let needs_second_answer = is_absent && !was_absent && self.knows_cluster_policies().await;
-                if !needs_second_answer {
-                    return availability;
-                }
-            }
-            was_absent = is_absent;
-            sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
-        }
-    }
-
-    /// Asks which kinds of policies the cluster has, until the API server answers.
-    async fn discover_with_retries(&self) -> Discovery {
-        let mut backoff = ApiBackoff::default();
-        loop {
-            let discovered = cluster_policy::discover(&self.client).await;
-            self.errors.set(Source::Discovery, discovered.as_ref().err());
-            match discovered {
-                Ok(discovery) => return discovery,
-                Err(error) => sleep(error.retry_delay(&mut backoff)).await,
-            }
-        }
-    }
-
-    /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
-    async fn knows_cluster_policies(&self) -> bool {
-        let is_listed = self.kinds_in_use.borrow().contains(&Source::ClusterNetworkPolicies);
-        is_listed || self.engine.read(has_cluster_policy).await == Some(true)
-    }
-
     /// Sends the addresses of the cluster's DNS servers, from the first policy with domain names on.
     async fn send_resolvers(&self) {
         // This cannot fail, because the sender is a part of `self`.
@@ -279,11 +240,6 @@ impl<'a> PolicyFeed<'a> {
         let _ = self.listed.subscribe().wait_for(|listed| listed.len() == SELECTED_KINDS.len()).await;
         self.send(change).await;
     }
-}
-
-fn has_cluster_policy(compiler: &Compiler) -> bool {
-    // Only cluster-wide objects have no namespace.
-    compiler.cluster().policies.keys().any(|name| name.namespace.is_empty())
 }
 
 #[cfg(test)]

@@ -5,43 +5,21 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{ObjectMeta, PostParams, Request};
-use kube::{Client, Resource};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::Problems;
 
 use super::Cluster;
-use super::api::{self, ApiBackoff, ApiError};
-use super::condition::{Condition, WEAVE_READY, truncate};
+use super::api::{ApiBackoff, ApiError};
+use super::condition::{Condition, WEAVE_READY};
 use super::context::AgentContext;
+use super::events::{EventType, NodeEvent};
 use super::nodes::Node;
 use super::problems::{ReasonMessage, by_reason, ready_condition};
 use super::watcher::ObjectCache;
 
 /// Shorter problems are not reported: peers that restart are briefly unreachable.
 const PROBLEM_DEBOUNCE: Duration = Duration::from_secs(3);
-/// Maximum time to report the removal of this peer before the agent restarts.
-const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The field `type` of an Event.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum EventType {
-    Normal,
-    Warning,
-}
-
-impl EventType {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Normal => "Normal",
-            Self::Warning => "Warning",
-        }
-    }
-}
 
 /// What the Node shows about the agent.
 #[derive(PartialEq)]
@@ -65,18 +43,20 @@ impl Cluster {
         let mut last: Option<Report> = None;
         loop {
             let report = Report::new(&status.borrow_and_update().found);
-            let is_needed = self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref());
-            if is_needed {
+            if self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref()) {
                 // Report only a state that is still the same after the delay.
                 sleep(PROBLEM_DEBOUNCE).await;
-                let is_still_needed = self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref());
-                let is_unchanged =
-                    is_still_needed && Report::new(&status.borrow_and_update().found) == report;
-                if !is_unchanged {
+                if !self.needs_report(&nodes.borrow_and_update(), &report, last.as_ref()) {
+                    continue;
+                }
+                if Report::new(&status.borrow_and_update().found) != report {
                     continue;
                 }
 
-                let before = last.as_ref().map(|last| last.problems.as_slice()).unwrap_or_default();
+                let before = match &last {
+                    Some(last) => last.problems.as_slice(),
+                    None => &[],
+                };
                 if let Err(error) = self.report_change(&report, before).await {
                     tracing::debug!(%error, "cannot report the state of the Node");
                     sleep(error.retry_delay(&mut backoff)).await;
@@ -111,12 +91,14 @@ impl Cluster {
 
         for ReasonMessage { reason, message } in problems {
             if before.iter().all(|old| old.reason != *reason) {
-                create_event(&self.client, &self.node, EventType::Warning, reason, message).await?;
+                let event = NodeEvent { event_type: EventType::Warning, reason, message };
+                event.create(&self.client, &self.node).await?;
             }
         }
         if problems.is_empty() && !before.is_empty() && condition.is_true {
-            create_event(&self.client, &self.node, EventType::Normal, condition.reason, &condition.message)
-                .await?;
+            let Condition { reason, message, .. } = condition;
+            let event = NodeEvent { event_type: EventType::Normal, reason, message };
+            event.create(&self.client, &self.node).await?;
         }
         Ok(())
     }
@@ -129,62 +111,10 @@ impl Cluster {
 
     /// Reports what an agent waits for that has not joined the cluster yet.
     pub(super) async fn report_waiting(&self, message: &str) -> Result<(), ApiError> {
+        // This kind always has a reason.
         let reason = ProblemKind::NotInCluster.node_reason().unwrap_or_default();
         let condition = Condition { is_true: false, reason, message: message.to_owned() };
         self.set_weave_ready(&condition).await?;
-        create_event(&self.client, &self.node, EventType::Warning, reason, message).await
+        NodeEvent { event_type: EventType::Warning, reason, message }.create(&self.client, &self.node).await
     }
-
-    /// Reports the removal of this peer in the log and, if the API server answers soon, in an Event.
-    pub(super) async fn report_removal(&self, message: &str) {
-        tracing::warn!("{message}");
-        let reason = ProblemKind::Removed.node_reason().unwrap_or_default();
-        let event = create_event(&self.client, &self.node, EventType::Warning, reason, message);
-        // The restart must not depend on the API server, and the log has the message.
-        match timeout(REMOVAL_REPORT_TIMEOUT, event).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "cannot report the removal of this peer"),
-            Err(_elapsed) => tracing::debug!("the report of this peer's removal timed out"),
-        }
-    }
-}
-
-/// Creates an Event about this Node with the same fields as the kubelet's, so that they are shown together.
-pub(super) async fn create_event(
-    client: &Client,
-    own: &str,
-    event_type: EventType,
-    reason: &str,
-    message: &str,
-) -> Result<(), ApiError> {
-    let node = Some(own.to_owned());
-    let now = Time(Timestamp::now());
-    let event = Event {
-        metadata: ObjectMeta { generate_name: Some(format!("{own}.")), ..ObjectMeta::default() },
-        involved_object: ObjectReference {
-            api_version: Some("v1".to_owned()),
-            kind: Some("Node".to_owned()),
-            name: node.clone(),
-            // The kubelet also writes the name here, and `kubectl describe node` searches for it.
-            uid: node.clone(),
-            ..ObjectReference::default()
-        },
-        type_: Some(event_type.name().to_owned()),
-        reason: Some(reason.to_owned()),
-        message: Some(truncate(message)),
-        source: Some(EventSource { component: Some("weave-net".to_owned()), host: node }),
-        first_timestamp: Some(now.clone()),
-        last_timestamp: Some(now),
-        count: Some(1),
-        ..Event::default()
-    };
-
-    // `Api::create` would compile a deserialiser for the answer, which is not read.
-    let response = async {
-        let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
-        let events = Request::new(Event::url_path(&(), Some("default")));
-        let request = events.create(&PostParams::default(), body).map_err(kube::Error::BuildRequest)?;
-        client.request_text(request).await
-    };
-    api::request("create an Event", response).await.map(drop)
 }

@@ -11,7 +11,7 @@
 //! secret, which all agents then use. A *holder* is another agent that probably has a copy, because its Node
 //! shows that it is in a mesh.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use weave_manifests::mesh_secret::NAME;
 
@@ -22,11 +22,11 @@ use super::universe::some_of;
 /// attempts.
 pub(super) const HOLDER_WAIT: Duration = Duration::from_secs(30);
 
-/// Returns why a node without a copy must not fill the Secret yet. `since` is when the Secret was first found
-/// empty.
-pub(super) fn reason_to_wait(nodes: &Nodes, own: &str, since: Instant, now: Instant) -> Option<String> {
+/// Returns why a node without a copy must not fill the Secret yet. `waited` is the time since the Secret
+/// was first found empty.
+pub(super) fn reason_to_wait(nodes: &Nodes, own: &str, waited: Duration) -> Option<String> {
     let holders = nodes::in_a_universe(nodes, own);
-    if holders.is_empty() || now >= since + HOLDER_WAIT {
+    if holders.is_empty() || waited >= HOLDER_WAIT {
         return None;
     }
     Some(format!("waiting for the agent of {} to fill the Secret {NAME} again", some_of(&holders)))
@@ -38,12 +38,11 @@ mod tests {
 
     #[test]
     fn agent_without_a_copy_waits_a_limited_time_for_holders() {
-        let now = Instant::now();
         let holder = nodes::Node { universe: Some("00ff".to_owned()), ..nodes::Node::default() };
         let nodes = Nodes::from([("b".to_owned(), holder)]);
-        assert!(reason_to_wait(&nodes, "a", now, now).unwrap().contains('b'));
-        assert_eq!(reason_to_wait(&nodes, "a", now, now + HOLDER_WAIT), None);
-        assert_eq!(reason_to_wait(&nodes, "b", now, now), None);
-        assert_eq!(reason_to_wait(&Nodes::new(), "a", now, now), None);
+        assert!(reason_to_wait(&nodes, "a", Duration::ZERO).unwrap().contains('b'));
+        assert_eq!(reason_to_wait(&nodes, "a", HOLDER_WAIT), None);
+        assert_eq!(reason_to_wait(&nodes, "b", Duration::ZERO), None);
+        assert_eq!(reason_to_wait(&Nodes::new(), "a", Duration::ZERO), None);
     }
 }

@@ -18,7 +18,7 @@
 //! these Nodes.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
@@ -75,11 +75,12 @@ pub(super) enum DecisionError {
     )]
     Range { theirs: Cidr, ours: Cidr },
     #[error(
-        "the ConfigMap {NAME} names another first split than the one that the addresses of {0} come from: delete it and \
+        "the ConfigMap {NAME} names another first split than the one that the addresses of {nodes} come from: delete it and \
          apply {manifest} again; an agent that has addresses then fills it",
+        nodes = some_of(.0),
         manifest = Deployment::of_this_node().manifest()
     )]
-    Contradicted(String),
+    Contradicted(BTreeSet<String>),
 }
 
 impl Decision {
@@ -113,11 +114,13 @@ impl Decision {
     /// another universe.
     pub(super) fn check(&self, nodes: &Nodes, own: &str) -> Result<(), DecisionError> {
         let id = nodes::universe_name(universe_id(self.range, &self.clone().into_founding()));
-        let (agree, contradict): (BTreeSet<_>, BTreeSet<_>) = nodes::in_a_universe(nodes, own)
-            .into_iter()
-            .partition(|name| nodes.get(name).is_some_and(|node| node.universe.as_ref() == Some(&id)));
-        if contradict.len() > agree.len() {
-            return Err(DecisionError::Contradicted(some_of(&contradict)));
+        let members = nodes::in_a_universe(nodes, own);
+        let mut contradicting = members.clone();
+        contradicting.retain(|name| nodes.get(name).is_none_or(|node| node.universe.as_ref() != Some(&id)));
+
+        let agreeing = members.len() - contradicting.len();
+        if contradicting.len() > agreeing {
+            return Err(DecisionError::Contradicted(contradicting));
         }
         Ok(())
     }
@@ -132,27 +135,21 @@ impl Decision {
     }
 }
 
-/// Decides what to do about an empty object. `own` is the name of this Node and `name` that of this peer.
-/// `since` is when the object was first found empty.
-pub(super) fn next_step(
-    nodes: &Nodes,
-    own: &str,
-    name: PeerName,
-    since: Instant,
-    now: Instant,
-) -> FoundingStep {
+/// Decides what to do about an empty object. `own` is the name of this Node and `peer` that of its peer.
+/// `waited` is the time since the object was first found empty.
+pub(super) fn next_step(nodes: &Nodes, own: &str, peer: PeerName, waited: Duration) -> FoundingStep {
     if let Some(reason) = reason_to_wait(nodes, own) {
         return FoundingStep::Wait(reason);
     }
     let unregistered = nodes::unregistered(nodes, own);
-    if !unregistered.is_empty() && now < since + FOUNDER_WAIT {
+    if !unregistered.is_empty() && waited < FOUNDER_WAIT {
         return FoundingStep::Wait(format!(
             "waiting briefly for the agents of {} to start",
             some_of(&unregistered)
         ));
     }
-    let others = nodes::registered(nodes).into_iter().filter(|peer| *peer != name);
-    FoundingStep::Bootstrap(others.take(MAX_FOUNDERS - 1).chain([name]).collect())
+    let others = nodes::registered(nodes).into_iter().filter(|other| *other != peer);
+    FoundingStep::Bootstrap(others.take(MAX_FOUNDERS - 1).chain([peer]).collect())
 }
 
 /// Returns why an agent must leave the empty object to the agents of an existing mesh. `None` if there is no

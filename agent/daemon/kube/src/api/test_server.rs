@@ -85,7 +85,7 @@ impl TestServer {
 
     pub(crate) fn client(&self) -> Client {
         let url = format!("http://{}", self.address).parse().unwrap();
-        super::client(Config::new(url), ProxySettings::default()).unwrap()
+        super::transport::client(Config::new(url), ProxySettings::default()).unwrap()
     }
 
     /// Returns the first lines of all requests, and when they arrived.

@@ -3,6 +3,7 @@
 use kube::api::ListParams;
 use kube::runtime::watcher;
 use tokio::sync::watch;
+use tokio::time::sleep;
 use weave_os::task::{self, Task};
 use weave_policy::v1;
 

@@ -1,25 +1,20 @@
-//! ClusterNetworkPolicies, which exist only in clusters with their CustomResourceDefinition.
+//! Reads ClusterNetworkPolicies, which exist only in clusters with their CustomResourceDefinition.
 //!
 //! A later version of the definition may allow objects that this program cannot read. One such object must
 //! not make the whole list unreadable. So the watcher receives each `spec` as plain JSON, and `into_policy`
 //! parses it separately.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use k8s_openapi::ClusterResourceScope;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta};
-use kube::{Api, Client, Resource};
+use kube::Resource;
+use kube::api::ObjectMeta;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weave_policy::{Action, ClusterNetworkPolicy, PodSelector, Policy, Problem, Rule, Tier};
 
-use crate::api::{self, ApiError, ApiErrorKind};
-
-const GROUP: &str = "policy.networking.k8s.io";
-const PLURAL: &str = "clusternetworkpolicies";
-/// The predecessors of ClusterNetworkPolicy, which the agent does not enforce.
-const UNSUPPORTED_PLURALS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
+pub(super) const GROUP: &str = "policy.networking.k8s.io";
+pub(super) const PLURAL: &str = "clusternetworkpolicies";
 
 /// The versions that the agent reads, the preferred one last. They have the same fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,84 +25,13 @@ pub(super) enum Version {
 }
 
 impl Version {
-    const ALL: [Self; 2] = [Self::V1alpha2, Self::V1beta1];
+    pub(super) const ALL: [Self; 2] = [Self::V1alpha2, Self::V1beta1];
 
-    const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::V1alpha2 => "v1alpha2",
             Self::V1beta1 => "v1beta1",
         }
-    }
-}
-
-/// Whether the API server has ClusterNetworkPolicies. The variants are ordered from worst to best, and
-/// [`discover`] takes the best of all versions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Availability {
-    Absent,
-    /// Only in versions that the agent cannot read.
-    Unreadable,
-    Served(Version),
-}
-
-/// The kinds of cluster-wide policies that the API server has.
-pub(super) struct Discovery {
-    pub(super) availability: Availability,
-    /// Set if there are policies that the agent does not enforce.
-    pub(super) warning: Option<String>,
-}
-
-/// Asks the API server which kinds of cluster-wide policies it has.
-pub(super) async fn discover(client: &Client) -> Result<Discovery, ApiError> {
-    const ACTION: &str = "look for ClusterNetworkPolicies";
-    let groups = api::request(ACTION, client.list_api_groups()).await?.groups;
-    let mut availability = Availability::Absent;
-    let mut warnings = BTreeSet::new();
-    for version in groups.iter().filter(|group| group.name == GROUP).flat_map(|group| &group.versions) {
-        let list = match api::request(ACTION, client.list_api_group_resources(&version.group_version)).await {
-            // The version has no resources left, or the definition is not established yet.
-            Err(error) if error.kind == ApiErrorKind::NotFound => continue,
-            list => list?,
-        };
-        for resource in list.resources {
-            if resource.name == PLURAL {
-                let known = Version::ALL.into_iter().find(|known| known.name() == version.version);
-                availability = availability.max(known.map_or(Availability::Unreadable, Availability::Served));
-            } else if UNSUPPORTED_PLURALS.contains(&resource.name.as_str()) {
-                let kind = GroupVersionKind::gvk(GROUP, &version.version, &resource.kind);
-                let resource = ApiResource::from_gvk_with_plural(&kind, &resource.name);
-                if let Some(warning) = check_unsupported(client, &resource).await {
-                    warnings.insert(warning);
-                }
-            }
-        }
-    }
-
-    if availability == Availability::Unreadable {
-        warnings.insert(format!(
-            "the API server does not serve ClusterNetworkPolicies as {}, so the last known ones stay in force: \
-             update weave, or serve such a version in their CustomResourceDefinition",
-            Version::ALL.map(Version::name).join(" or ")
-        ));
-    }
-    let warning = if warnings.is_empty() { None } else { Some(Vec::from_iter(warnings).join("; ")) };
-    Ok(Discovery { availability, warning })
-}
-
-/// Looks for an object of a kind that the agent does not enforce. Returns a warning if there is one, or if
-/// the request fails. That failure must not delay the policies that the agent does enforce.
-async fn check_unsupported(client: &Client, resource: &ApiResource) -> Option<String> {
-    let objects = Api::<DynamicObject>::all_with(client.clone(), resource);
-    let kind = &resource.kind;
-    let action = format!("look for objects of the kind {kind}, which weave does not enforce");
-    match api::request(&action, objects.list(&ListParams::default().limit(1))).await {
-        Ok(list) => list.items.first().map(|object| {
-            let name = object.metadata.name.as_deref().unwrap_or_default();
-            format!(
-                "{kind} {name} is not enforced: convert all objects of this kind to ClusterNetworkPolicies"
-            )
-        }),
-        Err(error) => Some(error.to_string()),
     }
 }
 

@@ -66,33 +66,31 @@ fn malformed_decision_or_another_range_is_refused_with_a_remedy() {
 
 #[test]
 fn agents_that_register_in_time_become_founders() {
-    let start = Instant::now();
     let mut nodes = Nodes::from([node("a", Some(peer(1)), None), node("b", None, None)]);
-    assert!(matches!(next_step(&nodes, "a", peer(1), start, start), FoundingStep::Wait(_)));
+    assert!(matches!(next_step(&nodes, "a", peer(1), Duration::ZERO), FoundingStep::Wait(_)));
     assert_eq!(
-        next_step(&nodes, "a", peer(1), start, start + FOUNDER_WAIT),
+        next_step(&nodes, "a", peer(1), FOUNDER_WAIT),
         FoundingStep::Bootstrap(BTreeSet::from([peer(1)]))
     );
     nodes.extend([node("b", Some(peer(2)), None)]);
     assert_eq!(
-        next_step(&nodes, "a", peer(1), start, start),
+        next_step(&nodes, "a", peer(1), Duration::ZERO),
         FoundingStep::Bootstrap(BTreeSet::from([peer(1), peer(2)]))
     );
 }
 
 #[test]
 fn no_second_universe_while_another_node_has_one() {
-    let start = Instant::now();
     let nodes = Nodes::from([node("a", Some(peer(1)), None), node("b", Some(peer(2)), Some("00ff"))]);
     for later in [0, 1, 60, 86_400] {
-        let found = next_step(&nodes, "a", peer(1), start, start + Duration::from_secs(later));
+        let found = next_step(&nodes, "a", peer(1), Duration::from_secs(later));
         assert!(
             matches!(&found, FoundingStep::Wait(why) if why.contains('b') && why.contains("kubectl annotate"))
         );
     }
     // The annotation of this Node's former peer does not prevent a new universe.
     let alone = Nodes::from([node("a", Some(peer(9)), Some("00ff"))]);
-    assert!(matches!(next_step(&alone, "a", peer(1), start, start), FoundingStep::Bootstrap(_)));
+    assert!(matches!(next_step(&alone, "a", peer(1), Duration::ZERO), FoundingStep::Bootstrap(_)));
 }
 
 proptest! {
@@ -102,8 +100,7 @@ proptest! {
     ) {
         let nodes: Nodes = peers.iter().enumerate()
             .map(|(index, name)| node(&format!("n{index}"), name.map(peer), None)).collect();
-        let start = Instant::now();
-        match next_step(&nodes, "own", peer(own), start, start + Duration::from_secs(waited)) {
+        match next_step(&nodes, "own", peer(own), Duration::from_secs(waited)) {
             FoundingStep::Bootstrap(founders) => {
                 prop_assert!(founders.contains(&peer(own)) && founders.len() <= MAX_FOUNDERS);
                 let known: BTreeSet<_> = nodes::registered(&nodes).into_iter().chain([peer(own)]).collect();
