@@ -1,9 +1,9 @@
 //! Compiles the policies for the pods of one node into a [`Ruleset`].
 //!
 //! [`addresses`] knows which pod has which address. [`chains`] turns the policies of a local pod into chains,
-//! whose rules refer to [`sets`] of addresses and ports. A change updates the elements of sets at once. It
-//! only marks the local pods whose chains it affects as *outdated*, and [`Compiler::compile`] compiles these
-//! again.
+//! whose rules refer to [`sets`] of addresses and ports. One of the API server's [`changes`] updates the
+//! elements of sets at once. It only marks the local pods whose chains it affects as *outdated*, and
+//! [`Compiler::compile`] compiles these [`pods`] again.
 //!
 //! A *sandbox* is the network namespace that the container runtime creates for a pod. A deleted pod can get a
 //! successor with the same name, as in a StatefulSet. Only the UID tells to which of the two a sandbox
@@ -12,38 +12,26 @@
 mod addresses;
 mod blocks;
 mod chains;
+mod changes;
+mod owners;
+mod pods;
 mod sets;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use ipnetwork::IpNetwork;
 use weave_proto::{Cidr, Ipv6Range, Names};
 
-use crate::labels::Labels;
-use crate::model::{
-    Change, ClusterState, Direction, Endpoint, NamedPort, Node, ObjectName, Pod, Pods, Policy, PolicyKind,
-    Update,
-};
+use crate::model::{ClusterState, Direction, ObjectName, Pod, Update};
 use crate::ruleset::Ruleset;
 use addresses::Addresses;
-use chains::{Chains, Side};
+use chains::Chains;
+use pods::PodCompiler;
 use sets::{PodIndex, SetKey};
 
 pub use sets::ipv4;
-
-/// The names of compiled chains. Equal pods are compiled only once.
-type KnownChains = BTreeMap<ChainKey, String>;
-
-/// Everything on which the chain of a pod depends.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ChainKey {
-    direction: Direction,
-    policies: Vec<ObjectName>,
-    ports: Vec<NamedPort>,
-}
 
 /// Keeps the compiled policies for the pods of this node up to date.
 ///
@@ -78,48 +66,6 @@ impl Compiler {
     /// Returns the known objects.
     pub const fn cluster(&self) -> &ClusterState {
         &self.cluster
-    }
-
-    /// Returns the name of the pod that has this address. Its other properties may not be known yet.
-    pub fn pod_name(&self, address: impl Into<IpAddr>) -> Option<&ObjectName> {
-        self.addresses.owner(self.ruleset.listed_as(address.into())?, &self.cluster.pods)
-    }
-
-    /// Returns whether the API server reports this address for this pod.
-    pub fn is_reported(&self, address: Ipv4Addr, pod: &ObjectName) -> bool {
-        self.cluster.pods.get(pod).is_some_and(|pod| self.addresses.is_reported(pod, address))
-    }
-
-    /// Returns whether this node's sandbox with this address belongs to a predecessor or a successor of the
-    /// known pod.
-    pub fn has_other_uid(&self, address: Ipv4Addr) -> bool {
-        let pod = self.pod_name(address).and_then(|name| self.cluster.pods.get(name));
-        pod.is_some_and(|pod| self.addresses.has_other_uid(address, pod, &self.cluster))
-    }
-
-    /// Returns the pods of this node that are cut off because the API server does not report them.
-    pub fn unknown_pods(&self) -> impl Iterator<Item = &ObjectName> {
-        self.addresses.attached().filter_map(|address| self.unknown_pod_at(address))
-    }
-
-    fn unknown_pod_at(&self, address: Ipv4Addr) -> Option<&ObjectName> {
-        let name = self.addresses.attached_pod(address)?;
-        let is_unknown = !self.cluster.pods.contains_key(name) || self.has_other_uid(address);
-        if is_unknown && self.cluster.has_policies_for(&name.namespace) { Some(name) } else { None }
-    }
-
-    /// Returns the pod or node that has this address.
-    pub fn endpoint(&self, address: impl Into<IpAddr>) -> Endpoint<'_> {
-        let address = address.into();
-        let listed = self.ruleset.listed_as(address);
-        let is_same = |other: &IpAddr| *other == address || Some(*other) == listed.map(IpAddr::V4);
-        let node = self.cluster.nodes.values().find(|node| node.addresses.iter().any(is_same));
-        Endpoint {
-            pod: listed.and_then(|listed| self.pod_at(listed)),
-            node,
-            address: Some(address),
-            names: &[],
-        }
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -170,8 +116,8 @@ impl Compiler {
         }
     }
 
-    /// Forgets the UIDs of sandboxes that are gone. Call it only after [`Self::set_attached`] has got all pods
-    /// of this node, or their restored UIDs are lost.
+    /// Forgets the UIDs of sandboxes that are gone. Call it only after [`Self::set_attached`] has got all
+    /// pods of this node, or their restored UIDs are lost.
     pub fn remove_unused_uids(&mut self) {
         self.cluster.sandbox_uids.retain(|address, _| self.addresses.attached_pod(*address).is_some());
     }
@@ -193,52 +139,6 @@ impl Compiler {
         }
     }
 
-    /// Applies a change that the API server reports. Returns whether anything has changed.
-    pub fn update(&mut self, change: Change) -> bool {
-        match change {
-            Change::Pods(Update::One(name, pod)) => self.set_pod(name, pod),
-            Change::Pods(Update::All(pods)) => self.set_pods(pods),
-            Change::NetworkPolicies(Update::One(name, policy))
-            | Change::ClusterNetworkPolicies(Update::One(name, policy)) => self.set_policy(name, policy),
-            Change::NetworkPolicies(Update::All(policies)) => {
-                self.set_policies(policies, PolicyKind::Namespaced)
-            }
-            Change::ClusterNetworkPolicies(Update::All(policies)) => {
-                self.set_policies(policies, PolicyKind::ClusterWide)
-            }
-            // The last known policies stay in force.
-            Change::UnreadableClusterNetworkPolicies => false,
-            Change::Nodes(update) => self.set_nodes(update),
-            Change::Namespaces(update) => self.set_namespaces(update),
-            Change::Resolvers(resolvers) => self.set_resolvers(resolvers),
-            Change::ContainerRanges(ranges) => self.set_container_ranges(ranges),
-        }
-    }
-
-    fn set_namespaces(&mut self, update: Update<String, Labels>) -> bool {
-        let is_changed = update.apply_to(&mut self.cluster.namespaces);
-        if is_changed {
-            self.outdate_all();
-        }
-        is_changed
-    }
-
-    /// Sets the trusted DNS servers. No chain or set of the compiler depends on them.
-    fn set_resolvers(&mut self, resolvers: BTreeSet<IpAddr>) -> bool {
-        let is_changed = self.cluster.resolvers != resolvers;
-        self.cluster.resolvers = resolvers;
-        is_changed
-    }
-
-    fn set_container_ranges(&mut self, ranges: Option<BTreeSet<IpNetwork>>) -> bool {
-        let is_changed = self.cluster.container_ranges != ranges;
-        self.cluster.container_ranges = ranges;
-        if is_changed {
-            self.outdate_all();
-        }
-        is_changed
-    }
-
     /// Makes [`Self::compile`] compile all chains and the elements of all sets again.
     fn outdate_all(&mut self) {
         // `install` drops the sets without a key, and computes those that the new chains use.
@@ -253,88 +153,6 @@ impl Compiler {
             self.compile_outdated();
         }
         &self.ruleset
-    }
-
-    fn set_pods(&mut self, pods: Pods) -> bool {
-        let old = std::mem::replace(&mut self.cluster.pods, pods);
-        let announced = Vec::from_iter(self.addresses.announced());
-        self.addresses.reconcile_announcements(&old, &self.cluster.pods);
-        if old == self.cluster.pods {
-            // Even an unchanged list ends the announcements that contradict it.
-            for address in announced {
-                self.update_address(address);
-            }
-            return false;
-        }
-
-        // The old list is large, and the next step needs memory too.
-        drop(old);
-        self.addresses.report_all(&self.cluster.pods);
-        self.outdate_all();
-        true
-    }
-
-    fn set_pod(&mut self, name: ObjectName, pod: Option<Arc<Pod>>) -> bool {
-        if self.cluster.pods.get(&name) == pod.as_ref() {
-            return false;
-        }
-        let changed =
-            self.addresses.report(&name, self.cluster.pods.get(&name).map(Arc::as_ref), pod.as_deref());
-        Update::One(name, pod).apply_to(&mut self.cluster.pods);
-        for address in changed {
-            self.update_address(address);
-        }
-        true
-    }
-
-    /// Applies a change of nodes. Only the sets of their addresses depend on them.
-    fn set_nodes(&mut self, update: Update<String, Node>) -> bool {
-        let is_changed = update.apply_to(&mut self.cluster.nodes);
-        if !is_changed {
-            return false;
-        }
-
-        // A set of nodes does not look at pods, so an empty index is enough.
-        let no_pods = PodIndex::new();
-        for (name, key) in self.keys.iter().filter(|(_, key)| matches!(key, SetKey::Nodes(_))) {
-            self.ruleset.sets.insert(name.clone(), key.elements(&self.cluster, &no_pods));
-        }
-        self.update_ipv6_sets(|_, key| matches!(key, SetKey::Nodes(_)));
-        true
-    }
-
-    fn set_policy(&mut self, name: ObjectName, policy: Option<Policy>) -> bool {
-        let old = match policy.clone() {
-            Some(policy) => self.cluster.policies.insert(name, policy),
-            None => self.cluster.policies.remove(&name),
-        };
-        if old == policy {
-            return false;
-        }
-
-        for address in self.addresses.attached() {
-            // Any policy may apply to an unknown pod.
-            let is_affected = self.pod_at(address).is_none_or(|pod| {
-                old.iter().chain(&policy).any(|version| self.cluster.selects(&version.subject, pod))
-            });
-            if is_affected {
-                self.outdated.insert(address);
-            }
-        }
-        true
-    }
-
-    /// Replaces all policies of one kind.
-    fn set_policies(&mut self, new: BTreeMap<ObjectName, Policy>, kind: PolicyKind) -> bool {
-        let mut policies = self.cluster.policies.clone();
-        policies.retain(|name, _| PolicyKind::of(name) != kind);
-        policies.extend(new.into_iter().filter(|(name, _)| PolicyKind::of(name) == kind));
-
-        let is_changed = Update::All(policies).apply_to(&mut self.cluster.policies);
-        if is_changed {
-            self.outdated.extend(self.addresses.attached());
-        }
-        is_changed
     }
 
     fn pod_at(&self, address: Ipv4Addr) -> Option<&Pod> {
@@ -355,18 +173,20 @@ impl Compiler {
     }
 
     fn compile_outdated(&mut self) {
-        let mut chains = Chains::default();
-        let mut known = KnownChains::new();
+        let mut pods = PodCompiler::new(&self.cluster, &self.addresses);
         for address in std::mem::take(&mut self.outdated) {
             for direction in [Direction::Ingress, Direction::Egress] {
-                let chain = self.compile_pod(address, direction, &mut chains, &mut known);
                 let map = match direction {
                     Direction::Ingress => &mut self.ruleset.ingress,
                     Direction::Egress => &mut self.ruleset.egress,
                 };
-                Update::One(address, chain).apply_to(map);
+                match pods.compile(address, direction) {
+                    Some(chain) => map.insert(address, chain),
+                    None => map.remove(&address),
+                };
             }
         }
+        let chains = pods.finish();
         self.install(chains);
     }
 
@@ -403,39 +223,5 @@ impl Compiler {
         self.ruleset.sets.extend(elements);
         self.keys.extend(new.clone());
         self.update_ipv6_sets(|name, _| new.contains_key(name));
-    }
-
-    /// Returns the chain for one direction of a pod's connections. `None` if no policy applies to it.
-    fn compile_pod(
-        &self,
-        address: Ipv4Addr,
-        direction: Direction,
-        chains: &mut Chains,
-        known: &mut KnownChains,
-    ) -> Option<String> {
-        let name = self.addresses.attached_pod(address)?;
-        // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy
-        // might apply to it.
-        let Some(pod) = self.pod_at(address) else {
-            if !self.cluster.may_restrict_unknown_pod(name, direction) {
-                return None;
-            }
-            return Some(chains.add_isolation(direction));
-        };
-
-        let policies = self.cluster.policies_of(pod, direction);
-        if policies.is_empty() {
-            return None;
-        }
-
-        // In an egress rule, a port's name means a port of the destination. So the pod's own do not matter.
-        let ports = if direction == Direction::Ingress { pod.ports.as_slice() } else { &[] };
-        let key = ChainKey {
-            direction,
-            policies: policies.iter().map(|policy| policy.object_name()).collect(),
-            ports: ports.to_vec(),
-        };
-        let side = Side { direction, ports, container_ranges: self.cluster.container_ranges.as_ref() };
-        Some(known.entry(key).or_insert_with(|| chains.add_pod(side, &policies)).clone())
     }
 }
