@@ -3,7 +3,8 @@
 //! The table has *fixed* sets and chains, whose names are constants here, and the *compiled* ones of the
 //! ruleset, whose names are hashes. `golden.nft` in the agent's module `policy::table` has an example, as
 //! `nft list` shows it. With multicast, a second table repeats the compiled ones for the frames of the bridge
-//! (`multicast.rs`).
+//! (`multicast.rs`). This module has the fixed sets, and assembles both tables. `chains.rs` has the fixed
+//! chains.
 //!
 //! ```text
 //!   forward ─┬─ map egress, by source ─────▶ chain of the sender's policies ───┐
@@ -25,17 +26,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_nftables::flow_counters::{self, CounterSet, Packets};
+use weave_nftables::flow_counters::{self, Packets};
 use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
-use weave_nftables::{
-    BaseHook, Chain, Element, Field, Hook, Icmpv6, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily,
-    Verdict, octets,
-};
-use weave_proto::Ipv6Range;
+use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Set, SetId, Table, TableFamily};
 
+use self::chains::inet_chains;
 use self::compiled::{compiled_elements, kernel_chain, kernel_sets};
 use crate::{Direction, Elements, Protocol, Ruleset};
 
+mod chains;
 mod changes;
 mod compiled;
 mod domains;
@@ -60,20 +59,11 @@ pub const FORBIDDEN: [u8; 16] = (1_u128 << 127).to_ne_bytes();
 /// that of source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass
 /// all of them.
 const PRIORITY: i32 = 0;
-/// The bits `NF_CT_STATE_BIT(IP_CT_ESTABLISHED)` and `NF_CT_STATE_BIT(IP_CT_RELATED)`.
-const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
-/// The size of a device name in the kernel, with its padding.
-const IFNAMSIZ: usize = 16;
-/// The type of a packet that is addressed to this host.
-const PACKET_HOST: u8 = 0;
 /// How long a denied connection stays listed after its last packet.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Further ones are dropped without being listed.
 pub const MAX_DENIALS: u32 = 4096;
 
-/// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
-const UNCOVERED_IPV6: &str = "uncovered_ipv6";
-const NOTE_UNTRACKED: &str = "note_untracked";
 /// The maps from the address of a local pod to its chains.
 const EGRESS: &str = "egress";
 const INGRESS: &str = "ingress";
@@ -230,148 +220,4 @@ fn common_sets(families: &[IpFamily]) -> Vec<Set> {
         }
     }
     sets
-}
-
-/// Returns the fixed chains of the table `inet`, without those for domain names.
-fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
-    let families = families(ruleset);
-    let mut chains = vec![
-        forward_chain(ruleset),
-        input_chain(ruleset),
-        count_and_deny(Direction::Egress, families),
-        count_and_deny(Direction::Ingress, families),
-        drop_uncovered_ipv6(ruleset),
-        note_untracked(ruleset),
-        // No packet comes here. The kernel reserves room for labels only while a rule sets them.
-        Chain { name: "reserve_labels".into(), hook: None, rules: vec![Rule::new().set_labels(FORBIDDEN)] },
-    ];
-    chains.extend(flow_counters::chains(families, Packets::Dropped));
-    chains
-}
-
-/// Returns the rules with which both base chains begin. Only the first packet of a connection gets past them.
-fn rules_for_open_connections() -> Vec<Rule> {
-    let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
-    vec![
-        Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
-        Rule::new().ipv6().verdict(Verdict::Jump(UNCOVERED_IPV6.to_owned())),
-        Rule::new().differs(state, [0; 4]).accept(),
-    ]
-}
-
-/// Returns the base chain that applies the policies of both ends to routed packets.
-fn forward_chain(ruleset: &Ruleset) -> Chain {
-    let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
-    let note_untracked = flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned()));
-    if !ruleset.restricts_pods() {
-        return Chain { name: "forward".into(), hook, rules: vec![note_untracked] };
-    }
-
-    let mut rules = rules_for_open_connections();
-    rules.push(note_untracked);
-    for &family in families(ruleset) {
-        rules.push(jump_to_sender(family));
-        rules.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
-    }
-    Chain { name: "forward".into(), hook, rules }
-}
-
-/// Returns the base chain that applies the sender's policies to packets for the node itself.
-fn input_chain(ruleset: &Ruleset) -> Chain {
-    let hook = Some(BaseHook::filter(Hook::Input, PRIORITY));
-    if !ruleset.restricts_pods() {
-        return Chain { name: "input".into(), hook, rules: Vec::new() };
-    }
-
-    let mut rules = rules_for_open_connections();
-    for &family in families(ruleset) {
-        if family == IpFamily::V6 {
-            // A pod may always find its gateway, as it may with ARP.
-            rules.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
-        }
-        rules.push(jump_to_sender(family));
-    }
-    Chain { name: "input".into(), hook, rules }
-}
-
-/// Returns the chain [`deny_chain`], which first counts the connection for the flow log.
-fn count_and_deny(direction: Direction, families: &[IpFamily]) -> Chain {
-    let mut chain = list_and_drop(direction, families);
-    chain.rules.insert(0, Rule::new().verdict(Verdict::Jump(flow_counters::CHAIN.to_owned())));
-    chain
-}
-
-/// Returns the chain that lists the pods with untracked packets, which the flow log misses. While policies
-/// apply, `forward` accepts established connections first, so the check does not slow them down.
-fn note_untracked(ruleset: &Ruleset) -> Chain {
-    let padded_bridge = padded_name(ruleset.names.bridge);
-    let from_pod =
-        Rule::new().equals(Field::INPUT_NAME, padded_bridge).equals(Field::PACKET_TYPE, [PACKET_HOST]);
-    let to_pod = Rule::new().has_prefix(Field::OUTPUT_NAME, ruleset.names.port_prefix);
-    let mut rules = Vec::new();
-    for &family in families(ruleset) {
-        let set = CounterSet::Untracked.name(family);
-        rules.push(from_pod.clone().ip(family).add_to_set([family.source()], &set));
-        rules.push(to_pod.clone().ip(family).add_to_set([family.destination()], &set));
-    }
-    Chain { name: NOTE_UNTRACKED.into(), hook: None, rules }
-}
-
-/// Pads the name of a device with zeros. A comparison without them would match every name that begins with
-/// it. A name that is too long for a device is cut. It then lacks the final zero, and matches no device.
-fn padded_name(device: &str) -> Vec<u8> {
-    let mut name = device.as_bytes().to_vec();
-    name.resize(IFNAMSIZ, 0);
-    name
-}
-
-/// Returns the rule that sends a packet to the chain of its sender's policies.
-fn jump_to_sender(family: IpFamily) -> Rule {
-    Rule::new().ip(family).map(family.source(), &set_name(EGRESS, family))
-}
-
-/// Returns the chain that drops IPv6 packets from and to the bridge, unless the pod's address is in the
-/// ruleset's range.
-///
-/// The maps have only addresses in that range, so other addresses would escape all policies. The anti-spoofing
-/// filter at the pod's port normally drops such packets first. But it is in another table, which keeps an
-/// earlier IPv6 prefix if the kernel refuses a change. Only IPv6 packets jump to this chain.
-fn drop_uncovered_ipv6(ruleset: &Ruleset) -> Chain {
-    let mut rules = Vec::new();
-    if ruleset.multicast_range.is_some() {
-        // With br_netfilter, multicast (ff00::/8) comes here after the table for multicast has judged it.
-        let (field, groups) = Field::IPV6_DESTINATION.leading(&[0xff], 8);
-        rules.push(Rule::new().ipv6().equals(field, groups).verdict(Verdict::Return));
-    }
-    let padded_bridge = padded_name(ruleset.names.bridge);
-    let pod_ends = [(Field::INPUT_NAME, Field::IPV6_SOURCE), (Field::OUTPUT_NAME, Field::IPV6_DESTINATION)];
-    for (device, address) in pod_ends {
-        let mut rule = Rule::new().equals(device, &padded_bridge);
-        if let Some(range) = ruleset.ipv6 {
-            let (field, prefix) = ipv6_prefix(address, range);
-            rule = rule.ipv6().differs(field, prefix);
-        }
-        rules.push(rule.drop());
-    }
-    Chain { name: UNCOVERED_IPV6.into(), hook: None, rules }
-}
-
-/// Returns the leading bits of the field `address`, and the value that they have in the addresses of pods.
-fn ipv6_prefix(address: Field, range: Ipv6Range) -> (Field, Vec<u8>) {
-    address.leading(&octets(range.cidr().first()), range.cidr().prefix())
-}
-
-/// Returns the chain [`deny_chain`], which adds the connection to [`denials_set`] and drops the packet.
-fn list_and_drop(direction: Direction, families: &[IpFamily]) -> Chain {
-    let mut rules = Vec::new();
-    for &family in families {
-        let denials = set_name(denials_set(direction), family);
-        let key = |port| [family.source(), family.destination(), Field::PROTOCOL, port];
-        let has_ports = Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS);
-        rules.push(has_ports.ip(family).add_to_set(key(PORT), &denials).drop());
-        rules.push(Rule::new().ip(family).add_to_set(key(Field::NO_PORT), &denials).drop());
-    }
-    // If the set is full, the rules above end before their verdict.
-    rules.push(Rule::new().drop());
-    Chain { name: deny_chain(direction).into(), hook: None, rules }
 }

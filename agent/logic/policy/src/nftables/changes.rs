@@ -10,11 +10,12 @@ use std::sync::Arc;
 use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, TableFamily};
 use weave_proto::{Ipv6Range, Names};
 
+use super::chains::{forward_chain, input_chain, ipv6_prefix};
 use super::compiled::{has_twin, kernel_chain, kernel_sets};
 use super::elements::SetEncoder;
 use super::{
-    PRIORITY, TABLE, all_elements, domains, families, fixed_elements, forward_chain, input_chain,
-    ipv6_prefix, multicast, new_table, set_id, set_name, table, table_families,
+    PRIORITY, TABLE, all_elements, domains, families, fixed_elements, multicast, new_table, set_id, set_name,
+    table, table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 

@@ -130,18 +130,16 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> [Chain; 3] {
 /// Returns the chain that queues questions by UDP. The agent needs them to tell real answers from forged
 /// ones. TCP is exempt, because there every answer belongs to a question of the connection's client.
 fn questions(families: &[IpFamily]) -> Chain {
-    let ends = |family: IpFamily| [family.source(), family.destination()];
     Chain {
         name: "dns_questions".into(),
         hook: Some(BaseHook::filter(Hook::Prerouting, QUESTIONS_PRIORITY)),
-        rules: queue_rules(families, Field::DESTINATION_PORT, ends, vec![Rule::new().tcp().accept()]),
+        rules: queue_rules(DnsPacket::Question, families, vec![Rule::new().tcp().accept()]),
     }
 }
 
 /// Returns the chain that queues the replies on a pod's connections to a resolver. It also queues untracked
 /// packets, because node-local DNS switches the tracking off.
 fn answers(families: &[IpFamily]) -> Chain {
-    let ends = |family: IpFamily| [family.destination(), family.source()];
     let exceptions = vec![
         Rule::new().equals(Field::CONNECTION_DIRECTION, [IP_CT_DIR_ORIGINAL]).accept(),
         Rule::new()
@@ -151,7 +149,7 @@ fn answers(families: &[IpFamily]) -> Chain {
     Chain {
         name: "dns_answers".into(),
         hook: Some(BaseHook::filter(Hook::Postrouting, ANSWERS_PRIORITY)),
-        rules: queue_rules(families, Field::SOURCE_PORT, ends, exceptions),
+        rules: queue_rules(DnsPacket::Answer, families, exceptions),
     }
 }
 
@@ -165,30 +163,56 @@ fn heartbeats() -> Chain {
     }
 }
 
-/// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate. `port` is that of
-/// the resolver, and `ends` returns the addresses of the pod and the resolver.
+/// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate.
 ///
 /// Other packets leave as early as possible: most at the first rule, and the DNS of other pods after one
 /// lookup.
-fn queue_rules(
-    families: &[IpFamily],
-    port: Field,
-    ends: fn(IpFamily) -> [Field; 2],
-    exceptions: Vec<Rule>,
-) -> Vec<Rule> {
+fn queue_rules(packet: DnsPacket, families: &[IpFamily], exceptions: Vec<Rule>) -> Vec<Rule> {
+    let port = packet.resolver_port();
     let mut rules = vec![Rule::new().differs(port.clone(), DNS_PORT.to_be_bytes()).accept()];
     for &family in families {
-        rules.push(Rule::new().ip(family).outside(ends(family), &set_name(LOOKUPS, family)).accept());
+        let ends = [packet.pod_address(family), packet.resolver_address(family)];
+        rules.push(Rule::new().ip(family).outside(ends, &set_name(LOOKUPS, family)).accept());
     }
     rules.push(Rule::new().outside([port], WATCHED_PORTS).accept());
     rules.extend(exceptions);
 
     for &family in families {
-        let [pod, _resolver] = ends(family);
+        let pod = packet.pod_address(family);
         let rates = set_name(DNS_RATES, family);
         rules.push(Rule::new().ip(family).rate_above(pod, &rates, MAX_DNS_RATE, MAX_DNS_RATE).accept());
         // The chain also sees the node's own packets of a family that pods lack. No rule above matches them.
         rules.push(Rule::new().ip(family).queue(DNS_QUEUE));
     }
     rules
+}
+
+/// The direction of a packet between a pod and a resolver.
+#[derive(Clone, Copy)]
+enum DnsPacket {
+    Answer,
+    Question,
+}
+
+impl DnsPacket {
+    fn pod_address(self, family: IpFamily) -> Field {
+        match self {
+            Self::Answer => family.destination(),
+            Self::Question => family.source(),
+        }
+    }
+
+    fn resolver_address(self, family: IpFamily) -> Field {
+        match self {
+            Self::Answer => family.source(),
+            Self::Question => family.destination(),
+        }
+    }
+
+    const fn resolver_port(self) -> Field {
+        match self {
+            Self::Answer => Field::SOURCE_PORT,
+            Self::Question => Field::DESTINATION_PORT,
+        }
+    }
 }

@@ -11,11 +11,9 @@ use weave_nftables::{
 };
 use weave_proto::{Ipv6Range, Names};
 
+use super::chains::{ipv6_prefix, jump_to_sender, list_and_drop, padded_name};
 use super::multicast_blocks::covers_groups;
-use super::{
-    PORT, deny_chain, elements, families, ipv6_prefix, jump_to_sender, list_and_drop, new_table, padded_name,
-    set_name,
-};
+use super::{PORT, deny_chain, elements, families, new_table, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
 /// The map from a pod's port to its chain for ingress.
@@ -45,7 +43,7 @@ const IPV6_FRAGMENT_AT: u32 = 40 + 2;
 const IPV6_OFFSET_MASK: u16 = 0xfff8;
 const IPV6_MORE_FRAGMENTS: u16 = 0x0001;
 /// The type of IPv6's fragment header (RFC 8200).
-const FRAGMENT_HEADER: u8 = 44;
+const IPPROTO_FRAGMENT: u8 = 44;
 
 /// Returns the fixed sets that only this table has.
 pub(super) fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {
@@ -122,7 +120,7 @@ fn fragments(family: IpFamily, part: FragmentField) -> Rule {
         IpFamily::V6 => {
             let next_header = Field::payload(Layer::Network, IPV6_NEXT_HEADER_AT, 1);
             let bits = Field::payload(Layer::Network, IPV6_FRAGMENT_AT, 2).masked(ipv6_mask.to_be_bytes());
-            Rule::new().ipv6().equals(next_header, [FRAGMENT_HEADER]).differs(bits, [0; 2])
+            Rule::new().ipv6().equals(next_header, [IPPROTO_FRAGMENT]).differs(bits, [0; 2])
         }
     }
 }
