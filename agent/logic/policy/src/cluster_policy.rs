@@ -116,31 +116,35 @@ impl Policy {
     /// subject has a problem, the policy has no pods.
     pub fn from_cluster_network_policy(object: &ClusterNetworkPolicy) -> (Self, Vec<Problem>) {
         let spec = &object.spec;
-        let mut errors = Vec::new();
-        let mut ingress = spec.rules(Direction::Ingress, &mut errors);
-        let mut egress = spec.rules(Direction::Egress, &mut errors);
+        let ingress = spec.rules(Direction::Ingress);
+        let egress = spec.rules(Direction::Egress);
+        let mut errors = ingress.errors;
+        errors.extend(egress.errors);
 
+        // This policy denies everything, in the earliest tier, but has no pods. The valid parts of the object
+        // replace these values.
+        let mut policy = Self {
+            namespace: String::new(),
+            name: object.metadata.name.clone().unwrap_or_default(),
+            tier: Tier::Admin(0),
+            subject: PodSelector { namespaces: Selector::nothing(), pods: Selector::default() },
+            ingress: Some(vec![deny_all()]),
+            egress: Some(vec![deny_all()]),
+        };
         let known_fields = refuse_unknown(&spec.unknown).in_field("spec");
-        let tier = match known_fields.and_then(|()| spec.tier()) {
-            Ok(tier) => tier,
-            Err(error) => {
-                errors.push(error);
-                ingress = Some(vec![deny_all()]);
-                egress = Some(vec![deny_all()]);
-                // The denial goes to the earliest tier and priority.
-                Tier::Admin(0)
+        match known_fields.and_then(|()| spec.tier()) {
+            Ok(tier) => {
+                policy.tier = tier;
+                policy.ingress = ingress.rules;
+                policy.egress = egress.rules;
             }
-        };
-        let subject = match spec.subject().in_field("spec.subject") {
-            Ok(subject) => subject,
-            Err(error) => {
-                errors.push(error);
-                PodSelector { namespaces: Selector::nothing(), pods: Selector::default() }
-            }
-        };
+            Err(error) => errors.push(error),
+        }
+        match spec.subject().in_field("spec.subject") {
+            Ok(subject) => policy.subject = subject,
+            Err(error) => errors.push(error),
+        }
 
-        let name = object.metadata.name.clone().unwrap_or_default();
-        let policy = Self { namespace: String::new(), name, tier, subject, ingress, egress };
         let problems = errors.into_iter().map(|error| error.into_problem(&policy)).collect();
         (policy, problems)
     }
@@ -180,19 +184,27 @@ fn refuse_unknown(unknown: &Unknown) -> Result<(), FieldError> {
     }
 }
 
+/// The rules of one direction, and the errors of the invalid ones.
+#[derive(Default)]
+struct ConvertedRules {
+    /// `None` if the list is missing or empty.
+    rules: Option<Vec<Rule>>,
+    errors: Vec<FieldError>,
+}
+
 impl Spec {
-    /// Returns the rules of a direction, or `None` if it has none. Adds the errors of invalid rules to
-    /// `errors`.
-    fn rules(&self, direction: Direction, errors: &mut Vec<FieldError>) -> Option<Vec<Rule>> {
+    /// Converts the rules of a direction. An invalid one fails closed.
+    fn rules(&self, direction: Direction) -> ConvertedRules {
         let (field, objects) = match direction {
-            Direction::Ingress => ("spec.ingress", self.ingress.as_ref()?),
-            Direction::Egress => ("spec.egress", self.egress.as_ref()?),
+            Direction::Ingress => ("spec.ingress", self.ingress.as_deref().unwrap_or_default()),
+            Direction::Egress => ("spec.egress", self.egress.as_deref().unwrap_or_default()),
         };
         if objects.is_empty() {
-            return None;
+            return ConvertedRules::default();
         }
 
         let mut rules = Vec::with_capacity(objects.len());
+        let mut errors = Vec::new();
         for (index, object) in objects.iter().enumerate() {
             match object.to_rule(direction).in_item(field, index) {
                 Ok(rule) => rules.push(rule),
@@ -202,7 +214,7 @@ impl Spec {
                 }
             }
         }
-        Some(rules)
+        ConvertedRules { rules: Some(rules), errors }
     }
 
     fn subject(&self) -> Result<PodSelector, FieldError> {

@@ -32,9 +32,10 @@ impl Policy {
         let empty = NetworkPolicySpec::default();
         let spec = object.spec.as_ref().unwrap_or(&empty);
 
-        let mut errors = Vec::new();
-        let ingress = ingress_rules(spec, &own, &mut errors);
-        let egress = egress_rules(spec, &own, &mut errors);
+        let ingress = ConvertedRules::ingress(spec, &own);
+        let egress = ConvertedRules::egress(spec, &own);
+        let mut errors = ingress.errors;
+        errors.extend(egress.errors);
         let types = match policy_types(spec) {
             Ok(types) => types,
             Err(error) => {
@@ -49,8 +50,8 @@ impl Policy {
             name: metadata.name.clone().unwrap_or_default(),
             tier: Tier::NetworkPolicy,
             subject: PodSelector { namespaces: own, pods: Selector::default() },
-            ingress: types.ingress.then_some(ingress),
-            egress: types.egress.then_some(egress),
+            ingress: types.ingress.then_some(ingress.rules),
+            egress: types.egress.then_some(egress.rules),
         };
         if let Some(annotation) = metadata.annotations.as_ref().and_then(|all| all.get(DOMAINS_ANNOTATION)) {
             errors.extend(policy.allow_domains(annotation));
@@ -82,49 +83,46 @@ impl Policy {
     }
 }
 
-/// Converts `spec.ingress`, and adds the errors of invalid rules to `errors`.
-fn ingress_rules(
-    spec: &NetworkPolicySpec,
-    own_namespace: &Selector,
-    errors: &mut Vec<FieldError>,
-) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for (index, rule) in spec.ingress.iter().flatten().enumerate() {
-        let rule =
-            convert_rule(own_namespace, "from", &rule.from, &rule.ports).in_item("spec.ingress", index);
-        rules.push(rule_or_nothing(rule, errors));
+/// The rules of one direction, and the errors of the invalid ones.
+#[derive(Default)]
+struct ConvertedRules {
+    rules: Vec<Rule>,
+    errors: Vec<FieldError>,
+}
+
+impl ConvertedRules {
+    fn ingress(spec: &NetworkPolicySpec, own_namespace: &Selector) -> Self {
+        let mut converted = Self::default();
+        for (index, object) in spec.ingress.iter().flatten().enumerate() {
+            let rule = convert_rule(own_namespace, "from", &object.from, &object.ports);
+            converted.push(rule.in_item("spec.ingress", index));
+        }
+        converted
     }
-    rules
-}
 
-/// Converts `spec.egress`, and adds the errors of invalid rules to `errors`.
-fn egress_rules(
-    spec: &NetworkPolicySpec,
-    own_namespace: &Selector,
-    errors: &mut Vec<FieldError>,
-) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for (index, rule) in spec.egress.iter().flatten().enumerate() {
-        let rule = convert_rule(own_namespace, "to", &rule.to, &rule.ports).in_item("spec.egress", index);
-        rules.push(rule_or_nothing(rule, errors));
+    fn egress(spec: &NetworkPolicySpec, own_namespace: &Selector) -> Self {
+        let mut converted = Self::default();
+        for (index, object) in spec.egress.iter().flatten().enumerate() {
+            let rule = convert_rule(own_namespace, "to", &object.to, &object.ports);
+            converted.push(rule.in_item("spec.egress", index));
+        }
+        converted
     }
-    rules
-}
 
-fn accept(peers: Option<Vec<Peer>>, ports: Option<Vec<PortMatch>>) -> Rule {
-    Rule { name: String::new(), action: Action::Accept, peers, ports }
-}
-
-/// Returns a valid rule. For an invalid one, adds its error to `errors` and returns a rule that matches
-/// nothing.
-fn rule_or_nothing(rule: Result<Rule, FieldError>, errors: &mut Vec<FieldError>) -> Rule {
-    match rule {
-        Ok(rule) => rule,
-        Err(error) => {
-            errors.push(error);
-            accept(Some(Vec::new()), None)
+    /// Appends a rule. An invalid one becomes a rule that matches nothing, so later rules keep their indices.
+    fn push(&mut self, rule: Result<Rule, FieldError>) {
+        match rule {
+            Ok(rule) => self.rules.push(rule),
+            Err(error) => {
+                self.errors.push(error);
+                self.rules.push(Rule { peers: Some(Vec::new()), ..accept_all() });
+            }
         }
     }
+}
+
+fn accept_all() -> Rule {
+    Rule { name: String::new(), action: Action::Accept, peers: None, ports: None }
 }
 
 /// Reads `spec.policyTypes`, with the default of Kubernetes.
@@ -155,7 +153,7 @@ fn convert_rule(
     peers: &Option<Vec<NetworkPolicyPeer>>,
     ports: &Option<Vec<NetworkPolicyPort>>,
 ) -> Result<Rule, FieldError> {
-    let mut rule = accept(None, None);
+    let mut rule = accept_all();
     // An empty list matches everything, like a missing one.
     for (index, peer) in peers.iter().flatten().enumerate() {
         let peer = convert_peer(own_namespace, peer).in_item(peers_field, index)?;
