@@ -23,6 +23,11 @@ use crate::labels::Labels;
 use crate::model::{ClusterState, Direction, Endpoint, NamedPort, Peer, Pod, Policy, PortMatch, WorkloadRef};
 use crate::ports::{PortRange, Ports, Protocol};
 
+/// The kind in the name of an end that is a domain name.
+const DOMAIN_KIND: &str = "Domain";
+/// The kind in the name of an end that is a range of addresses outside the cluster.
+const EXTERNAL_KIND: &str = "External";
+
 /// The ports by which one workload or range of addresses may connect to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reachable {
@@ -54,9 +59,9 @@ struct End<'a> {
 }
 
 impl<'a> End<'a> {
-    /// Returns an end that is no pod, so that no policy applies to it.
-    const fn without_policies(name: String, endpoint: Endpoint<'a>) -> Self {
-        Self { name, endpoint, egress: Vec::new(), ingress: Vec::new() }
+    /// Returns an end that is no pod, so that no policy applies to it. It is named like a workload.
+    fn without_policies(name: WorkloadRef, endpoint: Endpoint<'a>) -> Self {
+        Self { name: name.into(), endpoint, egress: Vec::new(), ingress: Vec::new() }
     }
 }
 
@@ -117,7 +122,7 @@ fn domain_ends(names: &BTreeSet<DomainName>) -> BTreeMap<&DomainName, End<'_>> {
     let mut ends = BTreeMap::new();
     for name in names {
         let endpoint = Endpoint { names: std::slice::from_ref(name), ..Endpoint::default() };
-        ends.insert(name, End::without_policies(format!("{name}[Domain]"), endpoint));
+        ends.insert(name, End::without_policies(WorkloadRef::new(&name.to_string(), DOMAIN_KIND), endpoint));
     }
     ends
 }
@@ -242,7 +247,8 @@ fn external_ranges(cluster: &ClusterState, direction: Direction) -> Vec<End<'_>>
     let mut ends = Vec::new();
     for (first, last) in address_ranges(cluster, direction).into_iter().map(RangeInclusive::into_inner) {
         let endpoint = Endpoint { address: Some(first), ..Endpoint::default() };
-        ends.push(End::without_policies(format!("{first}-{last}[External]"), endpoint));
+        let name = WorkloadRef::new(&format!("{first}-{last}"), EXTERNAL_KIND);
+        ends.push(End::without_policies(name, endpoint));
     }
     ends
 }

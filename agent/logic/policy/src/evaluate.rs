@@ -137,14 +137,27 @@ impl fmt::Display for RuleId<'_> {
 
 /// Decides on a connection in both directions.
 pub fn evaluate<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> Verdict<'a> {
-    let decision = |direction, endpoint: Endpoint<'_>| {
-        let policies = endpoint.pod.map(|pod| cluster.policies_of(pod, direction)).unwrap_or_default();
-        decide(cluster, &policies, direction, connection)
-    };
     Verdict {
-        egress: decision(Direction::Egress, connection.source),
-        ingress: decision(Direction::Ingress, connection.destination),
+        egress: decide_direction(cluster, Direction::Egress, connection),
+        ingress: decide_direction(cluster, Direction::Ingress, connection),
     }
+}
+
+/// Decides by the policies of the source for egress, and by those of the destination for ingress.
+fn decide_direction<'a>(
+    cluster: &'a ClusterState,
+    direction: Direction,
+    connection: &Connection<'_>,
+) -> Decision<'a> {
+    let subject = match direction {
+        Direction::Egress => connection.source,
+        Direction::Ingress => connection.destination,
+    };
+    let policies = match subject.pod {
+        Some(pod) => cluster.policies_of(pod, direction),
+        None => Vec::new(),
+    };
+    decide(cluster, &policies, direction, connection)
 }
 
 /// Returns whether the ingress policies of a pod may deny one of its ports to some source. A Deny rule
@@ -176,11 +189,14 @@ pub fn allowing_domains<'a>(
     connection: &Connection<'_>,
 ) -> BTreeSet<&'a DomainPattern> {
     let Some(pod) = connection.source.pod else { return BTreeSet::new() };
-    let allows = |pattern: &&DomainPattern| {
+    let mut allowing = BTreeSet::new();
+    for pattern in cluster.policies_of(pod, Direction::Egress).into_iter().flat_map(Policy::domains) {
         let destination = Endpoint { names: &[pattern.representative()], ..connection.destination };
-        evaluate(cluster, &Connection { destination, ..*connection }).is_allowed()
-    };
-    cluster.policies_of(pod, Direction::Egress).into_iter().flat_map(Policy::domains).filter(allows).collect()
+        if evaluate(cluster, &Connection { destination, ..*connection }).is_allowed() {
+            allowing.insert(pattern);
+        }
+    }
+    allowing
 }
 
 /// Decides on a connection by the policies that apply to one of its ends, as [`ClusterState::policies_of`]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use weave_flow_log::Workload;
-use weave_policy::ClusterState;
+use weave_policy::{ClusterState, WorkloadRef};
 
 /// The labels that tell the pods of a StatefulSet apart. The template of its pods lacks them.
 pub(super) const PER_POD_LABELS: [&str; 2] =
@@ -26,7 +26,7 @@ impl From<&Workload> for WorkloadName {
 
 impl fmt::Display for WorkloadName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}[{}]", self.namespace, self.name, self.kind)
+        write!(f, "{}/{}", self.namespace, WorkloadRef::new(&self.name, &self.kind))
     }
 }
 
