@@ -5,6 +5,8 @@
 //! as in a NetworkPolicy.
 
 mod applications;
+mod hosts;
+mod peers;
 mod selectors;
 mod traffic;
 mod yaml;

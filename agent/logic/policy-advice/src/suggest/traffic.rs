@@ -4,16 +4,15 @@
 //! that allows more than the log has, or may not last.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
 
 use weave_flow_log::{End, Flow};
 use weave_policy::{DomainName, Protocol};
-use weave_proto::Cidr;
-use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
+use weave_proto::ports::DNS_PORT;
 
-use super::Mark;
 use super::applications::{ApplicationId, Applications};
-use crate::addresses::{bare_address, private_network};
+use super::hosts::HostPeers;
+use super::peers::{Peer, Port, PortsByPeer, Reason, RulePeer};
+use crate::addresses::private_network;
 use crate::cluster::{Cluster, domains_of, is_behind_gateway, is_subject_to_policies};
 use crate::lookups::{DnsServer, Lookups, is_lookup};
 use crate::replay::FlowName;
@@ -23,96 +22,6 @@ use crate::roles::{NodeRole, node_role};
 /// A resolver repeats a question by TCP if the answer is large. That is rare, so the log may have only UDP.
 const DNS_PORTS: [Port; 2] =
     [Port { protocol: Protocol::Tcp, number: DNS_PORT }, Port { protocol: Protocol::Udp, number: DNS_PORT }];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Port {
-    pub(super) protocol: Protocol,
-    pub(super) number: u16,
-}
-
-/// The other end of a subject's connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Peer {
-    Application(ApplicationId),
-    /// The pods that serve DNS in most clusters.
-    UsualDnsServer,
-    Address(IpAddr),
-    Network(Cidr),
-    Anyone,
-}
-
-/// Why a rule is in doubt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reason {
-    ChangingClients,
-    PrivateClients,
-    NodesAsServers,
-    ManyServers,
-    UnnamedServers,
-    GuessedDns,
-    LateReplies,
-}
-
-impl Reason {
-    pub(super) const fn doubt(self) -> (Mark, &'static str) {
-        match self {
-            Self::ChangingClients => (
-                Mark::Widened,
-                "open to all, because nodes or the public connect here, and their addresses change",
-            ),
-            Self::PrivateClients => (
-                Mark::Unsure,
-                "other outside clients are denied, and so are these if another node forwards them",
-            ),
-            Self::NodesAsServers => (
-                Mark::Widened,
-                "the destinations are nodes, so this allows their whole network, for new nodes",
-            ),
-            Self::ManyServers => {
-                (Mark::Widened, "the destinations are too many to list, so this allows all outside hosts")
-            }
-            Self::UnnamedServers => {
-                (Mark::Unsure, "these addresses may change. If they have domain names, allow those instead")
-            }
-            Self::LateReplies => (
-                Mark::Unsure,
-                "some replies come too late for this rule. They need rules for the client's ports at both ends",
-            ),
-            Self::GuessedDns => (
-                Mark::Unsure,
-                "the log has no DNS lookup, so these are the usual servers. Compare the nameserver of a pod",
-            ),
-        }
-    }
-}
-
-/// A peer in a rule. Peers with different doubts get different rules.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RulePeer {
-    pub(super) doubt: Option<Reason>,
-    pub(super) peer: Peer,
-}
-
-impl RulePeer {
-    /// All clients. This also stands for nodes: they connect from addresses in the pods' range, so an
-    /// `ipBlock` for all future nodes would admit all pods anyway.
-    const ANY_CLIENT: Self = Self::doubtful(Peer::Anyone, Reason::ChangingClients);
-
-    const fn certain(peer: Peer) -> Self {
-        Self { doubt: None, peer }
-    }
-
-    const fn doubtful(peer: Peer, reason: Reason) -> Self {
-        Self { doubt: Some(reason), peer }
-    }
-
-    fn networks(networks: impl IntoIterator<Item = Cidr>, reason: Reason) -> Vec<Self> {
-        networks.into_iter().map(|network| Self::doubtful(Peer::Network(network), reason)).collect()
-    }
-}
-
-/// The destination ports that are used with each peer.
-pub(super) type PortsByPeer = BTreeMap<RulePeer, BTreeSet<Port>>;
 
 /// The connections that a subject accepts and opens.
 #[derive(Debug, Default)]
@@ -244,7 +153,7 @@ impl Collector<'_> {
     fn add_lookup(&mut self, client: ApplicationId, server: &End, doubt: Option<Reason>) {
         let peers = match self.application(server) {
             Some(id) => vec![RulePeer::certain(Peer::Application(id))],
-            None => self.resolvers(server),
+            None => self.hosts().resolvers(server),
         };
         for peer in peers {
             self.add_dns_egress(client, RulePeer { doubt: doubt.or(peer.doubt), ..peer });
@@ -307,68 +216,17 @@ impl Collector<'_> {
         }
     }
 
-    /// Returns the peers that stand for the destination of a flow. The list is empty for a destination with
-    /// a domain name, which is allowed by that name, and for one whose labels and address are unknown.
+    /// Returns the peers that stand for the destination of a flow.
     fn servers(&self, flow: &Flow) -> Vec<RulePeer> {
-        let end = &*flow.key.destination;
-        if let Some(id) = self.application(end) {
+        if let Some(id) = self.application(&flow.key.destination) {
             let doubt = if flow.has_late_replies { Some(Reason::LateReplies) } else { None };
             return vec![RulePeer { doubt, peer: Peer::Application(id) }];
         }
-        if is_lookup(flow) {
-            return self.resolvers(end);
-        }
-
-        let Some(address) = bare_address(end) else { return self.unlisted_servers(end) };
-        if self.lookups.is_fixed_destination(flow, address) {
-            vec![RulePeer::certain(Peer::Address(address))]
-        } else {
-            self.changing_servers(end, address)
-        }
+        self.hosts().destinations(flow)
     }
 
-    /// Returns the peers that stand for a DNS server that belongs to no application.
-    fn resolvers(&self, end: &End) -> Vec<RulePeer> {
-        // Even a resolver with a domain name needs its address: a pod asks it before it can know that name.
-        let (End::Node { address: Some(address), .. } | End::Outside { address, .. }) = *end else {
-            return self.unlisted_servers(end);
-        };
-        if self.cluster.is_agent_dns(address) {
-            vec![RulePeer::certain(Peer::Address(DNS_ADDRESS.into()))]
-        } else if self.lookups.is_fixed_resolver(address) {
-            vec![RulePeer::certain(Peer::Address(address))]
-        } else {
-            self.changing_servers(end, address)
-        }
-    }
-
-    /// Returns all addresses if the end stands for many hosts without names, and no peer otherwise.
-    fn unlisted_servers(&self, end: &End) -> Vec<RulePeer> {
-        if matches!(end, End::Hosts { domains, .. } if domains.is_empty()) {
-            RulePeer::networks(self.all_addresses(), Reason::ManyServers)
-        } else {
-            Vec::new()
-        }
-    }
-
-    /// Returns the network of all addresses for IPv4, and for each family that pods have.
-    fn all_addresses(&self) -> impl Iterator<Item = Cidr> {
-        let families = self.cluster.pod_ranges().map(Cidr::first).chain([Ipv4Addr::UNSPECIFIED.into()]);
-        families.filter_map(|address| Cidr::containing(address, 0))
-    }
-
-    /// Returns the peers for a destination whose address may change: the network of all nodes for a node, and
-    /// the present address for another host.
-    fn changing_servers(&self, end: &End, address: IpAddr) -> Vec<RulePeer> {
-        if !self.cluster.is_node(end) {
-            vec![RulePeer::doubtful(Peer::Address(address), Reason::UnnamedServers)]
-        } else if self.cluster.is_in_pod_range(address) {
-            RulePeer::networks(self.cluster.pod_ranges(), Reason::NodesAsServers)
-        } else {
-            // If nodes have public addresses, a new one may have any address.
-            let network = private_network(address).or_else(|| Cidr::containing(address, 0));
-            RulePeer::networks(network, Reason::NodesAsServers)
-        }
+    fn hosts(&self) -> HostPeers<'_> {
+        HostPeers { cluster: self.cluster, lookups: &self.lookups }
     }
 }
 

@@ -4,28 +4,25 @@
 //! The text is written line by line, because a serialiser cannot write comments. A *doubt* is such a comment:
 //! it marks a rule that allows more than was seen, or may not last.
 
+mod blocks;
 mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use weave_policy::{DOMAINS_ANNOTATION, Direction, MAX_DESTINATIONS};
 use weave_proto::Cidr;
-use weave_proto::addr::family_bits;
 use weave_proto::ports::DNS_ADDRESS;
 
+use self::blocks::ShortenedPeers;
 use self::syntax::{comment, in_namespace, ip_block, object_name, port_items, scalar, selector};
 use super::applications::{Application, ApplicationId, Applications};
+use super::peers::{Peer, Port, PortsByPeer, Reason, RulePeer};
 use super::selectors::{Condition, select};
-use super::traffic::{Peer, Port, PortsByPeer, Reason, RulePeer, Traffic};
+use super::traffic::Traffic;
 use super::{Doubt, Mark};
 use crate::cluster::Cluster;
 use crate::lookups::{DNS_NAMESPACE, USUAL_DNS_LABEL};
 use crate::risks::examples;
-
-/// The most outside addresses of one family in a rule. More are the clients of a public server, or the
-/// servers of a cloud. Tomorrow they are others, so the rule gets one block around them.
-const MAX_OUTSIDE_ADDRESSES: usize = 16;
 
 /// The indentation of a comment on a field of `spec`, or on a whole rule.
 const FIELD_INDENT: &str = "  ";
@@ -63,13 +60,14 @@ impl<'a> PolicyWriter<'a> {
             cluster: self.cluster,
             applications: self.applications,
             explained: &mut self.explained,
-            doubts: &mut self.doubts,
+            doubts: Vec::new(),
             name,
             namespace: application.namespace,
             lines: vec!["apiVersion: networking.k8s.io/v1".to_owned(), "kind: NetworkPolicy".to_owned()],
         };
         document.write_metadata(traffic);
         document.write_spec(subject, traffic);
+        self.doubts.extend(document.doubts);
         document.lines.join("\n") + "\n"
     }
 
@@ -100,8 +98,9 @@ impl<'a> PolicyWriter<'a> {
 struct Document<'a> {
     cluster: &'a Cluster,
     applications: &'a Applications<'a>,
+    /// See [`PolicyWriter::explained`]. All documents of a namespace share it.
     explained: &'a mut BTreeSet<ApplicationId>,
-    doubts: &'a mut BTreeSet<Doubt>,
+    doubts: Vec<Doubt>,
     name: String,
     namespace: &'a str,
     lines: Vec<String>,
@@ -143,7 +142,7 @@ impl Document<'_> {
 
     fn write_doubt(&mut self, indent: &str, mark: Mark, text: String) {
         self.lines.push(format!("{indent}# {mark}: {}.", text.escape_default()));
-        self.doubts.insert(Doubt { policy: self.name.clone(), mark, text });
+        self.doubts.push(Doubt { policy: self.name.clone(), mark, text });
     }
 
     /// Writes the field `metadata`. Its annotation allows the domain names, one per line.
@@ -198,20 +197,20 @@ impl Document<'_> {
         }
 
         self.lines.push(format!("  {direction}:"));
-        for ((doubt, ports), mut peers) in rules {
-            let folded = fold_addresses(&mut peers);
-            self.write_doubt_about_rule(doubt, folded);
+        for ((doubt, ports), peers) in rules {
+            let ShortenedPeers { peers, replaced } = ShortenedPeers::new(peers);
+            self.write_doubt_about_rule(doubt, replaced);
             self.write_rule(direction, &peers, ports);
         }
     }
 
-    /// Writes at most one doubt. That `folded` addresses have become a block matters more than any other.
-    fn write_doubt_about_rule(&mut self, doubt: Option<Reason>, folded: usize) {
-        if folded > 0 {
+    /// Writes at most one doubt. That a block has `replaced` addresses matters more than any other.
+    fn write_doubt_about_rule(&mut self, doubt: Option<Reason>, replaced: usize) {
+        if replaced > 0 {
             self.write_doubt(
                 FIELD_INDENT,
                 Mark::Widened,
-                format!("only {folded} addresses of this block were seen"),
+                format!("only {replaced} addresses of this block were seen"),
             );
         } else if let Some((mark, text)) = doubt.map(Reason::doubt) {
             self.write_doubt(FIELD_INDENT, mark, text.to_owned());
@@ -266,33 +265,4 @@ impl Document<'_> {
         };
         self.lines.push(format!("    - {item}"));
     }
-}
-
-/// Replaces the addresses of a family by one block if they are too many. Returns how many it has replaced.
-fn fold_addresses(peers: &mut Vec<Peer>) -> usize {
-    let mut folded = 0;
-    for has_family in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
-        let addresses: Vec<_> = peers.iter().filter_map(outside_address).filter(has_family).collect();
-        if addresses.len() > MAX_OUTSIDE_ADDRESSES
-            && let Some(block) = block_around(&addresses)
-        {
-            peers.retain(|peer| outside_address(peer).filter(has_family).is_none());
-            peers.push(Peer::Network(block));
-            folded += addresses.len();
-        }
-    }
-    folded
-}
-
-/// Returns the address of a peer that is a single host. The shared DNS address belongs to the nodes.
-fn outside_address(peer: &Peer) -> Option<IpAddr> {
-    let Peer::Address(address) = *peer else { return None };
-    if address == DNS_ADDRESS { None } else { Some(address) }
-}
-
-/// Returns the smallest block that has all these addresses of one family. `None` if there are none.
-fn block_around(addresses: &[IpAddr]) -> Option<Cidr> {
-    let first = *addresses.first()?;
-    let mut blocks = (0..=family_bits(first)).rev().filter_map(|prefix| Cidr::containing(first, prefix));
-    blocks.find(|block| addresses.iter().all(|&address| block.contains(address)))
 }

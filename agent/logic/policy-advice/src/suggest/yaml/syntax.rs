@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use weave_proto::Cidr;
 
 use crate::cluster::NAMESPACE_NAME_LABEL;
+use crate::suggest::peers::Port;
 use crate::suggest::selectors::Condition;
-use crate::suggest::traffic::Port;
 
 /// The most characters of an application's name in that of its policy. Kubernetes allows 253 in all.
 const MAX_NAME_LEN: usize = 160;
