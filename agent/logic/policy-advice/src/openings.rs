@@ -55,49 +55,56 @@ impl fmt::Display for Opening<'_> {
 /// Both states must have the same pods and nodes. The labels of nodes may differ as far as they follow from
 /// the namespaces: see [`ClusterState::label_nodes`].
 pub fn openings<'a>(before: &'a ClusterState, after: &'a ClusterState) -> Vec<Opening<'a>> {
+    let change = Change { before, after };
     let mut found = Vec::new();
     for pod in after.pods.values() {
         for direction in [Direction::Ingress, Direction::Egress] {
-            found.extend(openings_of_pod(before, after, pod, direction));
+            found.extend(change.openings_of_pod(pod, direction));
         }
     }
-    found.extend(unchecked_changes(before, after));
+    found.extend(change.unchecked_policies());
     found
 }
 
-fn openings_of_pod<'a>(
+/// The objects of a cluster before and after a change.
+#[derive(Clone, Copy)]
+struct Change<'a> {
     before: &'a ClusterState,
     after: &'a ClusterState,
-    pod: &'a Pod,
-    direction: Direction,
-) -> Vec<Opening<'a>> {
-    let old = before.policies_of(pod, direction);
-    // Without a policy, everything is open already.
-    if old.is_empty() {
-        return Vec::new();
-    }
-    let new = after.policies_of(pod, direction);
-    if new.is_empty() {
-        return vec![Opening::LostIsolation { pod, direction }];
-    }
-    // The same rules match other pods and nodes if the labels of namespaces change.
-    if old == new && before.namespaces == after.namespaces {
-        return Vec::new();
-    }
-    let policies = [old, new].concat();
-    PodChange { before, after, pod, direction, policies }.openings()
 }
 
-/// Returns the changed or removed policies that have no pod on which they can be tried.
-fn unchecked_changes<'a>(before: &'a ClusterState, after: &ClusterState) -> Vec<Opening<'a>> {
-    let mut unchecked = Vec::new();
-    for (name, policy) in &before.policies {
-        let has_pods = before.pods.values().any(|pod| before.selects(&policy.subject, pod));
-        if !has_pods && after.policies.get(name) != Some(policy) {
-            unchecked.push(Opening::Unchecked(policy));
+impl<'a> Change<'a> {
+    fn openings_of_pod(self, pod: &'a Pod, direction: Direction) -> Vec<Opening<'a>> {
+        let Self { before, after } = self;
+        let old = before.policies_of(pod, direction);
+        // Without a policy, everything is open already.
+        if old.is_empty() {
+            return Vec::new();
         }
+        let new = after.policies_of(pod, direction);
+        if new.is_empty() {
+            return vec![Opening::LostIsolation { pod, direction }];
+        }
+        // The same rules match other pods and nodes if the labels of namespaces change.
+        if old == new && before.namespaces == after.namespaces {
+            return Vec::new();
+        }
+        let policies = [old, new].concat();
+        PodChange { before, after, pod, direction, policies }.openings()
     }
-    unchecked
+
+    /// Returns the changed or removed policies that have no pod on which they can be tried.
+    fn unchecked_policies(self) -> Vec<Opening<'a>> {
+        let Self { before, after } = self;
+        let mut unchecked = Vec::new();
+        for (name, policy) in &before.policies {
+            let has_pods = before.pods.values().any(|pod| before.selects(&policy.subject, pod));
+            if !has_pods && after.policies.get(name) != Some(policy) {
+                unchecked.push(Opening::Unchecked(policy));
+            }
+        }
+        unchecked
+    }
 }
 
 /// An example of the other end of a pod's connections.

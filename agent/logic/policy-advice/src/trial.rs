@@ -9,7 +9,7 @@ use crate::blind_spots;
 use crate::cluster::{Cluster, has_rules};
 use crate::host_network::host_network_notes;
 use crate::replay::{Replay, replay};
-use crate::risks::{doubt_about_late_replies, doubts_about_flows, doubts_about_policy, examples};
+use crate::risks::{Transition, doubts_about_policy, examples};
 use crate::suggest::{Mark, Suggestion};
 
 /// What applying the policies would mean.
@@ -43,7 +43,8 @@ pub struct Trial {
 impl Trial {
     /// Tries the operator's manifests.
     pub fn of_manifests(report: &FlowReport, cluster: &Cluster, manifests: &ClusterState) -> Self {
-        Self::of_change(report, cluster, &cluster.with_manifests(manifests), manifests)
+        let after = cluster.with_manifests(manifests);
+        Self::of_change(report, Transition { before: cluster, after: &after }, manifests)
     }
 
     /// Tries manifests whose policies and namespaces replace all present ones. Their other objects have no
@@ -54,16 +55,17 @@ impl Trial {
         after.state.namespaces.clone_from(&manifests.namespaces);
         // One of the new namespaces binds host names to nodes, so the labels of nodes may change too.
         after.state.label_nodes(NodeNaming::Bound);
-        Self::of_change(report, cluster, &after, manifests)
+        Self::of_change(report, Transition { before: cluster, after: &after }, manifests)
     }
 
     /// Tries manifests that the operator has written. Unlike suggested ones, their rules may not last.
-    fn of_change(report: &FlowReport, cluster: &Cluster, after: &Cluster, manifests: &ClusterState) -> Self {
-        let mut trial = Self::new(report, cluster, after, manifests);
+    fn of_change(report: &FlowReport, transition: Transition<'_>, manifests: &ClusterState) -> Self {
+        let Transition { before, after } = transition;
+        let mut trial = Self::new(report, transition, manifests);
         trial.add_doubts(blind_spots::replaced_policies(&report.flows, after, manifests));
-        trial.add_doubts(doubts_about_flows(&report.flows, cluster, after));
+        trial.add_doubts(transition.doubts_about_flows(&report.flows));
         for policy in manifests.policies.values() {
-            trial.add_doubts(doubts_about_policy(policy, cluster));
+            trial.add_doubts(doubts_about_policy(policy, before));
         }
 
         trial.notes.extend(host_network_notes(manifests.policies.values(), &after.state));
@@ -79,7 +81,8 @@ impl Trial {
         cluster: &Cluster,
         parsed: &ClusterState,
     ) -> Self {
-        let mut trial = Self::new(report, cluster, &cluster.with_manifests(parsed), parsed);
+        let after = cluster.with_manifests(parsed);
+        let mut trial = Self::new(report, Transition { before: cluster, after: &after }, parsed);
         for doubt in &suggestion.doubts {
             trial.raise_doubt(doubt.mark);
         }
@@ -117,13 +120,14 @@ impl Trial {
     }
 
     /// Makes the checks that written and suggested policies have in common.
-    fn new(report: &FlowReport, before: &Cluster, after: &Cluster, manifests: &ClusterState) -> Self {
+    fn new(report: &FlowReport, transition: Transition<'_>, manifests: &ClusterState) -> Self {
+        let Transition { before, after } = transition;
         let replay = replay(&report.flows, before, after);
         let is_complete = report.is_complete() && replay.uncertain.is_empty();
         let mut trial = Self { replay, notes: report.warnings(), is_complete, doubt: None };
         trial.add_doubts(blind_spots::silent_namespaces(&report.flows, manifests));
         trial.add_doubts(blind_spots::multicast(before, manifests));
-        trial.add_doubts(doubt_about_late_replies(&report.flows, before, after));
+        trial.add_doubts(transition.doubt_about_late_replies(&report.flows));
         trial
     }
 
