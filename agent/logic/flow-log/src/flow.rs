@@ -8,15 +8,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weave_nftables::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
 
 use crate::end::End;
-
-// The numbers of the protocols in the IP header, as IANA has assigned them.
-const IPPROTO_ICMP: u8 = 1;
-const IPPROTO_TCP: u8 = 6;
-const IPPROTO_UDP: u8 = 17;
-const IPPROTO_ICMPV6: u8 = 58;
-const IPPROTO_SCTP: u8 = 132;
 
 /// What the operator sees as [`FlowKey::denied_by`] if the names of the policies are not known.
 const UNKNOWN_POLICIES: &str = "network policies";

@@ -12,38 +12,29 @@
 
 mod folding;
 mod query;
+mod share;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use weave_proto::PeerName;
 
+use self::share::{LoggedFlow, Share, ShareId};
 use crate::coverage::{Coverage, Loss, LossRecord};
 use crate::end::{End, EndPool};
 use crate::flow::FlowKey;
-use crate::groups::{host_group, is_in_group, max_hosts};
+use crate::groups::{host_group, max_hosts};
 use crate::history::History;
 use crate::saved::SavedLog;
-use crate::sighting::{MIN_REPEATS, Observation, ObservationKind};
+use crate::sighting::{Observation, ObservationKind};
 use crate::table::DamagedTable;
 
 /// Limits the log's memory, in bytes.
 pub(crate) const MAX_BYTES: usize = 5 << 20;
 /// The memory of a flow with a full history, without its ends and texts.
 const FLOW_BYTES: usize = 1000;
-/// A full log frees one part in this many, so that it need not make room for each new flow.
-const FREED_PART: usize = 16;
 /// Limits the flows of one share to about an eighth of the log.
 pub(crate) const MAX_SHARE_FLOWS: usize = 512;
-/// In a full log, a share with more flows than this gives up single ones before any other share is dropped.
-const LARGE_SHARE_FLOWS: usize = 32;
-/// A share is flooded if connections did not fit while it has more recent flows than this that are not
-/// sustained.
-const MAX_UNSUSTAINED_FLOWS: usize = 32;
-/// For how many seconds a flow counts as recent when a flood begins.
-const RECENT_SECONDS: u64 = 15 * 60;
-/// For how many seconds a flood lasts after its last folded connection.
-const FLOOD_LIFETIME: u64 = 120;
 
 /// The flows of one node.
 #[derive(Debug)]
@@ -56,103 +47,6 @@ pub struct FlowLog {
     flow_bytes: usize,
     /// Number of connections that were added to remainders since the log was created or loaded.
     unlisted: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum ShareId {
-    From(Arc<End>),
-    To(Arc<End>),
-}
-
-#[derive(Debug, Default)]
-struct Share {
-    flows: Vec<LoggedFlow>,
-    /// `None` if the share has never been flooded.
-    flooded_until: Option<u64>,
-    /// For how many further new flows the full share is not searched for groups.
-    searches_to_skip: usize,
-}
-
-#[derive(Debug)]
-struct LoggedFlow {
-    key: FlowKey,
-    history: History,
-    /// Whether connections were repeated, or were accepted and stayed open. Those of a scan are neither.
-    is_sustained: bool,
-}
-
-impl ShareId {
-    fn of(key: &FlowKey) -> Self {
-        if matches!(*key.source, End::Outside { .. } | End::Hosts { .. } | End::Many) {
-            Self::To(Arc::clone(&key.destination))
-        } else {
-            Self::From(Arc::clone(&key.source))
-        }
-    }
-
-    fn end(&self) -> &End {
-        let (Self::From(end) | Self::To(end)) = self;
-        end
-    }
-
-    fn workload_kind(&self) -> Option<&str> {
-        Some(&self.end().workload()?.kind)
-    }
-
-    /// Returns the key of the share's remainder for connections with the same verdict as `key`.
-    fn remainder(&self, key: &FlowKey) -> FlowKey {
-        let many = Arc::new(End::Many);
-        match self {
-            Self::From(end) => FlowKey::between(Arc::clone(end), many, key.verdict()),
-            Self::To(end) => FlowKey::between(many, Arc::clone(end), key.verdict()),
-        }
-    }
-}
-
-impl Share {
-    fn position(&self, key: &FlowKey) -> Option<usize> {
-        // Comparing the ports first saves most comparisons of ends.
-        self.flows.iter().position(|flow| flow.key.port == key.port && flow.key == *key)
-    }
-
-    const fn is_over_limit(&self) -> bool {
-        self.flows.len() > MAX_SHARE_FLOWS
-    }
-
-    /// Returns the number of flows with single hosts of a group.
-    fn hosts_in(&self, group: &FlowKey) -> usize {
-        self.flows.iter().filter(|flow| is_in_group(&flow.key, group)).count()
-    }
-
-    /// Removes and returns the selected flows, and frees their places.
-    fn take_flows(&mut self, mut is_selected: impl FnMut(&LoggedFlow) -> bool) -> Vec<LoggedFlow> {
-        let taken = self.flows.extract_if(.., |flow| is_selected(flow)).collect();
-        self.flows.shrink_to_fit();
-        taken
-    }
-
-    /// Begins a flood, or lets the present one last longer.
-    const fn prolong_flood(&mut self, now: u64) {
-        self.flooded_until = Some(now + FLOOD_LIFETIME);
-    }
-
-    fn has_scan(&self, now: u64) -> bool {
-        self.flows.iter().filter(|flow| flow.looks_like_scan(now)).count() > MAX_UNSUSTAINED_FLOWS
-    }
-
-    fn last_use(&self) -> Option<u64> {
-        self.flows.iter().filter_map(|flow| flow.history.last()).max()
-    }
-}
-
-impl LoggedFlow {
-    /// Returns whether the flow is recent, and has had only a few short connections.
-    fn looks_like_scan(&self, now: u64) -> bool {
-        let is_repeated = self.is_sustained || self.history.connections() >= MIN_REPEATS;
-        !is_repeated
-            && !self.key.is_plain_remainder()
-            && now <= self.history.first.saturating_add(RECENT_SECONDS)
-    }
 }
 
 impl FlowLog {
@@ -218,7 +112,8 @@ impl FlowLog {
     /// only marks its flow.
     pub fn add(&mut self, key: &FlowKey, observation: Observation, now: u64) {
         if observation.kind == ObservationKind::LateReply {
-            return self.note_late_reply(key, observation.time_ms / 1000, now);
+            self.note_late_reply(key, observation.time_ms / 1000, now);
+            return;
         }
 
         let group = as_outside_clients(key);
@@ -326,7 +221,7 @@ impl FlowLog {
     }
 
     fn is_flooded(&self, id: &ShareId, now: u64) -> bool {
-        self.shares.get(id).is_some_and(|share| share.flooded_until.is_some_and(|until| now < until))
+        self.shares.get(id).is_some_and(|share| share.is_flooded(now))
     }
 
     /// Returns a share. Creates it if it is new.

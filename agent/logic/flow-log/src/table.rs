@@ -65,17 +65,18 @@ impl Serialize for FoldedRow {
 }
 
 impl FoldedRow {
-    /// Turns a key into that of a plain remainder. Returns what it has lost.
-    fn take_from(key: &mut FlowKey) -> Self {
-        let FlowKey { mut source, mut destination, protocol, port, denied_by } = key.clone();
-        let source_hosts = take_hosts(&mut source);
-        let destination_hosts = take_hosts(&mut destination);
-
-        *key = FlowKey::between(source, destination, key.verdict());
-        Self { source: source_hosts, destination: destination_hosts, protocol, port, denied_by }
+    /// Returns the values that [`plain_remainder`] drops from a key.
+    fn new(key: &FlowKey) -> Self {
+        Self {
+            source: only_hosts(&key.source),
+            destination: only_hosts(&key.destination),
+            protocol: key.protocol,
+            port: key.port,
+            denied_by: key.denied_by.clone(),
+        }
     }
 
-    /// Returns the key from which [`Self::take_from`] has made this remainder.
+    /// Returns the key from which [`plain_remainder`] has made this remainder.
     fn restore(self, remainder: FlowKey) -> FlowKey {
         FlowKey {
             source: self.source.unwrap_or(remainder.source),
@@ -87,12 +88,19 @@ impl FoldedRow {
     }
 }
 
-/// Replaces [`End::Hosts`] by [`End::Many`], and returns it. Leaves other ends unchanged.
-fn take_hosts(end: &mut Arc<End>) -> Option<Arc<End>> {
-    if !matches!(**end, End::Hosts { .. }) {
-        return None;
-    }
-    Some(std::mem::replace(end, Arc::new(End::Many)))
+/// Returns the key as version 0.2.0 must read it.
+fn plain_remainder(key: &FlowKey) -> FlowKey {
+    FlowKey::between(without_hosts(&key.source), without_hosts(&key.destination), key.verdict())
+}
+
+/// Returns the end if it is [`End::Hosts`].
+fn only_hosts(end: &Arc<End>) -> Option<Arc<End>> {
+    if matches!(**end, End::Hosts { .. }) { Some(Arc::clone(end)) } else { None }
+}
+
+/// Returns [`End::Many`] in place of [`End::Hosts`], and any other end unchanged.
+fn without_hosts(end: &Arc<End>) -> Arc<End> {
+    if matches!(**end, End::Hosts { .. }) { Arc::new(End::Many) } else { Arc::clone(end) }
 }
 
 /// Lists distinct ends in the order of their first use.
@@ -123,7 +131,8 @@ impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
 
         for (mut key, value) in flows {
             if key.has_many_addresses() {
-                folded.insert(rows.len(), FoldedRow::take_from(&mut key));
+                folded.insert(rows.len(), FoldedRow::new(&key));
+                key = plain_remainder(&key);
             }
             rows.push(Row {
                 source: list.insert(key.source),

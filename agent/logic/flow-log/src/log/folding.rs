@@ -9,7 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{FREED_PART, FlowLog, LARGE_SHARE_FLOWS, LoggedFlow, MAX_BYTES, Share, ShareId};
+use super::share::{LoggedFlow, Share, ShareId};
+use super::{FlowLog, MAX_BYTES};
 use crate::end::End;
 use crate::flow::FlowKey;
 use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
@@ -17,6 +18,10 @@ use crate::groups::{host_group, is_in_group, jobs_of_runs, max_hosts_when_full};
 /// After a search for groups has left a share full, this many new flows cause no search. It would slow each
 /// of them down.
 const SKIPPED_SEARCHES: usize = 32;
+/// A full log frees one part in this many, so that it need not make room for each new flow.
+const FREED_PART: usize = 16;
+/// In a full log, a share with more flows than this gives up single ones before any other share is dropped.
+const LARGE_SHARE_FLOWS: usize = 32;
 /// The memory to which a full log shrinks, in bytes.
 const TARGET_BYTES: usize = MAX_BYTES - MAX_BYTES / FREED_PART;
 
@@ -222,7 +227,8 @@ impl FlowLog {
     /// known.
     fn shrink(&mut self, id: &ShareId, now: u64) {
         if self.shares.get(id).is_some_and(|share| share.flows.len() > LARGE_SHARE_FLOWS) {
-            return self.fold_stalest(id, now);
+            self.fold_stalest(id, now);
+            return;
         }
         let Some(share) = self.shares.remove(id) else { return };
         let unknown_ends = ShareId::To(Arc::new(End::Many));

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use weave_proto::peer::flows::FlowFilter;
 
-use super::{FlowLog, LoggedFlow};
+use super::FlowLog;
+use super::share::LoggedFlow;
 use crate::coverage::{Loss, LossRecord};
 use crate::filter::{is_address, lacks_namespace, selects};
 use crate::flow::FlowKey;
