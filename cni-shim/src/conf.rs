@@ -3,23 +3,25 @@
 //! The CNI specification demands that plugins ignore unknown keys. A known key with a value that weave does
 //! not support is an error, because the operator would not notice that the setting has no effect.
 
+mod address_request;
+mod ipam;
 mod misspellings;
 mod runtime_config;
 mod section;
 
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use weave_proto::Cidr;
-use weave_proto::local::cni::{
-    AttachmentKey, CniError, DATA_DIR, ErrorCode, MAX_LINE, RUN_DIR, Route, Settings,
-};
+use weave_proto::local::cni::{AttachmentKey, CniError, DATA_DIR, ErrorCode, MAX_LINE, RUN_DIR, Settings};
 
 use crate::env::is_cni_name;
 use crate::version::{VERSIONS, Version};
+use address_request::AddressRequest;
+use ipam::Ipam;
 pub(crate) use misspellings::warnings;
 use runtime_config::RuntimeConfig;
 use section::Section;
@@ -66,7 +68,7 @@ impl Conf {
             (ips, _) => ips.join(","),
         };
 
-        let Some((ipv4, ipv6)) = parse_address_request(&text) else {
+        let Some(AddressRequest { ipv4, ipv6 }) = AddressRequest::parse(&text) else {
             let error = invalid(format!("cannot use the requested address {text:?}"));
             return Err(error.with_details("request one address, such as 10.32.0.9"));
         };
@@ -76,70 +78,6 @@ impl Conf {
             ..self.settings.clone()
         })
     }
-}
-
-/// Parses one address, or a matching IPv4 and IPv6 address with a comma between them.
-fn parse_address_request(text: &str) -> Option<(Ipv4Addr, Option<Ipv6Addr>)> {
-    let addresses: Vec<_> = text.split(',').map(parse_requested_address).collect::<Option<_>>()?;
-    match addresses[..] {
-        [IpAddr::V4(ipv4)] => Some((ipv4, None)),
-        [IpAddr::V6(ipv6)] => Some((embedded_ipv4(ipv6), Some(ipv6))),
-        [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] | [IpAddr::V6(ipv6), IpAddr::V4(ipv4)] => {
-            if embedded_ipv4(ipv6) == ipv4 { Some((ipv4, Some(ipv6))) } else { None }
-        }
-        _ => None,
-    }
-}
-
-/// Parses an address with or without a prefix length.
-fn parse_requested_address(text: &str) -> Option<IpAddr> {
-    match split_prefix(text) {
-        Some((address, _)) => Some(address),
-        None => text.parse().ok(),
-    }
-}
-
-/// Returns the IPv4 address with which an IPv6 address ends.
-fn embedded_ipv4(ipv6: Ipv6Addr) -> Ipv4Addr {
-    let [.., a, b, c, d] = ipv6.octets();
-    Ipv4Addr::new(a, b, c, d)
-}
-
-/// The section `ipam`.
-#[derive(Debug)]
-enum Ipam {
-    /// The name of another IPAM plugin. Its keys are not checked.
-    Delegate(String),
-    Agent(AgentIpam),
-}
-
-/// The settings for an address that the agent assigns.
-#[derive(Debug, Default)]
-struct AgentIpam {
-    subnet: Option<String>,
-    gateway: Option<IpAddr>,
-    routes: Option<Vec<RawRoute>>,
-}
-
-impl Ipam {
-    fn parse(object: Map<String, Value>) -> Result<Self, CniError> {
-        let mut section = Section::new("ipam.", object);
-        let plugin: Option<String> = section.take("type")?;
-        if let Some(name) = plugin.filter(|name| !name.is_empty() && name != "weave-ipam") {
-            return Ok(Self::Delegate(name));
-        }
-        Ok(Self::Agent(AgentIpam {
-            subnet: section.take("subnet")?,
-            gateway: section.take("gateway")?,
-            routes: section.take("routes")?,
-        }))
-    }
-}
-
-#[derive(Debug, Deserialize)]
-struct RawRoute {
-    dst: String,
-    gw: Option<IpAddr>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -180,10 +118,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     let version = parse_version(&section.take::<String>("cniVersion")?.unwrap_or_default())?;
     let network = network_name(&mut section)?;
     let runtime_config = RuntimeConfig::new(section.take("runtimeConfig")?.unwrap_or_default());
-    let (delegate, ipam) = match Ipam::parse(section.take("ipam")?.unwrap_or_default())? {
-        Ipam::Delegate(name) => (Some(name), AgentIpam::default()),
-        Ipam::Agent(ipam) => (None, ipam),
-    };
+    let ipam = Ipam::parse(section.take("ipam")?.unwrap_or_default())?;
     let dns = section.take("dns")?;
     let valid_attachments = valid_attachments(&mut section)?;
 
@@ -191,8 +126,8 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
         version,
         network,
         gateway: ipam.gateway,
-        settings: settings(&mut section, ipam)?,
-        delegate,
+        settings: settings(&mut section, &ipam)?,
+        delegate: ipam.delegate,
         dns: runtime_config.dns().or(dns),
         run_dir: absolute("runDir", section.take("runDir")?, RUN_DIR)?,
         data_dir: absolute("dataDir", section.take("dataDir")?, DATA_DIR)?,
@@ -221,13 +156,13 @@ fn valid_attachments(section: &mut Section) -> Result<Vec<AttachmentKey>, CniErr
 }
 
 /// Returns the settings that the agent checks. As for plugins in Go, an empty value is a missing one.
-fn settings(section: &mut Section, ipam: AgentIpam) -> Result<Settings, CniError> {
+fn settings(section: &mut Section, ipam: &Ipam) -> Result<Settings, CniError> {
     Ok(Settings {
         bridge: section.take("bridge")?.filter(|name: &String| !name.is_empty()),
         hairpin: section.take("hairpinMode")?,
         mtu: section.take("mtu")?.filter(|&mtu: &u32| mtu != 0),
-        subnet: ipam.subnet.as_deref().map(|text| cidr("ipam.subnet", text)).transpose()?,
-        routes: ipam.routes.map(parse_routes).transpose()?,
+        subnet: ipam.subnet()?,
+        routes: ipam.routes()?,
         address: None,
         ipv6_address: None,
     })
@@ -260,10 +195,6 @@ fn unsupported_setting(section: &mut Section) -> Result<Option<CniError>, CniErr
 fn unsupported(key: &str, value: &Value, remedy: &str) -> CniError {
     let msg = format!("unsupported field {key} with value {value}");
     CniError::new(ErrorCode::UnsupportedField, msg).with_details(remedy)
-}
-
-fn parse_routes(raw: Vec<RawRoute>) -> Result<Vec<Route>, CniError> {
-    raw.into_iter().map(|route| Ok(Route { dst: cidr("ipam.routes", &route.dst)?, gw: route.gw })).collect()
 }
 
 /// Parses `ADDRESS/PREFIX`. The prefix length may be too large for the address.

@@ -1,4 +1,5 @@
 use serde_json::json;
+use weave_proto::local::cni::Route;
 
 use super::*;
 
@@ -147,8 +148,12 @@ fn released_keys_and_versions_are_read() {
         "cni.dev/valid-attachments": attachments,
     });
     let objects = ["", "/dns", "/ipam", "/ipam/routes/0", "/runtimeConfig", "/runtimeConfig/dns"];
-    let source =
-        concat!(include_str!("../conf.rs"), include_str!("runtime_config.rs"), include_str!("../result.rs"));
+    let source = concat!(
+        include_str!("../conf.rs"),
+        include_str!("ipam.rs"),
+        include_str!("runtime_config.rs"),
+        include_str!("../result.rs")
+    );
     let words = source.split(|letter: char| !letter.is_alphanumeric()).chain(source.split('"'));
     let words: std::collections::BTreeSet<_> = words.collect();
     let result = |document: &Value| format!("{:?}", parse(document.to_string().as_bytes()));
