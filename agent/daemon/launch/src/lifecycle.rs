@@ -10,16 +10,15 @@
 //! In Kubernetes, [`node_report`] publishes the end of the process.
 
 pub(crate) mod node_report;
+mod runtime;
 
 use std::io;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use futures_util::FutureExt as _;
-use weave_controllers::mesh_settings::restart;
-use weave_event_loop::lookup::MAX_LOOKUPS;
+use weave_controllers::mesh_settings::restart::{self, Fallback};
 use weave_os::exec::NextRun;
 use weave_settings::PathSettings;
 use weave_settings::sources::{Invocation, RESTART_VARIABLE};
@@ -28,21 +27,12 @@ use weave_store::Store;
 use crate::agent::{Agent, SHUTDOWN_TIMEOUT, Signals};
 use crate::exit::Exit;
 use crate::handover::{self, Fitness, STANDBY_VARIABLE};
-use crate::start::start;
+use crate::start::{StartOutcome, start};
 use crate::systemd;
 
 /// If the agent fails this soon after its start, new settings of the mesh count as the cause. It then
 /// restarts with the last good ones.
 const FALLBACK_PERIOD: Duration = Duration::from_secs(30);
-
-/// Limit of threads for blocking calls. Pods and lookups have their own limits, so that the store never waits
-/// for them.
-const MAX_BLOCKING_THREADS: usize = weave_cni_server::KERNEL_THREADS + MAX_LOOKUPS + OTHER_BLOCKING_THREADS;
-/// The threads that are left for the store, files and periodic checks.
-const OTHER_BLOCKING_THREADS: usize = 8;
-
-/// Threads of the async runtime. Two are enough, because the tunnels have their own packet threads.
-const WORKER_THREADS: usize = 2;
 
 /// Runs the agent until it is stopped. The caller has set up logging.
 ///
@@ -50,41 +40,39 @@ const WORKER_THREADS: usize = 2;
 /// Returns an error if the agent cannot start, or if one of its tasks fails.
 pub fn launch(own: Invocation) -> Result<()> {
     weave_kernel::sys::share_heap_between_threads();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKER_THREADS)
-        .max_blocking_threads(MAX_BLOCKING_THREADS)
-        .thread_name("weave")
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
+    let runtime = runtime::build().context("cannot start the runtime")?;
     let data_dir = own.settings.paths.data_dir.clone();
     // After an upgrade has replaced the file, the kernel would append " (deleted)" to this path.
     let installed_binary = std::env::current_exe();
 
     let ended = runtime.block_on(run(own));
-    park_threads_that_panic();
-
-    let next_agent = match ended {
-        Ok(Exit::Stop) => {
-            runtime.shutdown_background();
-            return Ok(());
-        }
+    runtime::park_threads_that_panic();
+    let Ending { exit, _restart_marker } = match ended {
+        Ok(ending) => ending,
         Err(error) => {
             runtime.shutdown_background();
             return Err(error);
         }
-        Ok(Exit::Restart(restart)) => {
+    };
+
+    let next_agent = match exit {
+        Exit::Stop => {
+            runtime.shutdown_background();
+            return Ok(());
+        }
+        Exit::Restart(restart) => {
             tracing::info!("{}", restart::REASON);
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
             NextRun::running_binary(std::env::args_os())
                 .with_variable(RESTART_VARIABLE, serde_json::to_string(&restart)?)
         }
-        Ok(Exit::StandBy) => {
+        Exit::StandBy => {
             tracing::info!("a new agent takes the node over; this one stands by");
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            // It inherits `RESTART_VARIABLE`. If it returns, it still knows which settings have failed.
             NextRun::running_binary(std::env::args_os()).with_variable(STANDBY_VARIABLE, "1")
         }
-        Ok(Exit::NewIdentity) => {
+        Exit::NewIdentity => {
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
             prepare_new_peer(installed_binary, &data_dir)?
         }
@@ -92,24 +80,6 @@ pub fn launch(own: Invocation) -> Result<()> {
 
     // `exec` returns only if it fails.
     Err(next_agent.exec()).context("cannot start this program again")
-}
-
-/// Keeps other threads from aborting the process while the runtime shuts down.
-///
-/// tokio cannot cancel a task inside `block_in_place`. Such a task continues afterwards, and panics at its
-/// next timer. An abort would leave the node without the next agent.
-fn park_threads_that_panic() {
-    let main_thread = std::thread::current().id();
-    let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        if std::thread::current().id() == main_thread {
-            return default_hook(info);
-        }
-        tracing::debug!(%info, "a task has outlived the runtime");
-        loop {
-            std::thread::park();
-        }
-    }));
 }
 
 /// Archives the store, which must be closed. Returns the command for an ordinary first start.
@@ -125,80 +95,33 @@ fn prepare_new_peer(binary: io::Result<PathBuf>, data_dir: &Path) -> Result<Next
     Ok(NextRun::installed_binary(&binary).without_variable(RESTART_VARIABLE))
 }
 
-/// Takes the node over, starts the agent, runs it, and ends its tasks. Returns why it has ended.
-async fn run(own: Invocation) -> Result<Exit> {
+/// Takes the node over, starts the agent, runs it, and ends its tasks.
+async fn run(own: Invocation) -> Result<Ending> {
     let mut signals = Signals::new()?;
     let paths = own.settings.paths.clone();
     let turn = tokio::select! {
         turn = handover::take_over(&own) => turn?,
-        () = signals.any() => return Ok(Exit::Stop),
+        () = signals.any() => return Ok(Ending::STOP),
     };
     let predecessor = turn.predecessor;
 
     let began = Instant::now();
-    let mut fallback = None;
-    let started = tokio::select! {
-        started = start(own, turn, &mut fallback) => started,
-        () = signals.any() => return Ok(Exit::Stop),
+    let outcome = tokio::select! {
+        outcome = start(own, turn) => outcome,
+        () = signals.any() => return Ok(Ending::STOP),
     };
 
-    let mut running = None;
-    let mut ended = match started {
-        Ok(ControlFlow::Continue(mut agent)) => {
-            let ended = serve(&mut agent, &mut signals, &paths, predecessor).await;
-            running = Some(agent);
-            ended
+    match outcome {
+        StartOutcome::Running { mut agent, fallback } => {
+            let served = serve(&mut agent, &mut signals, &paths, predecessor).await;
+            let ended = served.or_else(|error| fall_back(error, fallback, began));
+            finish(ended, Some(agent), &mut signals, &paths.run_dir).await
         }
-        Ok(ControlFlow::Break(exit)) => Ok(exit),
-        Err(error) => Err(error),
-    };
-
-    if let Err(error) = &ended
-        && let Some(fallback) = fallback
-        && began.elapsed() < FALLBACK_PERIOD
-    {
-        tracing::error!("{error:#}; trying again with the last good settings of the mesh");
-        ended = Ok(Exit::Restart(fallback.into_restart(error)));
-    }
-
-    finish(ended, running, &mut signals, &paths).await
-}
-
-/// Ends the tasks of an agent that has started, and holds its clients if another run follows. Returns how the
-/// process goes on.
-async fn finish(
-    ended: Result<Exit>,
-    running: Option<Agent>,
-    signals: &mut Signals,
-    paths: &PathSettings,
-) -> Result<Exit> {
-    let is_restarting = ended.as_ref().is_ok_and(Exit::keeps_clients_waiting);
-    if is_restarting {
-        restart::hold_clients(&paths.run_dir);
-    } else {
-        restart::release_clients(&paths.run_dir);
-    }
-    if let Some(agent) = running {
-        match agent.end().await {
-            Ok(()) => {}
-            // If a replaced agent exited, the kubelet would restart it, and it would replace its successor.
-            Err(error) if matches!(ended, Ok(Exit::StandBy)) => {
-                tracing::warn!(error = format!("{error:#}"), "standing by after a failed shutdown");
-            }
-            // The store's error is the cause, even if `ended` has that of a task which ended first.
-            Err(error) => {
-                restart::release_clients(&paths.run_dir);
-                return Err(error);
-            }
+        StartOutcome::Ended(exit) => finish(Ok(exit), None, &mut signals, &paths.run_dir).await,
+        StartOutcome::Failed { error, fallback } => {
+            finish(fall_back(error, fallback, began), None, &mut signals, &paths.run_dir).await
         }
     }
-
-    // The next agent would not get a signal that has arrived meanwhile.
-    if is_restarting && signals.any().now_or_never().is_some() {
-        restart::release_clients(&paths.run_dir);
-        return Ok(Exit::Stop);
-    }
-    ended
 }
 
 /// Reports that the agent has started, and waits until it must end.
@@ -217,5 +140,88 @@ async fn serve(
     tokio::select! {
         ended = agent.run(signals, paths) => ended,
         Err(error) = handover::pass_trial(&paths.run_dir, predecessor), if paths.handover => Err(error),
+    }
+}
+
+/// Turns an early `error` into a restart with the last good settings, if the agent has tried new ones.
+fn fall_back(error: anyhow::Error, fallback: Option<Fallback>, began: Instant) -> Result<Exit> {
+    match fallback {
+        Some(fallback) if began.elapsed() < FALLBACK_PERIOD => {
+            tracing::error!("{error:#}; trying again with the last good settings of the mesh");
+            Ok(Exit::Restart(fallback.into_restart(&error)))
+        }
+        Some(_) | None => Err(error),
+    }
+}
+
+/// Ends the tasks of the agent, if it has started. Returns how the process goes on.
+async fn finish(
+    ended: Result<Exit>,
+    agent: Option<Agent>,
+    signals: &mut Signals,
+    run_dir: &Path,
+) -> Result<Ending> {
+    let restart_marker = if ended.as_ref().is_ok_and(Exit::keeps_clients_waiting) {
+        Some(RestartMarker::create(run_dir))
+    } else {
+        // The previous run may have left its marker for this one.
+        restart::release_clients(run_dir);
+        None
+    };
+
+    let shutdown = match agent {
+        Some(agent) => agent.end().await,
+        None => Ok(()),
+    };
+    let exit = match (ended, shutdown) {
+        (ended, Ok(())) => ended?,
+        // If a replaced agent exited, the kubelet would restart it, and it would replace its successor.
+        (Ok(Exit::StandBy), Err(error)) => {
+            tracing::warn!(error = format!("{error:#}"), "standing by after a failed shutdown");
+            Exit::StandBy
+        }
+        (Ok(_), Err(error)) => return Err(error),
+        // The store's error is the cause, although another task has ended first.
+        (Err(consequence), Err(cause)) => {
+            tracing::info!(error = format!("{consequence:#}"), "another task has also failed");
+            return Err(cause);
+        }
+    };
+
+    // The next agent would not get a signal that has arrived meanwhile.
+    if exit.keeps_clients_waiting() && signals.any().now_or_never().is_some() {
+        return Ok(Ending::STOP);
+    }
+    Ok(Ending { exit, _restart_marker: restart_marker })
+}
+
+/// The result of a run whose tasks have all ended.
+struct Ending {
+    exit: Exit,
+    /// Must live until the call of execve(2).
+    _restart_marker: Option<RestartMarker>,
+}
+
+impl Ending {
+    const STOP: Self = Self { exit: Exit::Stop, _restart_marker: None };
+}
+
+/// The file that makes commands and the CNI plugin wait for the next agent, instead of failing.
+///
+/// Dropping this value removes the file. A successful execve(2) drops nothing, so the next agent inherits it.
+struct RestartMarker {
+    run_dir: PathBuf,
+}
+
+impl RestartMarker {
+    fn create(run_dir: &Path) -> Self {
+        restart::hold_clients(run_dir);
+        Self { run_dir: run_dir.to_owned() }
+    }
+}
+
+impl Drop for RestartMarker {
+    fn drop(&mut self) {
+        restart::release_clients(&self.run_dir);
     }
 }

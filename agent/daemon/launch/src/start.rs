@@ -22,15 +22,40 @@ use crate::plan::{self, StartPlan};
 use crate::wiring::{self, PolicySources, Prepared};
 use crate::{join_cluster, tcp_port};
 
-/// Returns the running agent, or the reason to end before any task runs.
-///
-/// `fallback` gets the last good settings of the mesh before the first step that new ones can make fail. The
-/// caller needs them also after an error, to restart with them.
-pub(crate) async fn start(
-    own: Invocation,
-    turn: Turn,
-    fallback: &mut Option<Fallback>,
-) -> Result<ControlFlow<Exit, Agent>> {
+/// How a start has ended. A `fallback` has the last good settings of the mesh, if the agent tries new ones.
+pub(crate) enum StartOutcome {
+    Running {
+        agent: Agent,
+        fallback: Option<Fallback>,
+    },
+    /// The agent ends without a failure, before any task runs.
+    Ended(Exit),
+    Failed {
+        error: anyhow::Error,
+        fallback: Option<Fallback>,
+    },
+}
+
+/// Prepares the agent, and starts its tasks.
+pub(crate) async fn start(own: Invocation, turn: Turn) -> StartOutcome {
+    let map_source = MapSource::new(&own.settings.paths.run_dir);
+    let mut prepared = match prepare(own, turn, &map_source).await {
+        Ok(ControlFlow::Continue(prepared)) => prepared,
+        Ok(ControlFlow::Break(exit)) => return StartOutcome::Ended(exit),
+        // New settings of the mesh can make only the later steps fail.
+        Err(error) => return StartOutcome::Failed { error, fallback: None },
+    };
+
+    let settings = prepared.start.resolved.settings.clone();
+    let fallback = prepared.start.take_fallback();
+    match wiring::start(&settings, prepared, map_source).await {
+        Ok(agent) => StartOutcome::Running { agent, fallback },
+        Err(error) => StartOutcome::Failed { error, fallback },
+    }
+}
+
+/// Returns all that the tasks need, or the reason to end without them.
+async fn prepare(own: Invocation, turn: Turn, map_source: &MapSource) -> Result<ControlFlow<Exit, Prepared>> {
     let data_dir = &own.settings.paths.data_dir;
     let machine = plan::machine(&own.settings);
     locked::finish_restore(data_dir, &machine)?;
@@ -51,12 +76,11 @@ pub(crate) async fn start(
         tracing::warn!(%error, "cannot remove temporary files from the data directory");
     }
     let control = ControlSocket::bind(&settings.paths.run_dir)?;
-    let map_source = MapSource::new(&settings.paths.run_dir);
 
     let mut cluster = None;
     if settings.kubernetes.kubernetes {
         let opened = plan::open_cluster(settings, &loaded)?.after_ready_agent(turn.predecessor.is_ready);
-        match join_cluster::join(opened, &loaded, &mut plan, &control, &map_source).await? {
+        match join_cluster::join(opened, &loaded, &mut plan, &control, map_source).await? {
             ControlFlow::Continue(joined) => cluster = Some(joined),
             ControlFlow::Break(exit) => return Ok(ControlFlow::Break(exit)),
         }
@@ -64,7 +88,7 @@ pub(crate) async fn start(
         tracing::warn!("{note}");
     }
 
-    let StartPlan { mut start, published, membership, trust, folder } = plan;
+    let StartPlan { start, published, membership, trust, folder } = plan;
     let settings = &start.resolved.settings.clone();
     trust.save(settings, &store, &loaded)?;
     membership.save(&start.resolved, &store, &mut loaded)?;
@@ -78,7 +102,6 @@ pub(crate) async fn start(
     let former_peer =
         lost_pods::restore(&settings.paths.data_dir, settings.network.range, &store, &mut loaded)?;
 
-    *fallback = start.take_fallback();
     let mesh_bundle = if settings.has_mesh_policies { loaded.members.policies.clone() } else { None };
     let prepared = Prepared {
         tcp_listener: tcp_port::listen(settings),
@@ -97,8 +120,7 @@ pub(crate) async fn start(
         start,
         published,
     };
-    let agent = wiring::start(settings, prepared, map_source).await?;
-    Ok(ControlFlow::Continue(agent))
+    Ok(ControlFlow::Continue(prepared))
 }
 
 /// Returns true if the directory is known to have no store.
