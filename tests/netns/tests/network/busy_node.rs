@@ -1,9 +1,10 @@
 //! The status and the metrics say when the agent lacks processor time for the packets that it carries.
 
-use std::fs;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
@@ -15,30 +16,46 @@ const PORT: u16 = 4000;
 
 #[test]
 #[ignore = "needs root: make test"]
-fn status_tells_a_limit_from_a_busy_node() {
+fn timed_status_tells_a_limit_from_a_busy_node() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
         let (limited, busy) = (&pair.hosts[0], &pair.hosts[1]);
         let mut sockets = Vec::new();
         for (from, to) in [(&pair.one, &pair.other), (&pair.other, &pair.one)] {
-            sockets.push((from.ns().enter(|| UdpSocket::bind((from.ip(), PORT)))??, to.ip()));
+            let socket = from.ns().enter(|| UdpSocket::bind((from.ip(), PORT)))??;
+            sockets.push((socket, SocketAddr::from((to.ip(), PORT))));
         }
         let group = format!("{}-limited", lab.tag());
         limit_agent(limited, &group)?;
         let job = start_competing_job(busy)?;
 
-        eventually(TIMEOUT, "each node names its shortage", || {
-            for (socket, to) in sockets.iter().cycle().take(10_000) {
-                socket.send_to(&[0; 1200], (*to, PORT))?;
-            }
-            ensure_shortage(busy, "cpu.weight", "weave_processor_wait_seconds_total")?;
-            ensure_shortage(limited, "cpu.max", "weave_processor_throttled_seconds_total")
+        // The warning needs packets that wait for half of the time. So they must also flow between two checks.
+        let is_done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let sender = scope.spawn(|| send_until(&is_done, &sockets));
+            let named = eventually(TIMEOUT, "each node names its shortage", || {
+                ensure_shortage(busy, "cpu.weight", "weave_processor_wait_seconds_total")?;
+                ensure_shortage(limited, "cpu.max", "weave_processor_throttled_seconds_total")
+            });
+            is_done.store(true, Ordering::Relaxed);
+            sender.join().unwrap()?;
+            named
         })?;
 
         drop(job);
         limited.kill_agent()?;
         Ok(cgroup::starting_with(&group).iter().try_for_each(|group| cgroup::remove(group))?)
     });
+}
+
+/// Sends datagrams from each socket to its destination, without a pause.
+fn send_until(is_done: &AtomicBool, sockets: &[(UdpSocket, SocketAddr)]) -> io::Result<()> {
+    while !is_done.load(Ordering::Relaxed) {
+        for (socket, destination) in sockets {
+            socket.send_to(&[0; 1200], destination)?;
+        }
+    }
+    Ok(())
 }
 
 /// Moves the agent to a new control group, which gets 5 % of a processor.
