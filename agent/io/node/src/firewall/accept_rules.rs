@@ -18,23 +18,38 @@ use super::iptables::{
 };
 use super::iptables_legacy;
 
-/// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Returns
-/// the added rules.
+/// The result of [`insert_accept_rules`].
+#[derive(Default)]
+#[must_use]
+pub(crate) struct Insertion {
+    /// The texts of the added rules. They stay in place after an error.
+    pub(crate) added: Vec<String>,
+    /// Why the other rules were not added.
+    pub(crate) error: Option<io::Error>,
+}
+
+/// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Stops
+/// at the first error.
 pub(crate) fn insert_accept_rules(
     netfilter: &Netlink,
     names: &Names,
     family: IpFamily,
     chains: &[ForeignChain],
-) -> io::Result<Vec<String>> {
-    let mut changed = Vec::new();
+) -> Insertion {
+    let mut insertion = Insertion::default();
     let forward_chains = || chains.iter().filter(|chain| is_iptables_forward(chain, family));
     if forward_chains().any(|chain| chain.backend == Backend::Nftables(family.into())) {
-        changed.extend(insert_nft(netfilter, names, family)?);
+        match insert_nft(netfilter, names, family) {
+            Ok(added) => insertion.added = added,
+            Err(error) => return Insertion { added: Vec::new(), error: Some(error) },
+        }
     }
     if forward_chains().any(ForeignChain::is_legacy) {
-        changed.extend(insert_legacy(names, family)?);
+        let legacy = insert_legacy(names, family);
+        insertion.added.extend(legacy.added);
+        insertion.error = legacy.error;
     }
-    Ok(changed)
+    insertion
 }
 
 fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
@@ -170,10 +185,10 @@ fn contains_our_comment(rule: &Object) -> bool {
     rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes())
 }
 
-/// Adds the missing accept rules with `iptables-legacy`, and returns their texts.
-fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
+/// Adds the missing accept rules with `iptables-legacy`, one by one. Stops at the first error.
+fn insert_legacy(names: &Names, family: IpFamily) -> Insertion {
     let program = legacy_program(family);
-    let mut changed = Vec::new();
+    let mut added = Vec::new();
     for devices in accepted_devices(names) {
         let rule =
             format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
@@ -183,10 +198,12 @@ fn insert_legacy(names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
             // Insert it anyway. A missing rule cuts pods off, while a duplicate is harmless.
             Err(error) => tracing::debug!(%error, "cannot check whether an accept rule exists"),
         }
-        run(program, Operation::Insert(&rule))?;
-        changed.push(format!("{program} -I {rule}"));
+        if let Err(error) = run(program, Operation::Insert(&rule)) {
+            return Insertion { added, error: Some(error) };
+        }
+        added.push(format!("{program} -I {rule}"));
     }
-    Ok(changed)
+    Insertion { added, error: None }
 }
 
 /// The result of [`remove_accepts`].

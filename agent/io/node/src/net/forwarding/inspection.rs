@@ -121,13 +121,13 @@ fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> 
 /// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added
 /// any.
 fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) -> bool {
-    let added = accept_rules::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
-    let rules = added.unwrap_or_else(|error| {
+    let insertion =
+        accept_rules::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
+    if let Some(error) = insertion.error {
         tracing::warn!(%error, "cannot add accept rules to another program's firewall");
-        Vec::new()
-    });
-    for rule in &rules {
+    }
+    for rule in &insertion.added {
         tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");
     }
-    !rules.is_empty()
+    !insertion.added.is_empty()
 }
