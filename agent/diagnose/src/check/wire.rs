@@ -24,7 +24,7 @@ const READ_LEN: usize = 256;
 const MAX_DRAINED: usize = 1024;
 
 /// Selects all types of frames (linux/if_ether.h).
-const ETH_P_ALL: u16 = 3;
+const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 
 /// The interface index that binds a packet socket to all devices.
 const ALL_DEVICES: u32 = 0;

@@ -17,7 +17,7 @@ use super::packet::TestPacket;
 /// Length of an Ethernet header in bytes.
 const ETHERNET_HEADER: usize = 14;
 /// Selects all types of frames. Only with this type does a packet socket see outgoing frames.
-const ETH_P_ALL: u16 = 3;
+const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 /// Larger than any answer. An ICMP error, the longest one, has at most 1280 bytes.
 const RECEIVE_BUFFER: usize = 2048;
 

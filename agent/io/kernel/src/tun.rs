@@ -20,15 +20,15 @@ use weave_os::sync::lock;
 use super::sys;
 
 /// The kernel may pass packets without checksums.
-const TUN_F_CSUM: u32 = 0x01;
+const TUN_F_CSUM: u32 = libc::TUN_F_CSUM;
 /// The kernel may pass GSO packets of TCP over IPv4.
-const TUN_F_TSO4: u32 = 0x02;
+const TUN_F_TSO4: u32 = libc::TUN_F_TSO4;
 /// The kernel may pass GSO packets of TCP over IPv6.
-const TUN_F_TSO6: u32 = 0x04;
+const TUN_F_TSO6: u32 = libc::TUN_F_TSO6;
 /// The kernel may pass GSO packets of UDP over IPv4 (Linux 6.2).
-const TUN_F_USO4: u32 = 0x20;
+const TUN_F_USO4: u32 = libc::TUN_F_USO4;
 /// The kernel may pass GSO packets of UDP over IPv6 (Linux 6.2).
-const TUN_F_USO6: u32 = 0x40;
+const TUN_F_USO6: u32 = libc::TUN_F_USO6;
 
 const NO_OFFLOADS: u32 = 0;
 const TCP_OFFLOADS: u32 = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6;

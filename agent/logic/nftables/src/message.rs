@@ -6,16 +6,15 @@
 
 use std::ops::Range;
 
-use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_F_NESTED, NLA_TYPE_MASK};
+use crate::uapi::{NFTA_EXPR_DATA, NFTA_EXPR_NAME, NLA_ALIGNTO, NLA_F_NESTED, NLA_TYPE_MASK};
 
 /// Positions in a message.
 const LENGTH: Range<usize> = 0..4;
 const KIND: Range<usize> = 4..6;
 const FLAGS: Range<usize> = 6..8;
 pub(crate) const SUBSYSTEM_HEADER: Range<usize> = 16..20;
-/// The length of an attribute's header, and the alignment of attributes.
+/// The length of an attribute's header.
 const NLA_HDRLEN: usize = 4;
-const NLA_ALIGNTO: usize = 4;
 
 /// A message under construction.
 ///

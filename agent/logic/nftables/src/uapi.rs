@@ -6,6 +6,7 @@
 #![expect(missing_docs, reason = "the kernel's headers document these names")]
 
 // linux/netlink.h
+pub const NLA_ALIGNTO: usize = libc::NLA_ALIGNTO as usize;
 pub const NLA_F_NESTED: u16 = libc::NLA_F_NESTED as u16;
 pub const NLA_TYPE_MASK: u16 = libc::NLA_TYPE_MASK as u16;
 pub const NLM_F_REQUEST: u16 = libc::NLM_F_REQUEST as u16;
@@ -13,12 +14,18 @@ pub const NLM_F_ACK: u16 = libc::NLM_F_ACK as u16;
 pub const NLM_F_CREATE: u16 = libc::NLM_F_CREATE as u16;
 pub const NLM_F_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
-// linux/if_ether.h, linux/in.h and netinet/tcp.h
+// linux/if.h, linux/if_packet.h and linux/rtnetlink.h
+pub const IFNAMSIZ: usize = libc::IFNAMSIZ;
+pub const PACKET_HOST: u8 = libc::PACKET_HOST;
+pub const RTN_LOCAL: u32 = libc::RTN_LOCAL as u32;
+
+// linux/if_ether.h, linux/in.h, linux/in6.h and netinet/tcp.h
 pub const ETH_P_IP: u16 = libc::ETH_P_IP as u16;
 pub const ETH_P_IPV6: u16 = libc::ETH_P_IPV6 as u16;
 pub const IPPROTO_ICMP: u8 = libc::IPPROTO_ICMP as u8;
 pub const IPPROTO_TCP: u8 = libc::IPPROTO_TCP as u8;
 pub const IPPROTO_UDP: u8 = libc::IPPROTO_UDP as u8;
+pub const IPPROTO_FRAGMENT: u8 = libc::IPPROTO_FRAGMENT as u8;
 pub const IPPROTO_ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
 pub const IPPROTO_SCTP: u8 = libc::IPPROTO_SCTP as u8;
 pub const TCPOPT_MAXSEG: u8 = 2;
@@ -37,6 +44,12 @@ pub const NF_INET_FORWARD: u32 = libc::NF_INET_FORWARD as u32;
 pub const NF_INET_LOCAL_OUT: u32 = libc::NF_INET_LOCAL_OUT as u32;
 pub const NF_INET_POST_ROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
 
+// linux/netfilter_ipv4.h
+pub const NF_IP_PRI_RAW: i32 = libc::NF_IP_PRI_RAW;
+pub const NF_IP_PRI_NAT_DST: i32 = libc::NF_IP_PRI_NAT_DST;
+pub const NF_IP_PRI_FILTER: i32 = libc::NF_IP_PRI_FILTER;
+pub const NF_IP_PRI_NAT_SRC: i32 = libc::NF_IP_PRI_NAT_SRC;
+
 // linux/netfilter/nfnetlink.h
 pub const NFNLGRP_NFTABLES: u32 = libc::NFNLGRP_NFTABLES as u32;
 pub const NFNLGRP_NFTRACE: u32 = libc::NFNLGRP_NFTRACE as u32;
@@ -47,6 +60,7 @@ pub const NFNL_SUBSYS_QUEUE: u16 = libc::NFNL_SUBSYS_QUEUE as u16;
 pub const NFNL_SUBSYS_NFTABLES: u16 = libc::NFNL_SUBSYS_NFTABLES as u16;
 
 // linux/netfilter/nf_nat.h and nf_conntrack_common.h
+pub const NF_CT_STATE_INVALID_BIT: u32 = 0x1;
 pub const NF_CT_STATE_UNTRACKED_BIT: u32 = 0x40;
 pub const NF_NAT_RANGE_MAP_IPS: u32 = 0x1;
 pub const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 0x2;
@@ -78,8 +92,8 @@ pub const NFT_MSG_NEWSETELEM: u16 = libc::NFT_MSG_NEWSETELEM as u16;
 pub const NFT_MSG_DELSETELEM: u16 = libc::NFT_MSG_DELSETELEM as u16;
 pub const NFT_MSG_GETGEN: u16 = libc::NFT_MSG_GETGEN as u16;
 pub const NFT_MSG_TRACE: u16 = libc::NFT_MSG_TRACE as u16;
-pub const NFT_MSG_NEWOBJ: u16 = 18;
-pub const NFT_MSG_GETOBJ: u16 = 19;
+pub const NFT_MSG_NEWOBJ: u16 = libc::NFT_MSG_NEWOBJ as u16;
+pub const NFT_MSG_GETOBJ: u16 = libc::NFT_MSG_GETOBJ as u16;
 
 // linux/netfilter/nf_tables.h: attributes
 pub const NFTA_BITWISE_SREG: u16 = 1;

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, Packets};
-use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
+use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_IP_PRI_FILTER};
 use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Set, SetId, Table, TableFamily};
 
 use self::chains::inet_chains;
@@ -58,7 +58,7 @@ pub const FORBIDDEN: [u8; 16] = (1_u128 << 127).to_ne_bytes();
 /// The usual priority of filters. Both hooks are after the translation of destination addresses and before
 /// that of source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass
 /// all of them.
-const PRIORITY: i32 = 0;
+const PRIORITY: i32 = NF_IP_PRI_FILTER;
 /// How long a denied connection stays listed after its last packet.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Further ones are dropped without being listed.

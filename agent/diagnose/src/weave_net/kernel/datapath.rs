@@ -10,12 +10,12 @@ use weave_nftables::Message;
 use super::execute;
 
 // These are from linux/genetlink.h and linux/openvswitch.h.
-const GENL_ID_CTRL: u16 = 16;
-const CTRL_CMD_GETFAMILY: u8 = 3;
+const GENL_ID_CTRL: u16 = libc::GENL_ID_CTRL as u16;
+const CTRL_CMD_GETFAMILY: u8 = libc::CTRL_CMD_GETFAMILY as u8;
 /// The kernel's controller ignores the version of a request.
 const CTRL_VERSION: u8 = 1;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
+const CTRL_ATTR_FAMILY_ID: u16 = libc::CTRL_ATTR_FAMILY_ID as u16;
+const CTRL_ATTR_FAMILY_NAME: u16 = libc::CTRL_ATTR_FAMILY_NAME as u16;
 const OVS_DATAPATH_FAMILY: &str = "ovs_datapath";
 const OVS_DATAPATH_VERSION: u8 = 2;
 const OVS_DP_CMD_DEL: u8 = 2;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use weave_kernel::Netlink;
 use weave_kernel::nftables::count_of;
+use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, octets,
 };
@@ -33,7 +34,7 @@ const COUNTERS: [CounterPair; 3] = [
 const FIRST: i32 = -500;
 /// A priority after their filters. It precedes address translation, where the flow log would count the
 /// packet.
-const AFTER_FILTERS: i32 = 99;
+const AFTER_FILTERS: i32 = NF_IP_PRI_NAT_SRC - 1;
 /// Longest time to wait for a packet that does not leave the machine.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.

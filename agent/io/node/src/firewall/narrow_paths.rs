@@ -29,8 +29,8 @@ pub(super) const RATES: &str = "narrow_path_rates";
 /// How many errors to one pod are noted at once, and per second after that. So a pod occupies about a quarter
 /// of [`SET`] at most.
 pub(super) const ERRORS_PER_SECOND: u32 = 16;
-/// The type of the ICMPv6 error (RFC 4443).
-pub(super) const PACKET_TOO_BIG: u8 = 2;
+/// The type of the ICMPv6 error (RFC 4443, linux/icmpv6.h).
+pub(super) const ICMPV6_PKT_TOOBIG: u8 = 2;
 /// How long an error stays in the set. The agent reads it every second.
 const LIFETIME: Duration = Duration::from_secs(3);
 /// Most errors in the set. It limits the agent's work during a flood of them.
@@ -76,7 +76,7 @@ fn report_to_node(destination: Ipv6Addr, mtu: &[u8]) -> io::Result<()> {
     let own = SocketAddrV6::try_from(rustix::net::getsockname(&socket)?)?;
 
     // The message starts with its type, the code 0 and room for the checksum.
-    let mut message = [&[PACKET_TOO_BIG, 0, 0, 0], mtu].concat();
+    let mut message = [&[ICMPV6_PKT_TOOBIG, 0, 0, 0], mtu].concat();
     let quote =
         PacketBuilder::ipv6(own.ip().octets(), destination.octets(), HOP_LIMIT).udp(own.port(), DISCARD_PORT);
     quote.write_to_vec(&mut message, &[]).map_err(io::Error::other)?;

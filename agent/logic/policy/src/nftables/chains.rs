@@ -4,6 +4,7 @@
 //! The table for multicast repeats some of them.
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
+use weave_nftables::uapi::{IFNAMSIZ, PACKET_HOST};
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Rule, Verdict, octets};
 use weave_proto::Ipv6Range;
 
@@ -15,10 +16,6 @@ use crate::{Direction, Ruleset};
 
 /// The bits `NF_CT_STATE_BIT(IP_CT_ESTABLISHED)` and `NF_CT_STATE_BIT(IP_CT_RELATED)`.
 const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
-/// The size of a device name in the kernel, with its padding.
-const IFNAMSIZ: usize = 16;
-/// The type of a packet that is addressed to this host.
-const PACKET_HOST: u8 = 0;
 /// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";
 const NOTE_UNTRACKED: &str = "note_untracked";

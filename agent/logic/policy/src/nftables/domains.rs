@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
+use weave_nftables::uapi::NF_CT_STATE_INVALID_BIT;
 use weave_nftables::{
     BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets,
 };
@@ -54,7 +55,6 @@ const ANSWERS_PRIORITY: i32 = 300;
 const HEARTBEATS_PRIORITY: i32 = -350;
 /// The direction from the client to the server.
 const IP_CT_DIR_ORIGINAL: u8 = 0;
-const NF_CT_STATE_INVALID_BIT: u32 = 1;
 
 /// Returns the transaction that fails if the kernel cannot queue packets, and changes nothing otherwise.
 pub fn queue_probe() -> Vec<Vec<u8>> {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use weave_nftables::uapi::IPPROTO_FRAGMENT;
 use weave_nftables::{
     BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
 };
@@ -42,8 +43,6 @@ const IPV6_NEXT_HEADER_AT: u32 = 6;
 const IPV6_FRAGMENT_AT: u32 = 40 + 2;
 const IPV6_OFFSET_MASK: u16 = 0xfff8;
 const IPV6_MORE_FRAGMENTS: u16 = 0x0001;
-/// The type of IPv6's fragment header (RFC 8200).
-const IPPROTO_FRAGMENT: u8 = 44;
 
 /// Returns the fixed sets that only this table has.
 pub(super) fn fixed_sets(families: &[IpFamily]) -> Vec<Set> {

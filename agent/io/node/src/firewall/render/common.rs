@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
+use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
 use weave_nftables::{BaseHook, Chain, Field, Layer, Rule, Table, octets};
 use weave_proto::{Cidr, Names};
 
@@ -17,11 +18,6 @@ use crate::firewall::elements::{Set, device};
 const MASQUERADE_MARK: [u8; 4] = 0x4000_u32.to_ne_bytes();
 /// The prefix of the names of the VXLAN and TUN devices.
 pub(super) const TUNNEL_PREFIX: &str = "weave-";
-
-/// The priority `dstnat`, at which other programs translate destination addresses.
-pub(super) const DSTNAT: i32 = -100;
-/// The priority `srcnat`, at which other programs translate source addresses.
-pub(super) const SRCNAT: i32 = 100;
 
 /// Source and type of a frame.
 pub(super) const FRAME_FROM: Field = Field::payload(Layer::Link, 6, 6);
@@ -38,16 +34,12 @@ pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 pub(super) const DESTINATION_PORT: Field = Field::DESTINATION_PORT;
 
 /// The priority of the agent's nat chain before routing. It sees the original destination.
-pub(super) const BEFORE_DNAT_PRIORITY: i32 = DSTNAT - 10;
+pub(super) const BEFORE_DNAT_PRIORITY: i32 = NF_IP_PRI_NAT_DST - 10;
 /// The chain that gives packets the node's address when they enter the overlay.
 pub(super) const INTO_OVERLAY: &str = "into_overlay";
 
-/// An address of this host.
-pub(super) const RTN_LOCAL: u32 = 2;
 /// "Use another router" (RFC 792).
 pub(super) const ICMP_REDIRECT: u8 = 5;
-/// The type of unicast packets that are addressed to this host.
-pub(super) const PACKET_HOST: [u8; 1] = [0];
 
 /// A chain that exists with all settings, and to which optional features add rules. It is in `inet weave`,
 /// unless noted otherwise.

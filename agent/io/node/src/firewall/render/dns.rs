@@ -5,15 +5,16 @@
 
 use std::net::IpAddr;
 
+use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
 use weave_nftables::{BaseHook, Field, Hook, Rule, Table};
 use weave_proto::Names;
 use weave_proto::ports::{DNS_ADDRESS, DNS_PORT};
 
-use super::common::{DESTINATION, DESTINATION_PORT, DSTNAT, FixedChain, base_chain, prepend, rule};
+use super::common::{DESTINATION, DESTINATION_PORT, FixedChain, base_chain, prepend, rule};
 use crate::firewall::elements::device;
 
 /// Before the rules of other programs, such as those for a container that publishes port 53.
-const PRIORITY: i32 = DSTNAT - 5;
+const PRIORITY: i32 = NF_IP_PRI_NAT_DST - 5;
 
 /// Extends the table `inet weave`. `server` is the node's own address.
 pub(super) fn extend(table: &mut Table, names: &Names, server: IpAddr) {

@@ -21,18 +21,19 @@ use std::time::Duration;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
 use weave_nftables::flow_counters::{self, CHAIN, CounterSet, Packets, set_name};
+use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
 use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table, Verdict};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION_PORT, FixedChain, SOURCE_PORT, SRCNAT, TUNNEL_PREFIX, append, base_chain, chain,
+    DESTINATION_PORT, FixedChain, SOURCE_PORT, TUNNEL_PREFIX, append, base_chain, chain,
     not_marked_for_masquerade, rule, without_dnat,
 };
 use crate::firewall::elements::device;
 
 pub(super) const COUNT_LEAVING: &str = "count_leaving";
 /// After the chains that close the agents' ports, and before those that translate the source.
-const PRIORITY: i32 = SRCNAT - 15;
+const PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 15;
 
 /// The set of requests by UDP: client, server, and the server's port.
 pub const FLOW_REQUESTS: &str = "flow_requests";

@@ -25,19 +25,19 @@ use super::common::{
 use super::inputs::PodFamily;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::Set;
-use crate::firewall::narrow_paths::{self, ERRORS_PER_SECOND, PACKET_TOO_BIG, RATES};
+use crate::firewall::narrow_paths::{self, ERRORS_PER_SECOND, ICMPV6_PKT_TOOBIG, RATES};
 
 const ICMP: [u8; 1] = [IPPROTO_ICMP];
 const ICMPV6: [u8; 1] = [IPPROTO_ICMPV6];
 const TCP: [u8; 1] = [IPPROTO_TCP];
 
-// Types of ICMP errors (RFC 792).
-const UNREACHABLE: u8 = 3;
-const SOURCE_QUENCH: u8 = 4;
-const TIME_EXCEEDED: u8 = 11;
-const PARAMETER_PROBLEM: u8 = 12;
-/// The code of [`UNREACHABLE`] for a packet that is too big.
-const FRAGMENTATION_NEEDED: u8 = 4;
+// Types of ICMP errors (RFC 792), with their names from linux/icmp.h.
+const ICMP_DEST_UNREACH: u8 = 3;
+const ICMP_SOURCE_QUENCH: u8 = 4;
+const ICMP_TIME_EXCEEDED: u8 = 11;
+const ICMP_PARAMETERPROB: u8 = 12;
+/// The code of [`ICMP_DEST_UNREACH`] for a packet that is too big.
+const ICMP_FRAG_NEEDED: u8 = 4;
 /// The flag in the state of a connection for errors about it: `NF_CT_STATE_BIT(IP_CT_RELATED)`.
 const RELATED: [u8; 4] = 4_u32.to_ne_bytes();
 /// The bit that is set in all types of ICMPv6 except errors.
@@ -64,10 +64,10 @@ pub(super) fn except_icmp(rule: Rule, has_ipv6: bool) -> Rule {
 pub(super) fn from_pods(ipv6: Option<Ipv6Range>) -> (Vec<Rule>, Vec<Chain>) {
     let icmp = rule().ipv4().icmp();
     let mut rules = Vec::new();
-    for kind in [UNREACHABLE, TIME_EXCEEDED, PARAMETER_PROBLEM] {
+    for kind in [ICMP_DEST_UNREACH, ICMP_TIME_EXCEEDED, ICMP_PARAMETERPROB] {
         rules.push(icmp.clone().equals(ICMP_TYPE, [kind]).goto("icmp_error"));
     }
-    for kind in [SOURCE_QUENCH, ICMP_REDIRECT] {
+    for kind in [ICMP_SOURCE_QUENCH, ICMP_REDIRECT] {
         rules.push(drop_as_forged(icmp.clone().equals(ICMP_TYPE, [kind])));
     }
     let mut chains = vec![quote_check("icmp_error", [SOURCE, QUOTED_DESTINATION])];
@@ -121,7 +121,7 @@ pub(super) fn note_narrow_paths(table: &mut Table, range: Ipv6Range) {
 /// Matches the errors that lower the MTU of a path.
 fn too_big(ip: IpFamily) -> Rule {
     match ip {
-        IpFamily::V4 => rule().ipv4().icmp().equals(TYPE_AND_CODE, [UNREACHABLE, FRAGMENTATION_NEEDED]),
-        IpFamily::V6 => rule().ipv6().equals(Field::PROTOCOL, ICMPV6).equals(ICMP_TYPE, [PACKET_TOO_BIG]),
+        IpFamily::V4 => rule().ipv4().icmp().equals(TYPE_AND_CODE, [ICMP_DEST_UNREACH, ICMP_FRAG_NEEDED]),
+        IpFamily::V6 => rule().ipv6().equals(Field::PROTOCOL, ICMPV6).equals(ICMP_TYPE, [ICMPV6_PKT_TOOBIG]),
     }
 }

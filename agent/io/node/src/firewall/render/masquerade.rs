@@ -8,17 +8,18 @@
 
 use std::collections::BTreeSet;
 
+use weave_nftables::uapi::{NF_CT_STATE_INVALID_BIT, NF_IP_PRI_NAT_SRC};
 use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, SourcePorts};
 
 use super::common::{
-    SOURCE, SOURCE_PORT, SRCNAT, base_chain, chain, differs_prefix, equals_network, except_devices, rule,
+    SOURCE, SOURCE_PORT, base_chain, chain, differs_prefix, equals_network, except_devices, rule,
 };
 use super::flow_log::FIRST_CLIENT_PORT;
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::Set;
 
 /// After the source NAT of the administrator and of other plugins, whose rules thus take precedence.
-const PRIORITY: i32 = SRCNAT + 10;
+const PRIORITY: i32 = NF_IP_PRI_NAT_SRC + 10;
 const CHOOSE_PORT: &str = "choose_port";
 const INVALID_OUT: &str = "invalid_out";
 /// Lower source ports get no range: the kernel maps them to privileged ports, as NFS servers require.
@@ -52,7 +53,6 @@ pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
 /// Returns the rule for packets that conntrack calls invalid, such as a late FIN. NAT skips them, so they
 /// would leak a pod's address.
 pub(super) fn check_invalid() -> Rule {
-    const NF_CT_STATE_INVALID_BIT: u32 = 1;
     rule()
         .differs(Field::CONNECTION_STATE.masked(NF_CT_STATE_INVALID_BIT.to_ne_bytes()), [0; 4])
         .goto(INVALID_OUT)

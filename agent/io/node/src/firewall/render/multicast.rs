@@ -16,13 +16,13 @@
 use std::num::NonZeroU32;
 
 use weave_kernel::names::{LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
-use weave_nftables::uapi::{IPPROTO_ICMPV6, IPPROTO_UDP};
+use weave_nftables::uapi::{IPPROTO_ICMPV6, IPPROTO_UDP, PACKET_HOST, RTN_LOCAL};
 use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, Verdict, octets};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, FRAME_FROM, FRAME_TYPE, FixedChain, ICMP_TYPE, PACKET_HOST, RTN_LOCAL, TUNNEL_PREFIX,
-    base_chain, chain, count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
+    DESTINATION, FRAME_FROM, FRAME_TYPE, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain,
+    count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
 };
 use super::guard::{ARP, FRAME_TO, GROUP_BIT, PRIORITY};
 use super::inputs::{PodFamily, SkeletonInputs};
@@ -76,7 +76,7 @@ pub(super) fn extend_routed(table: &mut Table, inputs: &SkeletonInputs) {
 
     let mut from_bridge = Vec::new();
     for family in inputs.families() {
-        for to_group in to_groups(rule().differs(Field::PACKET_TYPE, PACKET_HOST), &family) {
+        for to_group in to_groups(rule().differs(Field::PACKET_TYPE, [PACKET_HOST]), &family) {
             from_bridge.push(to_group.untrack().accept());
         }
     }

@@ -21,6 +21,7 @@ mod closed_ports;
 
 use std::net::Ipv6Addr;
 
+use weave_nftables::uapi::NF_IP_PRI_RAW;
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6};
 use weave_proto::Names;
 
@@ -35,8 +36,6 @@ use crate::firewall::elements::{Set, device};
 /// Matches the device groups of the bridge, the VXLAN devices and the pods' ports. They differ in the last
 /// two bits.
 const GROUPS_MASK: u32 = !3;
-/// The priority `raw`: before connection tracking.
-const RAW: i32 = -300;
 /// The multicast addresses of IPv6, ff00::/8.
 const MULTICAST6: Ipv6Addr = Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0);
 const MULTICAST6_BITS: u8 = 8;
@@ -78,7 +77,7 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         rules.push(to_multicast.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
     // The flow log must see which packets other programs exempt from tracking, so this chain follows theirs.
-    base_chain(FixedChain::Output.name(), BaseHook::filter(Hook::Output, RAW + 1), rules)
+    base_chain(FixedChain::Output.name(), BaseHook::filter(Hook::Output, NF_IP_PRI_RAW + 1), rules)
 }
 
 fn redirects(names: &Names) -> Chain {

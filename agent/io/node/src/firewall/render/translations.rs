@@ -5,15 +5,16 @@
 //!
 //! Network policies see the translated packets, so they apply to all addresses of the container.
 
+use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
 use weave_nftables::{BaseHook, Hook, IpFamily, Table};
 
-use super::common::{DSTNAT, FixedChain, INTO_OVERLAY, base_chain, prepend, prepend_if_present, rule};
+use super::common::{FixedChain, INTO_OVERLAY, base_chain, prepend, prepend_if_present, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
 
 /// The priority for the node's own packets: just after the chain of [`super::dns`], and before other programs
 /// translate destinations.
-const OUTPUT_PRIORITY: i32 = DSTNAT - 4;
+const OUTPUT_PRIORITY: i32 = NF_IP_PRI_NAT_DST - 4;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {

@@ -18,16 +18,17 @@ use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
 use weave_kernel::uapi::ARPHRD_ETHER;
+use weave_nftables::uapi::{NF_IP_PRI_RAW, PACKET_HOST, RTN_LOCAL};
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::Cidr;
 
-use super::{GROUPS_MASK, RAW};
+use super::GROUPS_MASK;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, FixedChain, PACKET_HOST, RTN_LOCAL, SOURCE,
-    SOURCE6, TUNNEL_PREFIX, base_chain, chain, count_and_drop, differs_network, equals_network,
-    equals_prefix, except_devices, rule, to_vxlan,
+    DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, FixedChain, SOURCE, SOURCE6, TUNNEL_PREFIX,
+    base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices, rule,
+    to_vxlan,
 };
 use crate::firewall::render::icmp;
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
@@ -46,7 +47,7 @@ const SOLICITED_NODE_PREFIX: u8 = 104;
 pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     let block = SOURCE.masked(block_netmask(inputs.mesh_range).octets());
     let our_groups = Field::INPUT_GROUP.masked(GROUPS_MASK.to_ne_bytes());
-    let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, PACKET_HOST);
+    let unicast_from_bridge = from_group(BRIDGE_GROUP).equals(Field::PACKET_TYPE, [PACKET_HOST]);
     let from_port = rule().has_prefix(Field::INPUT_NAME, inputs.names.port_prefix);
     let tunnel_to_pods = equals_network(from_group(TUNNEL_GROUP), DESTINATION, inputs.mesh_range);
     // The rules for pods' packets precede the one for VXLAN packets, most of which the eBPF fast path takes
@@ -74,7 +75,7 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
         rule().map(Field::INPUT_NAME, Set::Origins.name()),
         // The kernel sends reports of multicast groups by itself, also before a port has joined the
         // bridge.
-        count_and_drop(from_port.clone().differs(Field::PACKET_TYPE, PACKET_HOST), DropReason::NotUnicast),
+        count_and_drop(from_port.clone().differs(Field::PACKET_TYPE, [PACKET_HOST]), DropReason::NotUnicast),
         count_and_drop(from_port, DropReason::ForgedSource),
     ]);
 
@@ -86,7 +87,7 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
     let vxlan = to_vxlan(inputs.names, rule()).differs(Field::INPUT_NAME, device(TUN));
     rules.push(vxlan.equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).goto("vxlan_in"));
-    base_chain(FixedChain::Prerouting.name(), BaseHook::filter(Hook::Prerouting, RAW), rules)
+    base_chain(FixedChain::Prerouting.name(), BaseHook::filter(Hook::Prerouting, NF_IP_PRI_RAW), rules)
 }
 
 /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.
@@ -102,7 +103,8 @@ pub(super) fn by_origin(inputs: &SkeletonInputs) -> Vec<Chain> {
         ipv6_chains.push(from_tunnel6(inputs.mesh_range));
     }
 
-    from_bridge.push(count_and_drop(rule().differs(Field::PACKET_TYPE, PACKET_HOST), DropReason::NotUnicast));
+    from_bridge
+        .push(count_and_drop(rule().differs(Field::PACKET_TYPE, [PACKET_HOST]), DropReason::NotUnicast));
     let (icmp_rules, icmp_chains) = icmp::from_pods(inputs.ipv6);
     from_bridge.extend(icmp_rules);
     from_tunnel.extend(source_checks(inputs.mesh_range, &SOURCE, Set::Sources));

@@ -9,19 +9,20 @@
 //! the packet with its own address.
 
 use weave_kernel::names::DEVICE_PREFIX;
+use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
 use weave_nftables::{BaseHook, Chain, Field, Hook};
 use weave_proto::Names;
 
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    BEFORE_DNAT_PRIORITY, DESTINATION, DESTINATION_PORT, FixedChain, SOURCE_PORT, SRCNAT, base_chain, chain,
+    BEFORE_DNAT_PRIORITY, DESTINATION, DESTINATION_PORT, FixedChain, SOURCE_PORT, base_chain, chain,
     count_and_drop, equals_prefix, leaving_overlay, rule, to_agent_port,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 
 /// Before all translations of source addresses, including the agent's.
-const BEFORE_SNAT: i32 = SRCNAT - 20;
+const BEFORE_SNAT: i32 = NF_IP_PRI_NAT_SRC - 20;
 
 /// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have
 /// changed the device groups.
