@@ -75,6 +75,8 @@ impl Scene {
             &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
             "does not support --ip-range",
         )?;
+        self.docker.run(&format!("{CREATE} -o works.weave.multicast=0 unicast"))?;
+        self.docker.run("docker network rm unicast")?;
         self.ensure_refused(&format!("{CREATE} -o works.weave.multicast=true groups"), "with `--multicast`")
     }
 

@@ -4,10 +4,12 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
 use weave_cni_server::{BridgeInfo, IPV4_GROUPS};
 use weave_proto::Cidr;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::table::{IPV6_PREFIX, MULTICAST, Setting};
+use weave_settings::values::parse_switch;
 
 use super::request::Request;
 use super::response::{PoolData, Response, StaticRoute};
@@ -53,7 +55,7 @@ pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()
     ensure!(!request.is_internal(), "weave does not support --internal: all its containers reach each other");
 
     let Some(options) = request.driver_options() else { return Ok(()) };
-    let wants_multicast = options.get(MULTICAST_OPTION).is_some_and(|value| value != "false");
+    let wants_multicast = options.get(MULTICAST_OPTION).is_some_and(|value| !is_off(value));
     if wants_multicast && !bridge.has_multicast {
         bail!("containers of this node have no multicast: {}", how_to_set(&MULTICAST, "true"));
     }
@@ -61,6 +63,11 @@ pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()
         ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
     }
     Ok(())
+}
+
+/// Returns whether the value of an option is a word such as `false`, `off` or `0`.
+fn is_off(value: &Value) -> bool {
+    value.as_str().map(parse_switch) == Some(Ok(false))
 }
 
 /// Returns the routes for `Join`.
