@@ -3,12 +3,14 @@
 mod not_joined;
 
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
 use weave_controllers::membership::trust;
+use weave_controllers::mesh_settings::restart::Restart;
 use weave_kernel::KernelError;
 use weave_kube::{Cluster, JoinResult, PodCidrChoice, has_pods};
 use weave_os::task;
@@ -53,8 +55,7 @@ pub(super) async fn join(
     control: &ControlSocket,
     map_source: &MapSource,
 ) -> Result<ControlFlow<Exit, ClusterMembership>> {
-    // This is a copy, because the plan may be replaced below.
-    let settings = &plan.start.resolved.settings.clone();
+    let settings = &plan.start.resolved.settings;
     let choice = pod_cidr_choice(&plan.start.sources.own, loaded);
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
@@ -76,18 +77,15 @@ pub(super) async fn join(
     if has_other_range && is_unregistered && can_become_new_peer(has_pods())? {
         return Ok(ControlFlow::Break(Exit::NewIdentity));
     }
+    let configured_peers = [settings.mesh.peers.concat(), settings.kubernetes.kube_peers.0.clone()].concat();
+
     // A new peer has made its plan before it knew the cluster's pod CIDR.
     if loaded.ipam.state.is_none() && range != settings.network.range {
         let mut own = plan.start.sources.own.clone();
         own.use_cluster_range(range);
-        *plan = StartPlan::new(own, loaded, None)?;
+        *plan = StartPlan::new(own, loaded, Restart::of_this_run())?;
     }
-
-    let kube_peers = &settings.kubernetes.kube_peers.0;
-    let configured_peers = [settings.mesh.peers.concat(), kube_peers.clone()].concat();
-    plan.trust.targets =
-        trust::targets(settings, loaded, kube_peers.iter().cloned().chain(targets).collect());
-    plan.trust.secret_file = secret_file.or_else(|| plan.trust.secret_file.take());
+    trust_cluster(plan, loaded, targets, secret_file);
 
     let founding = loaded.founding().cloned().or(founding);
     Ok(ControlFlow::Continue(ClusterMembership {
@@ -98,6 +96,17 @@ pub(super) async fn join(
         served_status,
         servers,
     }))
+}
+
+/// Adds the cluster's peers to those that the agent dials. The cluster's secret, if any, replaces the node's.
+fn trust_cluster(plan: &mut StartPlan, loaded: &Loaded, peers: Vec<Target>, secret_file: Option<PathBuf>) {
+    let settings = &plan.start.resolved.settings;
+    let mut targets = settings.kubernetes.kube_peers.0.clone();
+    targets.extend(peers);
+    plan.trust.targets = trust::targets(settings, loaded, targets);
+    if secret_file.is_some() {
+        plan.trust.secret_file = secret_file;
+    }
 }
 
 /// Shows in the status, and logs, what the agent waits for. Does nothing if the reason is unchanged.
