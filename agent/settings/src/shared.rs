@@ -6,10 +6,12 @@
 
 use std::num::NonZeroU16;
 
+use weave_proto::PeerName;
 use weave_proto::ipv6::IPV6_MIN_MTU;
+use weave_proto::peer::members::InvitationId;
 
 use crate::table::{
-    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TRUSTED_SUBNETS, Values,
+    ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TEMPORARY, TRUSTED_SUBNETS, Values,
 };
 use crate::values::{SettingValue, ValueError};
 use crate::{Mtu, Networks};
@@ -101,14 +103,49 @@ pub fn check_changes(
             continue;
         }
         if let Some(setting) = Setting::named(key)
-            && setting.sharing == Sharing::Restart
-            && let Err(error) = (setting.normalise)(value)
+            && let Err(error) = check_value(setting, value)
         {
             return Err(SharedSettingsError::Value { key: setting.name, value: value.clone(), error });
         }
         after.insert(key.clone(), value.clone());
     }
     check_combination(before, &after, node_has_ipv6)
+}
+
+/// Checks the form of a value as the member list stores it.
+fn check_value(setting: &Setting, value: &str) -> Result<(), ValueError> {
+    match setting.sharing {
+        Sharing::Restart => (setting.normalise)(value).map(drop),
+        // The items of `temporary` are no members, and the agent writes them itself.
+        Sharing::Members(keywords) if setting.name != TEMPORARY.name => {
+            check_members(setting, keywords, value)
+        }
+        Sharing::Members(_) | Sharing::Never | Sharing::Policies => Ok(()),
+    }
+}
+
+/// Checks that `value` is a keyword or a list of peer names. If the setting marks members, the list may also
+/// have IDs of invitations. Whether the mesh knows an item is not checked.
+fn check_members(
+    setting: &Setting,
+    keywords: &'static [&'static str],
+    value: &str,
+) -> Result<(), ValueError> {
+    if keywords.contains(&value) {
+        return Ok(());
+    }
+    for item in value.split(',') {
+        if item.parse::<PeerName>().is_ok() {
+            continue;
+        }
+        if !setting.marks_members {
+            return Err(ValueError::Members { keywords });
+        }
+        if item.parse::<InvitationId>().is_err() {
+            return Err(ValueError::MembersOrInvitations { keywords });
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a mesh may change to the values `after`. `node_has_ipv6` counts if they have no `ipv6-prefix`.
@@ -172,13 +209,41 @@ mod tests {
     }
 
     #[test]
+    fn lists_of_members_must_have_the_stored_form() {
+        for change in [
+            "gateways=none",
+            "gateways=7a:00:00:00:00:01,7a:00:00:00:00:02",
+            "flow-readers=",
+            "flow-readers=admin",
+            "flow-readers=all",
+            "flow-readers=7a:00:00:00:00:01",
+            "often-off=none",
+            "often-off=7a:00:00:00:00:01,0000002a",
+            "temporary=0000002a:60",
+        ] {
+            assert_eq!(check("no-gateway=true", change), Ok(()), "{change}");
+        }
+        for change in [
+            "gateways=node",
+            "gateways=all",
+            "gateways=0000002a",
+            "flow-readers=all,7a:00:00:00:00:01",
+            "flow-readers=7a:00:00:00:00:01,",
+            "often-off=laptop",
+        ] {
+            let result = check("no-gateway=true", change);
+            assert!(matches!(result, Err(SharedSettingsError::Value { .. })), "{change}: {result:?}");
+        }
+    }
+
+    #[test]
     fn change_is_checked_together_with_the_stored_values() {
         let small = Err(SharedSettingsError::MtuTooSmallForIpv6(NonZeroU16::new(1200).unwrap()));
         assert_eq!(check("mtu=1200", "ipv6-prefix=auto"), small);
         assert_eq!(check_changes(&values(""), &values("mtu=1200"), true), small);
         assert_eq!(check_changes(&values("ipv6-prefix=off"), &values("mtu=1200"), true), Ok(()));
         assert!(matches!(check("", "mtu=9000"), Err(SharedSettingsError::MtuTooLarge(_))));
-        assert_eq!(check("no-gateway=true", "gateways=node"), Ok(()));
+        assert_eq!(check("no-gateway=true", "gateways=7a:00:00:00:00:01"), Ok(()));
         assert_eq!(
             check("no-gateway=true gateways=node", "no-gateway="),
             Err(SharedSettingsError::GatewaysInOpenMesh)

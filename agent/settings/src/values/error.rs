@@ -69,4 +69,8 @@ pub enum ValueError {
     EmptyMachineId,
     #[error("{TEMPORARY_ADVICE}")]
     Temporary,
+    #[error("write peer names with commas between them, or {}", .keywords.join(" or "))]
+    Members { keywords: &'static [&'static str] },
+    #[error("write peer names or IDs of invitations with commas between them, or {}", .keywords.join(" or "))]
+    MembersOrInvitations { keywords: &'static [&'static str] },
 }
