@@ -83,11 +83,27 @@ pub fn split_name(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or(("default", name))
 }
 
-/// Returns the name in `NAME[KIND]`. The operator may type a workload as policies print it.
+/// The operator's text for a workload: `NAME`, or `NAME[KIND]` as policies print it.
 ///
-/// Unlike [`WorkloadRef::name`], this cuts at the first bracket, so it also accepts `NAME[KIND].NAMESPACE`.
+/// Unlike [`WorkloadRef`], it is cut at the first bracket, so `NAME[KIND].NAMESPACE` has a name too.
+struct WorkloadText<'a> {
+    name: &'a str,
+    /// `None` unless the text ends with `[KIND]`.
+    kind: Option<&'a str>,
+}
+
+impl<'a> WorkloadText<'a> {
+    fn parse(text: &'a str) -> Self {
+        match text.split_once('[') {
+            Some((name, rest)) => Self { name, kind: rest.strip_suffix(']') },
+            None => Self { name: text, kind: None },
+        }
+    }
+}
+
+/// Returns the name in the operator's `NAME[KIND]`.
 pub fn without_kind(workload: &str) -> &str {
-    workload.split_once('[').map_or(workload, |(name, _)| name)
+    WorkloadText::parse(workload).name
 }
 
 /// Rates `NAME`, `NAMESPACE/NAME` or `NAME.NAMESPACE` for an object with these names.
@@ -114,9 +130,10 @@ pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
     if namespace == &*pod.namespace && names.contains(&name) {
         return Some(Match::Exact);
     }
-    let has_own_kind =
-        text.split_once('[').is_some_and(|(_, rest)| rest.strip_suffix(']') == Some(controller.kind));
-    match_names(if has_own_kind { without_kind(text) } else { text }, &pod.namespace, &names)
+
+    let workload = WorkloadText::parse(text);
+    let wanted = if workload.kind == Some(controller.kind) { workload.name } else { text };
+    match_names(wanted, &pod.namespace, &names)
 }
 
 /// Returns a test for the pods that a text matches. It rejects most pods by the beginning of their names,
@@ -124,7 +141,8 @@ pub fn match_pod(pod: &Pod, text: &str) -> Option<Match> {
 pub(crate) fn pod_filter(text: &str) -> impl Fn(&Pod) -> bool {
     // The stem is the name without `NAMESPACE/`, `.NAMESPACE` and `[KIND]`.
     let (_, name) = split_name(text);
-    let stem = name.split_once(['.', '[']).map_or(name, |(stem, _)| stem);
+    let name = without_kind(name);
+    let stem = name.split_once('.').map_or(name, |(stem, _)| stem);
     let has_stem =
         move |name: &str| name.get(..stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(stem));
     move |pod: &Pod| {

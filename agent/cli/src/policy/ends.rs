@@ -9,7 +9,7 @@ use weave_policy::v1::{IntOrString, Service, ServicePort};
 use weave_policy::{ClusterState, Connection, DomainName, Endpoint, Pod, Protocol, WorkloadRef};
 use weave_settings::values::{PortArg, did_you_mean};
 use weave_status::answers::policies::Resolved;
-use weave_status::containers::{Match, best_matches, match_pod, split_name, without_kind};
+use weave_status::containers::{Match, best_matches, match_pod, split_name};
 
 use super::domains::{Judgement, judge};
 use crate::error::{CommandError, CommandResult};
@@ -79,7 +79,8 @@ impl<'a> Objects<'a> {
 
     /// Returns the error for an unknown name. It adds the nearest name to `message`, if there is one.
     fn unknown_name_error(&self, message: String, name: &str) -> CommandError {
-        let names = self.cluster.pods.values().map(|pod| without_kind(&pod.to_string()).to_owned());
+        let names =
+            self.cluster.pods.values().map(|pod| format!("{}/{}", pod.namespace, pod.workload.name()));
         match self.origin {
             Origin::Agent { resolver, .. } => resolver.unknown_name_error(message, name, names),
             Origin::Manifests { .. } => CommandError::usage(message + &did_you_mean(name, names)),
