@@ -24,8 +24,8 @@ pub(super) fn run(
     // The help texts would otherwise stay in memory for as long as the agent runs.
     drop(parser);
 
-    if let Some(refusal) = invocation.settings.refusal() {
-        return Err(CommandError::usage(refusal));
+    if let Err(conflict) = invocation.settings.check() {
+        return Err(CommandError::usage(conflict.to_string()));
     }
     // The agent restarts by executing itself again, with this variable. The settings file may have changed
     // since the first start, and must not fail the restart.

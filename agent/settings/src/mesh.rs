@@ -83,7 +83,7 @@ impl MeshSettings {
 
 /// Parses the UDP port of the control plane. Refuses the usual ports for packets of pods.
 ///
-/// The VXLAN port of `--second-names` depends on that option, so [`crate::Settings::refusal`] checks it.
+/// The VXLAN port of `--second-names` depends on that option, so [`crate::Settings::check`] checks it.
 pub fn parse_port(text: &str) -> Result<NonZeroU16, ValueError> {
     let port = parse_port_of(weave_policy::Protocol::Udp, text)?;
     if [USUAL.vxlan_port, SLEEVE_PORT].contains(&port.get()) {

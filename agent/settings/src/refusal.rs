@@ -6,13 +6,11 @@ use crate::Settings;
 use crate::conflict::{Admission, Conflict};
 
 impl Settings {
-    /// Returns the message for the operator if the settings contradict each other.
-    pub fn refusal(&self) -> Option<String> {
-        self.check().err().map(|conflict| conflict.to_string())
-    }
-
     /// Checks that no two settings contradict each other.
-    pub(crate) fn check(&self) -> Result<(), Conflict> {
+    ///
+    /// # Errors
+    /// Returns the first conflict.
+    pub fn check(&self) -> Result<(), Conflict> {
         self.check_admission()?;
         self.check_policies()?;
         self.check_network()

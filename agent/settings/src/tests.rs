@@ -31,7 +31,7 @@ fn default_settings_are_those_of_weave_net() {
     assert_eq!(settings.http.http_addr.to_string(), "127.0.0.1:6784");
     assert_eq!(settings.http.metrics_addr.to_string(), "127.0.0.1:6782");
     assert_eq!(settings.paths.data_dir, Path::new("/var/lib/weave"));
-    assert!(settings.mesh.peers.is_empty() && !settings.mesh.resume && settings.refusal().is_none());
+    assert!(settings.mesh.peers.is_empty() && !settings.mesh.resume && settings.check().is_ok());
     assert!(!settings.nickname().as_str().is_empty());
     assert_eq!(
         settings.mesh.listen_addresses(),
@@ -105,7 +105,7 @@ fn errors_name_flag_value_and_remedy() {
 fn password_enables_encryption_and_is_not_printed() {
     let encrypts = |word| resolve::tests::resolved(&["--password", word], None).settings.network.encrypt;
     let settings = parse(&["--password", "hunter2"]).unwrap();
-    assert!(settings.refusal().is_none() && encrypts("hunter2"));
+    assert!(settings.check().is_ok() && encrypts("hunter2"));
     assert_eq!(settings.tunnels.password(), Some("hunter2"));
     assert!(!format!("{settings:?}").contains("hunter2"));
     assert!(!encrypts(""));
@@ -127,11 +127,14 @@ fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
         ("--password p --methods fastdp", "add sleeve"),
         ("--methods fastdp --no-fastdp", "no method"),
     ] {
-        let refusal = parse(&args.split_whitespace().collect::<Vec<_>>()).unwrap().refusal();
-        assert!(refusal.as_ref().is_some_and(|text| text.contains(part)), "{args}: {refusal:?}");
+        let refusal = parse(&args.split_whitespace().collect::<Vec<_>>()).unwrap().check();
+        assert!(
+            refusal.as_ref().is_err_and(|conflict| conflict.to_string().contains(part)),
+            "{args}: {refusal:?}"
+        );
     }
     let settings = parse(&["--encrypt", "--secret-file", "/s", "--no-fastdp"]).unwrap();
-    assert_eq!(settings.refusal(), None);
+    settings.check().unwrap();
     assert!(settings.tunnels.allows(Method::Sleeve) && !settings.tunnels.allows(Method::FastDp));
     let given = parse(&["--methods", "sleeve,fastdp", "--trusted-subnets", "10.0.0.0/8,fd00::/8"]).unwrap();
     assert!(given.tunnels.allows(Method::FastDp) && !given.tunnels.allows(Method::Quic));

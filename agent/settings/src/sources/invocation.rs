@@ -68,9 +68,7 @@ impl Invocation {
         let mut command = Settings::augment_args(Command::new("weave").no_binary_name(true));
         let matches = command.try_get_matches_from_mut(options)?;
         let mut settings = Settings::from_arg_matches(&matches)?;
-        if let Some(refusal) = settings.refusal() {
-            anyhow::bail!(refusal);
-        }
+        settings.check()?;
         settings.read_token()?;
         Ok(Self::new(settings, &command, &matches))
     }
