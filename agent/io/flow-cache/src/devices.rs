@@ -1,6 +1,6 @@
 //! Finds the devices by which a flow's packets arrive and leave, and their qdiscs.
 //!
-//! `admission.rs` attaches the flow cache's programs to these devices. A cached packet must not bypass
+//! The flow cache attaches its programs to these devices. A cached packet must not bypass
 //! another program's qdisc.
 
 use std::collections::BTreeMap;

@@ -198,7 +198,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
         let list = match list_containers(engine, Selection::Running).await {
             Ok(list) => list,
-            // Without the list, only a rename could be missed. That is not worth a warning.
+            // Docker may have been stopped, and a retry would make systemd start it. A new name or a change
+            // of health is then noticed only at the next update.
             Err(error) if known.naming() == Naming::Complete => {
                 tracing::debug!(error = format!("{error:#}"), "cannot list Docker's containers");
                 return Ok(Naming::Complete);
