@@ -56,7 +56,7 @@ pub(super) fn run(
     let port = address.port();
     let key_file = AccessKeyFile::at(run_dir);
     let map = match key_file.read_or_create() {
-        Ok(key) => format!("The map of workloads is at http://{address}/ui/map#key={key}"),
+        Ok(key) => format!("The map of workloads is at http://{address}/ui/map#key={}", key.as_str()),
         Err(error) => {
             let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
             let advice = if is_denied { ": run this command as root" } else { "" };

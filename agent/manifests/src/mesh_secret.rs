@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 use weave_os::text;
 use weave_peer::{SecretError, Secrets};
+use zeroize::Zeroizing;
 
 pub const NAME: &str = "weave-net-secret";
 pub const KEY: &str = "secrets";
@@ -18,10 +19,10 @@ pub enum ReadError {
 }
 
 /// Returns the secrets in the object, in the form of the file. `None` if the object lacks [`KEY`].
-pub fn read(object: &Secret) -> Result<Option<String>, ReadError> {
+pub fn read(object: &Secret) -> Result<Option<Zeroizing<String>>, ReadError> {
     let origin = format!("the key {KEY} of the Secret {NAME}");
     let Some(value) = object.data.as_ref().and_then(|data| data.get(KEY)) else { return Ok(None) };
-    let text = text::decode(value.0.clone()).map_err(ReadError::Encoding)?;
+    let text = Zeroizing::new(text::decode(value.0.clone()).map_err(ReadError::Encoding)?);
     // Parsing only validates the text. Callers get it as it is written.
     Secrets::from_lines(&text, &origin).map_err(ReadError::Malformed)?;
     Ok(Some(text))
@@ -47,7 +48,7 @@ mod tests {
         assert!(read(&with(Some("# nothing\n"))).unwrap_err().to_string().contains(NAME));
         let long = "hunter2".repeat(1000);
         assert!(!read(&with(Some(&long))).unwrap_err().to_string().contains("hunter2"));
-        assert_eq!(read(&with(Some("old\nnew\n"))).unwrap(), Some("old\nnew\n".to_owned()));
+        assert_eq!(read(&with(Some("old\nnew\n"))).unwrap().unwrap().as_str(), "old\nnew\n");
     }
 
     #[test]

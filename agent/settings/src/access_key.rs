@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use weave_os::random::random_bytes;
+use zeroize::Zeroizing;
 
 /// The length of a key in hexadecimal digits: 128 bits.
 const KEY_LEN: usize = 32;
@@ -32,7 +33,7 @@ impl AccessKeyFile {
     ///
     /// # Errors
     /// Returns an error if the file cannot be written, for example by another user than root.
-    pub fn read_or_create(&self) -> io::Result<String> {
+    pub fn read_or_create(&self) -> io::Result<Zeroizing<String>> {
         match self.read() {
             Ok(Some(key)) => return Ok(key),
             Ok(None) => {}
@@ -41,7 +42,7 @@ impl AccessKeyFile {
                 tracing::debug!(%error, file = %self.0.display(), "replacing an unreadable access key");
             }
         }
-        let key = format!("{:0KEY_LEN$x}", u128::from_be_bytes(random_bytes()));
+        let key = Zeroizing::new(format!("{:0KEY_LEN$x}", u128::from_be_bytes(random_bytes())));
         weave_files::replace(&self.0, key.as_bytes(), FILE_MODE)?;
         Ok(key)
     }
@@ -63,14 +64,16 @@ impl AccessKeyFile {
     }
 
     /// Returns the key, or `None` if the file is missing or contains anything else.
-    fn read(&self) -> io::Result<Option<String>> {
-        let text = match fs::read(&self.0) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+    fn read(&self) -> io::Result<Option<Zeroizing<String>>> {
+        let bytes = match fs::read(&self.0) {
+            Ok(bytes) => Zeroizing::new(bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let is_key = text.len() == KEY_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        Ok(is_key.then_some(text))
+        if bytes.len() != KEY_LEN || !bytes.iter().all(u8::is_ascii_hexdigit) {
+            return Ok(None);
+        }
+        Ok(Some(Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned())))
     }
 }
 

@@ -246,7 +246,7 @@ impl Joiner<'_> {
         let found = api::request("read the Secret", api.get_opt(mesh_secret::NAME)).await?;
         let found = found.ok_or(WaitReason::NoObject(mesh_secret::NAME))?;
         let text = match mesh_secret::read(&found).map_err(|error| WaitReason::Secret(error.into()))? {
-            Some(text) => Zeroizing::new(text),
+            Some(text) => text,
             None => {
                 let text = self.secret_for_empty_object(nodes, copy)?;
                 // If another agent is faster, this fails, and the next attempt reads what that agent wrote.

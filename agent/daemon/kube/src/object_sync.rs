@@ -71,7 +71,7 @@ impl Cluster {
 fn copy_or_offer_secret(found: &Secret, copy: &DataFile) -> Reaction {
     match mesh_secret::read(found) {
         Err(error) => Reaction::Warn(error.to_string()),
-        Ok(Some(text)) => match secret_copy::write(copy, &Zeroizing::new(text)) {
+        Ok(Some(text)) => match secret_copy::write(copy, &text) {
             Ok(()) => Reaction::Accept,
             Err(error) => Reaction::Warn(error.to_string()),
         },

@@ -21,7 +21,7 @@ use weave_policy_advice::ProbePorts;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
-use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
@@ -102,7 +102,7 @@ impl Control for ControlAdapter {
         self.members.run(request).await
     }
 
-    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+    async fn token(&self, addresses: Vec<Target>) -> Result<SecretText, Failure> {
         if locked_membership(&self.status.borrow()).is_some() {
             let name = admin_name(&self.status.borrow()).map(|name| format!(" {name}")).unwrap_or_default();
             let message = format!(
@@ -113,6 +113,7 @@ impl Control for ControlAdapter {
 
         self.inviter
             .command(addresses, None)
+            .map(SecretText)
             .map_err(|error| Failure::new(FailureCode::NotReady, format!("{error:#}")))
     }
 

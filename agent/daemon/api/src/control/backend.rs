@@ -9,7 +9,7 @@ use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
-use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
 use weave_settings::Target;
@@ -56,7 +56,7 @@ pub trait Control {
 
     /// Returns the command that adds a node to the mesh. It contains the cluster secret. `addresses` are
     /// those of this node. If there are none, the agent finds them.
-    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure>;
+    async fn token(&self, addresses: Vec<Target>) -> Result<SecretText, Failure>;
 
     /// Reads or changes the member list of a locked mesh, or its admin key.
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure>;

@@ -181,9 +181,9 @@ impl Control for FakeAgent {
         Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))
     }
 
-    async fn token(&self, addresses: Vec<Target>) -> Result<String, Failure> {
+    async fn token(&self, addresses: Vec<Target>) -> Result<SecretText, Failure> {
         self.record(format!("token {addresses:?}")).await;
-        Ok("weave launch --token weave-join-b25seQ".to_owned())
+        Ok(SecretText("weave launch --token weave-join-b25seQ".to_owned()))
     }
 
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure> {

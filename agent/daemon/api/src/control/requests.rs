@@ -57,7 +57,10 @@ pub(super) async fn handle_request<C: Control>(
             let Removal { heir, addresses } = control.leave().await?;
             Ok(done(format!("{addresses} IPs handed over to {heir}")))
         }
-        Request::Token { addresses } => control.token(parse_targets(&addresses)?).await.map(done),
+        Request::Token { addresses } => {
+            let command = control.token(parse_targets(&addresses)?).await?;
+            Ok(done(command.0.as_str()))
+        }
         Request::Hide {} => {
             control.set_exposure(Exposure::Hidden).await?;
             Ok(done("the node is hidden"))

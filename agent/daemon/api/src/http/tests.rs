@@ -183,7 +183,7 @@ fn flow_log_needs_the_key_in_the_file() {
 
     let refused = get(&server, "/ui/flows");
     assert!(refused.code == 401 && refused.body.contains("`weave ui`"), "{}", refused.body);
-    for wrong in ["", &key[..31], &format!("{key}0"), &format!("{}x", &key[..31])] {
+    for wrong in ["", &key[..31], &format!("{}0", key.as_str()), &format!("{}x", &key[..31])] {
         assert_eq!(code_for(wrong), 401, "{wrong}");
     }
 

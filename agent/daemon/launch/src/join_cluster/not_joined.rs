@@ -10,7 +10,7 @@ use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus};
-use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::migration::MigrationStatus;
 use weave_proto::peer::Query;
 use weave_status::answers::policies::Resolved;
@@ -43,7 +43,7 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
-    async fn token(&self, _: Vec<Target>) -> Result<String, Failure> {
+    async fn token(&self, _: Vec<Target>) -> Result<SecretText, Failure> {
         Err(Self::failure())
     }
 
