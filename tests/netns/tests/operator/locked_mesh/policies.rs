@@ -66,6 +66,15 @@ fn admit(admin: &Host, peers: &[Value]) -> Result<String> {
     Ok(applied.output())
 }
 
+/// Waits until the agent has recorded what a new policy refers to. On a busy node, that takes up to 10 s.
+fn wait_saved_references(host: &Host, texts: &[&str]) -> Result<()> {
+    eventually(TIMEOUT, &format!("the saved references have {texts:?}"), || {
+        let saved = std::fs::read_to_string(host.data_dir().join("policy-references.json"))?;
+        ensure!(texts.iter().all(|text| saved.contains(text)), "{saved}");
+        Ok(())
+    })
+}
+
 fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
     from.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(250)).is_ok())
 }
@@ -124,9 +133,7 @@ fn lost_references_are_reported_also_after_a_restart() {
         let output = admit(&hub, &[json!({"ipBlock": {"cidr": format!("{address}/32")}})])?;
         ensure!(output.contains("has the address of laptop"), "{output}");
         hub.weave(&["set", "flow-readers=laptop"])?;
-        eventually(TIMEOUT, "the references are saved", || {
-            Ok(std::fs::metadata(hub.data_dir().join("policy-references.json"))?)
-        })?;
+        wait_saved_references(&hub, &["laptop"])?;
         laptop.stop_agent()?;
         hub.weave(&["revoke", "--yes", "--no-wait", "laptop"])?;
         hub.kill_agent()?;
@@ -143,6 +150,7 @@ fn lost_references_are_reported_also_after_a_restart() {
         let openings = &serde_json::from_str::<Value>(&tried.stdout)?["openings"];
         ensure!(openings.to_string().contains("loses its isolation"), "{tried:?}");
 
+        wait_saved_references(&hub, &["Nodes", "kubernetes.io/hostname", "[Container]"])?;
         let output = attach(&hub, &db.netns, "backup=daily")?.output();
         ensure!(output.contains("shop/access no longer applies"), "{output}");
         wait_output(&hub, &["status"], "runs without a policy")?;
