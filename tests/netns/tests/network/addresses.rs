@@ -1,7 +1,7 @@
 //! No address is allocated twice: during a partition, after a crash, and when the range is full.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,10 +9,12 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_netns::lab::others;
 use weave_netns::probe;
 use weave_netns::rng::SeededRng;
-use weave_netns::wait::pause;
+use weave_netns::wait::{eventually_true, pause};
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// On a busy machine, one pod takes more than a second.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The container ids of all nodes by address.
 #[derive(Default)]
@@ -40,26 +42,30 @@ fn long_partition_under_load_causes_no_duplicate_address() {
         let hosts = lab.mesh_with(&["a", "b", "c", "d"], |options| options.range("10.32.0.0/24"))?;
         let (register, ending) = (Register::default(), AtomicBool::new(false));
         let seed = SeededRng::from_settings(lab.settings(), 1).next();
+        let attached = Vec::from_iter(hosts.iter().map(|_| AtomicUsize::new(0)));
         std::thread::scope(|scope| {
             let loads: Vec<_> = hosts
                 .iter()
+                .zip(&attached)
                 .zip(0_u64..)
-                .map(|(host, number)| {
+                .map(|((host, attached), number)| {
                     let (register, ending) = (&register, &ending);
-                    scope.spawn(move || load(host, register, SeededRng::new(seed ^ number), ending))
+                    scope.spawn(move || load(host, register, SeededRng::new(seed ^ number), attached, ending))
                 })
                 .collect();
             pause(Duration::from_secs(2));
             let cut = lab.cut(&[&hosts[0], &hosts[1]], &[&hosts[2], &hosts[3]]);
             pause(Duration::from_secs(6));
+            let loaded = eventually_true(LOAD_TIMEOUT, "each node has attached more than 10 pods", || {
+                attached.iter().all(|count| count.load(Ordering::Relaxed) > 10)
+            });
             let healed = lab.heal();
             pause(Duration::from_secs(4));
             ending.store(true, Ordering::Relaxed);
             for load in loads {
-                let attached = load.join().map_err(|_| anyhow!("a load panicked"))??;
-                ensure!(attached > 10, "a load attached only {attached} pods");
+                load.join().map_err(|_| anyhow!("a load panicked"))??;
             }
-            cut.and(healed)
+            cut.and(loaded).and(healed)
         })?;
         for host in &hosts {
             host.wait_connected(&others(&hosts, host))?;
@@ -182,15 +188,21 @@ fn address_freed_in_a_full_range_is_reused() {
     });
 }
 
-/// Attaches and detaches pods of one node. Returns how many it has attached. A refused ADD is not an error.
-fn load(host: &Host, register: &Register, mut rng: SeededRng, ending: &AtomicBool) -> Result<usize> {
-    let (mut pods, mut attached): (Vec<Pod>, usize) = (Vec::new(), 0);
+/// Attaches and detaches pods of one node, and counts them in `attached`. A refused ADD is not an error.
+fn load(
+    host: &Host,
+    register: &Register,
+    mut rng: SeededRng,
+    attached: &AtomicUsize,
+    ending: &AtomicBool,
+) -> Result<()> {
+    let mut pods: Vec<Pod> = Vec::new();
     while !ending.load(Ordering::Relaxed) {
         if pods.len() < 12 && (pods.len() < 4 || rng.below(2) == 0) {
-            if let Ok(pod) = host.pod(&format!("p{attached}")) {
+            if let Ok(pod) = host.pod(&format!("p{}", attached.load(Ordering::Relaxed))) {
                 register.add(&pod)?;
                 pods.push(pod);
-                attached += 1;
+                attached.fetch_add(1, Ordering::Relaxed);
             }
         } else {
             let index = usize::try_from(rng.below(pods.len() as u64))?;
@@ -199,5 +211,5 @@ fn load(host: &Host, register: &Register, mut rng: SeededRng, ending: &AtomicBoo
             pod.detach(host)?;
         }
     }
-    Ok(attached)
+    Ok(())
 }
