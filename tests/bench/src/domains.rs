@@ -30,7 +30,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     with.wait_ready().and_then(|()| without.wait_ready())?;
     let confined = api.start_pod(&with, "confined")?;
     let (other, reference) = (api.start_pod(&with, "other")?, api.start_pod(&without, "reference")?);
-    eventually(Duration::from_secs(20), "the agent reads the answers", || {
+    eventually("the agent reads the answers", || {
         Client::new(confined.ns(), OUTSIDE.parse()?)?.resolve("0.example.test")?;
         ensure!(with.ns()?.run("nft list table inet weave_policy")?.contains("198.18.0.0"));
         Ok(())

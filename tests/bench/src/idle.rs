@@ -81,7 +81,7 @@ fn quiet_interrupts(hosts: &[Arc<Host>], rounds: usize) -> Result<f64> {
 /// Returns the run time of a process's threads, in nanoseconds.
 pub(crate) fn run_time(pid: u32) -> Result<f64> {
     // A thread may end after it has been listed.
-    eventually(Duration::from_secs(1), "all threads can be read", || {
+    eventually("all threads can be read", || {
         let mut total = 0.0;
         for task in fs::read_dir(format!("/proc/{pid}/task")).context("listing the agent's threads")? {
             let text = fs::read_to_string(task?.path().join("schedstat"))?;

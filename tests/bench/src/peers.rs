@@ -18,7 +18,7 @@ use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, Lab, measure};
 
 use self::busy_node::BusyNode;
-use self::networks::{Network, TIMEOUT};
+use self::networks::Network;
 use crate::idle::run_time;
 use crate::rows::{Goal, Row};
 use crate::tunnels::{measure_in_turns, set_offload};
@@ -108,7 +108,7 @@ fn site_with_hub(lab: &Lab) -> Result<Site> {
     let (hub, site) = (lab.host("hub")?, Site::new(lab, "site", Nat::Dropping)?);
     hub.launch(&AgentOptions::founder(2, &[]).flag(PASSWORD))?;
     site.node.launch(&AgentOptions::founder(2, &[&hub]).flag(PASSWORD))?;
-    site.node.wait_path_alive(&hub, "sleeve", TIMEOUT)?;
+    site.node.wait_path_alive(&hub, "sleeve")?;
     Ok(site)
 }
 

@@ -7,8 +7,6 @@ mod over_tcp;
 mod relayed;
 mod syscalls;
 
-use std::time::Duration;
-
 use anyhow::Result;
 use weave_netns::Lab;
 use weave_netns::host::UPLINK;
@@ -46,9 +44,6 @@ const FLOOD: Flood = Flood { payload_len: 1200, batch: 1 };
 const FLOOD_GSO: Flood = Flood { payload_len: 1200, batch: 50 };
 /// The payload of a stream's packets through sleeve: 1500 bytes minus 60 of the tunnel and 52 of IPv4 and TCP.
 const STREAM_PAYLOAD: f64 = 1388.0;
-
-/// How long agents may take to select a method.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Measures all paths in each round, in changing order. Returns the values by path and round.
 pub(crate) fn measure_in_turns<P: Copy, T: Clone>(
@@ -116,8 +111,8 @@ fn network_by(lab: &Lab, method: &str, flags: &[&str]) -> Result<WeaveNetwork> {
     let ours =
         WeaveNetwork::with(lab, method, |options| options.flag(&format!("--methods={method}")).flags(flags))?;
     let [here, there] = ours.hosts();
-    here.wait_method(there, method, TIMEOUT)?;
-    there.wait_method(here, method, TIMEOUT)?;
+    here.wait_method(there, method)?;
+    there.wait_method(here, method)?;
     Ok(ours)
 }
 

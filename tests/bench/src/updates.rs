@@ -13,7 +13,6 @@ use crate::rows::Row;
 
 const BUDGET_SECONDS: f64 = 0.5;
 const INTERVAL: Duration = Duration::from_millis(10);
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of pods whose ports have programs of the flow cache, which end with the agent.
 const BUSY_PODS: usize = 110;
 /// The time in which the flow cache finds those pods.
@@ -29,7 +28,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     })?;
     let handover = row("pause_handover", &pair, rounds, |_| {
         let _predecessor = admin.launch_successor(&[])?;
-        eventually(TIMEOUT, "the successor serves the node", || admin.probe_startup())
+        eventually("the successor serves the node", || admin.probe_startup())
     })?;
     let set = row("pause_weave_set", &pair, rounds, |round| {
         admin.weave(&["set", &format!("dns-domain=round{round}.internal")]).map(drop)

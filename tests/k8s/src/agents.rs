@@ -2,7 +2,6 @@
 //! Nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -13,11 +12,6 @@ use crate::cluster::manifest;
 use crate::control_plane::{Families, OLDEST_API_SERVER};
 use crate::wait::eventually;
 
-/// Timeout for changes that take seconds on an idle machine.
-pub const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for an agent to watch again after an outage of the API server. It waits up to 38 s before it tries again, and
-/// some seconds more if the response is 410 Gone.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(100);
 /// Value of `--reclaim-after` in seconds.
 pub const RECLAIM_AFTER: &str = "5";
 
@@ -130,7 +124,7 @@ impl Agents {
 
     /// Waits until an agent is ready and reaches `owners` owners of addresses, including itself.
     pub fn wait_ready(&self, host: &Host, owners: usize) -> Result<()> {
-        eventually(AGENT_TIMEOUT, &format!("{} is ready and reaches {owners} owners", host.name()), || {
+        eventually(&format!("{} is ready and reaches {owners} owners", host.name()), || {
             let status = host.status(&[])?;
             ensure!(status["waiting_for"] == json!([]), "waiting for {}", status["waiting_for"]);
             let shares = status["ipam"]["shares"].as_array().context("no shares")?;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
@@ -17,8 +16,6 @@ use crate::node::{Node, ProxyMode};
 use crate::wait::eventually;
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/weave-daemonset.yaml");
-/// Timeout for changes that take seconds on an idle machine.
-pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The modes of kube-proxy on the first, second and third node.
 pub const PROXY_MODES: [ProxyMode; 3] = [ProxyMode::Iptables, ProxyMode::Nftables, ProxyMode::Iptables];
@@ -88,7 +85,7 @@ impl Cluster {
             threads.into_iter().map(join).collect::<Result<_>>()
         })?;
         let cluster = Self { nodes, images, kubectl, plane };
-        eventually(CLUSTER_TIMEOUT, "the kubelets have registered", || {
+        eventually("the kubelets have registered", || {
             let found = cluster.kubectl.list(&["nodes"])?.len();
             ensure!(found == hosts.len(), "{found} nodes");
             // Pods need this account, which a controller creates after the namespace.
@@ -144,7 +141,7 @@ impl Cluster {
     /// Deletes the manifest's objects, and waits until the agents have ended.
     pub fn uninstall(&self) -> Result<()> {
         self.kubectl.delete(&manifest()?)?;
-        eventually(CLUSTER_TIMEOUT, "the agents have ended", || {
+        eventually("the agents have ended", || {
             let pods = self.kubectl.list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?;
             ensure!(pods.is_empty(), "{} are left", pods.len());
             Ok(())
@@ -153,7 +150,7 @@ impl Cluster {
 
     /// Waits until all nodes and agents are ready.
     pub fn wait_ready(&self) -> Result<()> {
-        eventually(CLUSTER_TIMEOUT, "all nodes and agents are ready", || {
+        eventually("all nodes and agents are ready", || {
             let nodes = self.kubectl.list(&["nodes"])?;
             for node in &nodes {
                 ensure!(
@@ -190,7 +187,7 @@ impl Cluster {
 
     /// Kills the agent's container on a node, as soon as one runs. The kubelet starts it again.
     pub fn kill_agent(&self, node: &str) -> Result<()> {
-        eventually(CLUSTER_TIMEOUT, "the agent is killed", || {
+        eventually("the agent is killed", || {
             let agent = self.agent(node)?;
             let id =
                 agent["status"]["containerStatuses"][0]["containerID"].as_str().context("no container")?;
@@ -216,7 +213,7 @@ impl Cluster {
 
     /// Waits until a pod is ready. Returns its address.
     pub fn pod_address(&self, pod: &str) -> Result<String> {
-        eventually(CLUSTER_TIMEOUT, &format!("{pod} is ready"), || {
+        eventually(&format!("{pod} is ready"), || {
             let pod = self.kubectl.get(&["pod", pod])?;
             ensure!(condition(&pod, "Ready") == Some("True"), "{}", pod["status"]);
             pod["status"]["podIP"].as_str().map(str::to_owned).context("no address")

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
@@ -29,8 +28,6 @@ pub(crate) const OLDEST_API_SERVER: &str = "kube-apiserver-oldest";
 pub(crate) const API_SERVER: &str = "kube-apiserver";
 /// Port of [`ControlPlane::start_registry`].
 const REGISTRY_PORT: u16 = 5000;
-/// The API server starts within seconds on an idle machine.
-const API_START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The node that a test can add to a running cluster. The API server reads credentials only at its start.
 pub const NEW_NODE: &str = "new-node";
@@ -210,7 +207,7 @@ impl ControlPlane {
         let daemon = Daemon::start(&self.userland, &self.folder, API_SERVER, &program, &self.api_flags())?;
         let daemon = api.insert(daemon);
         let kubectl = self.kubectl()?;
-        eventually(API_START_TIMEOUT, "the API server is ready", || {
+        eventually("the API server is ready", || {
             daemon.ensure_running()?;
             kubectl.run(&["get", "--raw", "/readyz"])?;
             kubectl.run(&["get", "namespace", "kube-system"]).map(drop)
@@ -269,7 +266,7 @@ impl ControlPlane {
         fs::write(&file, configuration.to_string()).context("writing the registry's configuration")?;
         self.run("/usr/bin", "docker-registry", &["serve".to_owned(), path_text(&file)])?;
         let request = format!("curl -fsS --cacert {} https://{address}/v2/", self.ca_certificate().display());
-        eventually(API_START_TIMEOUT, "the registry responds", || self.host.ns()?.run(&request))
+        eventually("the registry responds", || self.host.ns()?.run(&request))
             .with_context(|| self.diagnosis())?;
         Ok(address)
     }

@@ -3,14 +3,12 @@
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use weave_netns::userland::Userland;
 use weave_netns::wait::eventually_true;
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of log lines in an error message.
 const LOG_LINES: usize = 25;
 
@@ -57,7 +55,7 @@ impl Daemon {
     pub(crate) fn stop(&mut self, userland: &Userland, signal: &str) -> Result<()> {
         self.signal(userland, signal)?;
         let outer = &mut self.outer;
-        eventually_true(STOP_TIMEOUT, "a daemon ends", || outer.try_wait().is_ok_and(|ended| ended.is_some()))
+        eventually_true("a daemon ends", || outer.try_wait().is_ok_and(|ended| ended.is_some()))
             .with_context(|| self.name)
     }
 

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -17,7 +16,6 @@ use crate::daemon::Daemon;
 use crate::programs::{self, PROGRAMS};
 use crate::wait::eventually;
 
-const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default range of the manifest.
 pub const POD_RANGE: &str = "10.32.0.0/12";
 /// The value of `WEAVE_IPV6_PREFIX` for a cluster with IPv6, and the IPv6 range of pods then.
@@ -292,7 +290,7 @@ pub(crate) fn start_containerd(host: &Host, userland: &Userland, images: &[PathB
     fs::write(&config, containerd_configuration()).context("writing containerd's configuration")?;
     let arguments = ["--config".to_owned(), path_text(&config)];
     let mut daemon = Daemon::start(userland, host.folder(), "containerd", "containerd", &arguments)?;
-    eventually(CONTAINERD_TIMEOUT, "containerd responds", || {
+    eventually("containerd responds", || {
         daemon.ensure_running()?;
         userland.run("ctr", &["version"])
     })?;

@@ -9,6 +9,6 @@ use weave_netns::wait::{self, pause};
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Like [`weave_netns::wait::eventually`], but checks less often.
-pub fn eventually<T>(timeout: Duration, what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    wait::eventually(timeout, what, || attempt().inspect_err(|_| pause(POLL_INTERVAL)))
+pub fn eventually<T>(expected: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    wait::eventually(expected, || attempt().inspect_err(|_| pause(POLL_INTERVAL)))
 }

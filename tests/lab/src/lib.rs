@@ -1,7 +1,7 @@
 //! What the tests of several crates share: network namespaces, commands, waiting, the names of releases, and a sample of a hello.
 //!
 //! The modules [`ns`], [`command`] and [`wait`] return errors, so that `tests/netns` can add a diagnosis and clean up. A unit test
-//! stops at its first error. It uses [`TempNetns`], [`sh`] and [`eventually`], which call those modules and panic.
+//! stops at its first error. It uses [`TempNetns`], [`sh`] and [`until`], which call those modules and panic.
 #![expect(clippy::unwrap_used, reason = "tests stop at the first error")]
 
 pub mod command;
@@ -10,15 +10,13 @@ pub mod releases;
 mod temp_netns;
 pub mod wait;
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 pub use temp_netns::TempNetns;
 use weave_proto::peer::{Features, Hello, SUPPORTED_VERSIONS};
 use weave_proto::{Nickname, PeerName, PeerUid};
-
-/// Longest time until a condition must be true. It is long enough for a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns an error unless this process runs as root. The error advises to run `command`.
 pub fn require_root(command: &str) -> Result<()> {
@@ -32,7 +30,7 @@ pub fn sh(script: &str) -> String {
     command::succeed(command::words("sh", ["-ec", script]), "").unwrap()
 }
 
-/// Waits until a condition is true. Panics after [`TIMEOUT`].
+/// Waits until a condition is true. Panics after the deadline.
 #[track_caller]
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let check = || {
@@ -40,7 +38,19 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
         Ok(())
     };
     // Most conditions of unit tests hold within microseconds, and some tests wait for hundreds of them.
-    wait::poll(Duration::ZERO, TIMEOUT, what, check).unwrap();
+    wait::poll(Duration::ZERO, wait::deadline(), what, check).unwrap();
+}
+
+/// Calls `observe` until its value satisfies `is_expected`, and returns that value. Panics after [`wait::deadline`].
+#[track_caller]
+pub fn until<T: Debug>(
+    expected: &str,
+    mut observe: impl FnMut() -> T,
+    mut is_expected: impl FnMut(&T) -> bool,
+) -> T {
+    // Most conditions of unit tests hold within microseconds, and some tests wait for hundreds of them.
+    let attempt = || wait::accept(observe(), &mut is_expected);
+    wait::poll(Duration::ZERO, wait::deadline(), expected, attempt).unwrap()
 }
 
 /// Returns the hello of a peer without a data plane and without a range.

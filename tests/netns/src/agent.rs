@@ -5,7 +5,6 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,9 +13,6 @@ use crate::command;
 use crate::host::Host;
 use crate::ns::Netns;
 use crate::wait::eventually;
-
-/// How long an agent may take to end after SIGTERM.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `PATH` of daemons.
 pub const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -196,7 +192,7 @@ impl AgentProcess {
     /// Sends SIGTERM and waits until the agent has ended.
     pub fn stop(mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
-        eventually(STOP_TIMEOUT, "the agent ends after SIGTERM", || self.ended()?.context("it still runs"))
+        eventually("the agent ends after SIGTERM", || self.ended()?.context("it still runs"))
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {

@@ -9,17 +9,14 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Child;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::settings::Settings;
+use crate::wait::deadline;
 use crate::{Host, command, eventually};
-
-/// How long a reply or a change of the page may take. Chromium starts slowly on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts Chromium without its own network traffic. The tests run as root, where its sandbox does not work.
 const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-sync \
@@ -42,7 +39,7 @@ impl Browser {
     /// Starts a browser on the node, and opens `url`.
     pub fn open(host: &Host, url: &str) -> Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
-        ours.set_read_timeout(Some(TIMEOUT))?;
+        ours.set_read_timeout(Some(deadline()))?;
         let mut start = command::words("sh", ["-c", START]);
         start.env("TMPDIR", host.folder()).stdin(OwnedFd::from(theirs)).process_group(0);
         let process = host.ns()?.start(start)?;
@@ -74,7 +71,7 @@ impl Browser {
 
     /// Waits until a JavaScript expression is true.
     pub fn wait_true(&mut self, condition: &str) -> Result<()> {
-        eventually(TIMEOUT, condition, || {
+        eventually(condition, || {
             ensure!(
                 self.evaluate(condition)? == true,
                 "the page shows {}",
@@ -107,7 +104,7 @@ impl Browser {
     /// Clicks the middle of the first element that matches a CSS selector. Clicks again if the page has moved it meanwhile,
     /// after a new report or a new size of the window.
     pub fn click(&mut self, selector: &str) -> Result<()> {
-        eventually(TIMEOUT, &format!("a click hits {selector}"), || self.try_click(selector))
+        eventually(&format!("a click hits {selector}"), || self.try_click(selector))
     }
 
     fn try_click(&mut self, selector: &str) -> Result<()> {

@@ -4,13 +4,12 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::command::{self, ChildGuard};
 use crate::ns::Netns;
-use crate::wait::eventually_true;
+use crate::wait::until;
 
 /// A running capture. It ends when dropped.
 #[derive(Debug)]
@@ -56,8 +55,8 @@ impl Capture {
     }
 
     /// Waits for the first packet.
-    pub fn wait(&self, timeout: Duration) -> Result<()> {
-        eventually_true(timeout, "a packet is captured", || !self.lines().is_empty())
+    pub fn wait(&self) -> Result<()> {
+        until("a packet is captured", || Ok(self.lines()), |lines| !lines.is_empty()).map(drop)
     }
 
     /// Ends the capture and returns all packets, one per line.

@@ -1,7 +1,6 @@
 //! Runs Docker's daemon on a node.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
@@ -10,9 +9,6 @@ use crate::containerd::image;
 use crate::ns::Netns;
 use crate::userland::Userland;
 use crate::{Host, Lab, eventually};
-
-/// How long the daemon may take to start or to end on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running Docker with the tests' image. It ends when dropped, with all containers.
 #[derive(Debug)]
@@ -58,7 +54,7 @@ impl Docker {
         ]);
         daemon.arg(format!("--host=unix://{}", self.socket.display()));
         self.daemon = Some(ChildGuard(daemon.args(["--cgroup-parent", &self.userland.cgroup()]).spawn()?));
-        eventually(TIMEOUT, "Docker has started", || self.run("docker version")).map(drop)
+        eventually("Docker has started", || self.run("docker version")).map(drop)
     }
 
     /// Ends the daemon by a signal such as `TERM`, and waits for that.

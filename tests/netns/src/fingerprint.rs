@@ -55,8 +55,8 @@ impl Host {
     }
 
     /// Waits until the node's fingerprint is `expected`.
-    pub fn wait_fingerprint(&self, expected: &BTreeSet<String>, timeout: Duration) -> Result<()> {
-        eventually(timeout, &format!("{} has its earlier network state", self.name()), || {
+    pub fn wait_fingerprint(&self, expected: &BTreeSet<String>) -> Result<()> {
+        eventually(&format!("{} has its earlier network state", self.name()), || {
             let now = self.fingerprint()?;
             ensure!(now == *expected, "{}", difference(expected, &now));
             Ok(())
@@ -64,9 +64,9 @@ impl Host {
     }
 
     /// Waits until the node's fingerprint has not changed for a second, and returns it.
-    pub fn wait_unchanged(&self, timeout: Duration) -> Result<BTreeSet<String>> {
+    pub fn wait_unchanged(&self) -> Result<BTreeSet<String>> {
         const QUIET_PERIOD: Duration = Duration::from_secs(1);
-        eventually(timeout, &format!("the network state of {} is stable", self.name()), || {
+        eventually(&format!("the network state of {} is stable", self.name()), || {
             let before = self.fingerprint()?;
             throughout(QUIET_PERIOD, "nothing changes", || {
                 let now = self.fingerprint()?;

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -23,8 +22,6 @@ use crate::wait::eventually;
 
 /// The uplink's name in every node.
 pub const UPLINK: &str = "eth0";
-/// How long an agent may take to become ready or to connect on a busy machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit code of `weave status` if the agent replies but cannot attach pods yet.
 const NOT_READY: i32 = 4;
 /// The number of log lines in a [`Host::diagnosis`].
@@ -275,18 +272,21 @@ impl Host {
 
     /// Waits until `weave status` reports by its exit code that pods can be attached.
     pub fn wait_ready(&self) -> Result<()> {
-        eventually(READY_TIMEOUT, &format!("{} is ready", self.name()), || {
+        eventually(&format!("{} is ready", self.name()), || {
             if let Some(status) = self.ended()? {
                 let log = last_lines(&self.log(), 3);
-                bail!("the agent of {} ended ({status}); its log ends with: {log}", self.name());
+                return Ok(Err(anyhow!(
+                    "the agent of {} ended ({status}); its log ends with: {log}",
+                    self.name()
+                )));
             }
-            self.weave(&["status"]).map(drop)
-        })
+            self.weave(&["status"]).map(|_| Ok(()))
+        })?
     }
 
     /// Waits until `weave status` reports that no pod can be attached, for a reason that contains this text.
     pub fn wait_not_ready(&self, reason: &str) -> Result<()> {
-        eventually(READY_TIMEOUT, &format!("{} is not ready", self.name()), || {
+        eventually(&format!("{} is not ready", self.name()), || {
             let status = self.try_weave(&["status"])?;
             let is_named =
                 status.stdout.lines().any(|line| line.contains("Ready: no") && line.contains(reason));
@@ -307,7 +307,7 @@ impl Host {
 
     fn wait_state(&self, peer: &Self, states: &[&str]) -> Result<()> {
         let address = format!("{}:", peer.address());
-        eventually(READY_TIMEOUT, &format!("{} is connected to {}", self.name(), peer.name()), || {
+        eventually(&format!("{} is connected to {}", self.name(), peer.name()), || {
             let connections = self.status(&["connections"])?;
             let is_up = connections.as_array().into_iter().flatten().any(|connection| {
                 connection["state"].as_str().is_some_and(|state| states.contains(&state))
@@ -320,7 +320,7 @@ impl Host {
 
     /// Waits until the agent has ended by itself. Returns its exit status and its log.
     pub fn wait_ended(&self) -> Result<(ExitStatus, String)> {
-        let status = eventually(READY_TIMEOUT, &format!("the agent of {} ends", self.name()), || {
+        let status = eventually(&format!("the agent of {} ends", self.name()), || {
             self.ended()?
                 .with_context(|| format!("it still runs; its log ends with: {}", last_lines(&self.log(), 3)))
         })?;
@@ -340,8 +340,8 @@ impl Host {
     }
 
     /// Waits until the agent has allocated exactly these addresses to pods, by container id.
-    pub fn wait_allocations(&self, expected: &BTreeMap<String, String>, timeout: Duration) -> Result<()> {
-        eventually(timeout, &format!("{} has the expected allocations", self.name()), || {
+    pub fn wait_allocations(&self, expected: &BTreeMap<String, String>) -> Result<()> {
+        eventually(&format!("{} has the expected allocations", self.name()), || {
             let allocations = self.allocations()?;
             ensure!(allocations == *expected, "allocations are {allocations:?}, expected {expected:?}");
             Ok(())
@@ -563,7 +563,7 @@ impl Host {
     /// Connects the node to the underlay's bridge. The kernel may still hold the port's name for a deleted namespace.
     fn add_uplink(&self, node: &Netns) -> Result<()> {
         let (port, underlay, mtu) = (format!("p{}", self.index), &self.underlay, self.options.mtu);
-        eventually(Duration::from_secs(5), "the underlay's port is free", || {
+        eventually("the underlay's port is free", || {
             node.ip(&format!(
                 "link add {UPLINK} mtu {mtu} type veth peer name {port} mtu {mtu} netns {underlay}"
             ))

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
@@ -11,6 +10,7 @@ use crate::agent::AgentOptions;
 use crate::host::{Host, HostOptions};
 use crate::leak;
 use crate::ns::{self, Netns};
+use crate::probe;
 use crate::settings::Settings;
 use crate::wait::eventually;
 
@@ -179,6 +179,13 @@ impl Lab {
         self.underlay.nft(&format!("delete table bridge {name}\n")).map(drop)
     }
 
+    /// Fails if a probe was expected to be blocked, and nothing has shown that it could have got through. See [`probe`].
+    pub fn ensure_probes_controlled(&self) -> Result<()> {
+        // The namespace of a runtime's container does not have the name of its lab.
+        let own = format!("{}-", self.tag);
+        probe::ensure_controlled(|namespace| namespace.starts_with(&own) || !namespace.starts_with(PREFIX))
+    }
+
     /// Ends all processes, and deletes all namespaces and files of this lab.
     ///
     /// # Errors
@@ -192,9 +199,7 @@ impl Lab {
             let _ = ns::delete(&name);
         }
         let _ = std::fs::remove_dir_all(&self.scratch);
-        eventually(Duration::from_secs(5), "the lab is removed", || {
-            leak::check(&self.tag, &self.scratch, &pids)
-        })
+        eventually("the lab is removed", || leak::check(&self.tag, &self.scratch, &pids))
     }
 
     /// Prevents that the nodes are removed when this lab is dropped.
@@ -272,7 +277,8 @@ fn attempt(settings: &Settings, test: impl FnOnce(&Lab) -> Result<()>) -> Result
     crate::require_root("sudo make test")?;
     let mut lab = Lab::new(settings)?;
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| test(&lab)))
-        .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")));
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("the test panicked; its message is above")))
+        .and_then(|()| lab.ensure_probes_controlled());
     if let Err(error) = &result {
         // The cause comes first, because a log may be cut.
         eprintln!("FAILED: {}\n{}", summary(error), lab.diagnosis());

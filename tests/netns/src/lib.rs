@@ -21,7 +21,7 @@
 //! [`run_in_lab`] then checks that nothing is left. All names contain the process id of the test. The next run uses it to
 //! remove what a killed run has left.
 //!
-//! **Waiting.** Tests do not sleep. [`eventually`] polls a condition until it holds or a timeout has passed.
+//! **Waiting.** Tests do not sleep. [`eventually`] polls a condition until it holds or the one deadline of all tests has passed.
 //!
 //! **Errors.** A function fails if a command fails, if a tool or a privilege is missing, or if a condition does not hold in
 //! time. The error contains the command's output or the last observed state.

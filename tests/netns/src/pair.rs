@@ -27,8 +27,6 @@ pub const BLOCK_SLEEVE: &str = "udp dport { 6783, 6785 } @th,64,8 < 0x40 drop";
 /// How long packets may be lost when a path with traffic is blocked. Each end detects it within 3 s by itself. The rest is
 /// for busy machines.
 pub const MAX_SWITCH_GAP: Duration = Duration::from_millis(4500);
-/// How long the nodes may take to change the path, also back to one that has failed before.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How packets get from node to node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +118,7 @@ impl Pair {
         if let [a, b, relay] = &pair.hosts[..] {
             // A hop may use QUIC until the first reply by sleeve arrives.
             for (from, to) in [(a, relay), (relay, a), (b, relay), (relay, b)] {
-                from.wait_path_alive(to, PathKind::Sleeve.method(), TIMEOUT)?;
+                from.wait_path_alive(to, PathKind::Sleeve.method())?;
             }
         }
         Ok(pair)
@@ -144,7 +142,7 @@ impl Pair {
 
     /// Waits until each pod reaches the other. `what` names the condition in the error.
     pub fn wait_reachable(&self, what: &str) -> Result<()> {
-        eventually(TIMEOUT, what, || self.ensure_reachable())
+        eventually(what, || self.ensure_reachable())
     }
 
     /// Runs [`probe::transfer`] from each pod to the other.
@@ -170,14 +168,14 @@ impl Pair {
 
     /// Waits until the nodes use these methods. See [`Self::ensure_methods`].
     pub fn wait_methods(&self, expected: [&str; 2]) -> Result<()> {
-        eventually(TIMEOUT, &format!("the nodes use {expected:?}"), || self.ensure_methods(expected))
+        eventually(&format!("the nodes use {expected:?}"), || self.ensure_methods(expected))
     }
 
     /// Waits until both nodes use this kind of path and have received a reply on it.
     pub fn wait_path_alive(&self, kind: PathKind) -> Result<()> {
         let [a, b] = [&self.hosts[0], &self.hosts[1]];
-        a.wait_path_alive(b, kind.method(), TIMEOUT)?;
-        b.wait_path_alive(a, kind.method(), TIMEOUT)
+        a.wait_path_alive(b, kind.method())?;
+        b.wait_path_alive(a, kind.method())
     }
 
     /// Returns the first node's next hop on the path to the second: the relay or the second node itself.

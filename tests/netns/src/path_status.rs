@@ -1,7 +1,5 @@
 //! The paths to a node's peers, as `weave status` reports them.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
@@ -31,8 +29,8 @@ impl Host {
     }
 
     /// Waits until the path to the pods of `peer` uses this method.
-    pub fn wait_method(&self, peer: &Self, method: &str, timeout: Duration) -> Result<()> {
-        eventually(timeout, &format!("{} reaches {} by {method}", self.name(), peer.name()), || {
+    pub fn wait_method(&self, peer: &Self, method: &str) -> Result<()> {
+        eventually(&format!("{} reaches {} by {method}", self.name(), peer.name()), || {
             let path = self.path_to(peer)?;
             ensure!(path["name"] == method, "{path}");
             Ok(())
@@ -41,8 +39,8 @@ impl Host {
 
     /// Waits until the path to the pods of `peer` uses this method and a probe on it has been answered. Before that, the
     /// agent may use fastdp and leave it again.
-    pub fn wait_path_alive(&self, peer: &Self, method: &str, timeout: Duration) -> Result<()> {
-        eventually(timeout, &format!("{} replies to {} by {method}", peer.name(), self.name()), || {
+    pub fn wait_path_alive(&self, peer: &Self, method: &str) -> Result<()> {
+        eventually(&format!("{} replies to {} by {method}", peer.name(), self.name()), || {
             let path = self.path_to(peer)?;
             ensure!(path["name"] == method && !path["round_trip_us"].is_null(), "{path}");
             Ok(())

@@ -1,113 +1,223 @@
-//! Connectivity probes: servers that report their name and the client's address, requests to them, and continuous flows
-//! that count lost messages.
+//! Connectivity probes. A [`Probe`] sends one request, and tells a reply, a refusal and silence apart. If the request cannot be
+//! sent at all, for example without the program `ping`, it returns an error.
+//!
+//! **A test that expects a reply** calls [`Probe::reply`], or one of its short forms such as [`ask_tcp`].
+//!
+//! **A test that expects no reply** calls [`Probe::ensure_dropped`] or one of its relatives. Silence alone proves little, since a
+//! server that is not running is silent too. So the lab fails the test unless it has one of these controls:
+//!
+//! - the same probe gets a reply earlier or later in the test;
+//! - a similar probe that is allowed gets a reply: [`Probe::with_control`];
+//! - the counter of the rule that drops the request rises: [`Probe::ensure_counted`].
 
-use std::collections::BTreeSet;
+mod controls;
+mod flow;
+mod request;
+mod server;
+
+use std::fmt;
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Ipv4Header};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
+pub(crate) use self::controls::ensure_controlled;
+pub use self::flow::{FLOW_MARKER, Flow, FlowReport};
+pub use self::request::Outcome;
+use self::request::{Request, SILENCE_STEPS, STEP, Target, bind_for};
+use self::server::read_greeting;
+pub use self::server::{Answer, Server};
 use crate::ns::Netns;
-use crate::wait::{eventually_true, pause};
+use crate::wait::{deadline, eventually, until};
 
 /// The port of the pods' servers.
 pub const PORT: u16 = 7000;
-/// How long a request may take. Less than the delay of TCP's first retransmission (1 s), so that a lost packet is noticed.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
-/// The first bytes of every message of a [`Flow`]. They are visible in a capture only if packets are not encrypted.
-pub const FLOW_MARKER: &[u8; 20] = b"weave-lab-plain-text";
-/// How long a [`Flow`] may wait for an echo. TCP doubles its timeout after each loss, so the wait outlasts an outage.
-const ECHO_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many lost messages a [`FlowReport`] names.
-const MAX_MISSING: usize = 8;
-/// How long a server may take to notice that it must end.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A TCP and UDP server in a namespace. It ends when dropped.
-#[derive(Debug)]
-pub struct Server {
-    stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Result<()>>>,
+/// A request from inside a namespace, which a test can send any number of times.
+#[derive(Debug, Clone)]
+pub struct Probe<'a> {
+    from: &'a Netns,
+    target: Target,
+    control: Option<Box<Self>>,
 }
 
-/// A server's greeting.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The server's name.
-    pub server: String,
-    /// The client's address, as the server sees it.
-    pub client: SocketAddr,
-}
-
-impl Server {
-    /// Serves on all addresses of the namespace. The server sends a greeting with its name and the client's address to each
-    /// TCP client and for each datagram. Then it echoes the received bytes.
-    pub fn start(namespace: &Netns, name: &str, port: u16) -> Result<Self> {
-        Self::start_at(namespace, name, (Ipv4Addr::UNSPECIFIED, port).into())
+impl<'a> Probe<'a> {
+    /// An ICMP echo request.
+    pub fn ping(from: &'a Netns, address: impl Into<IpAddr>) -> Self {
+        Self::ping_with(from, address, "")
     }
 
-    /// As [`Self::start`], on one address. In a namespace with several addresses, this address is then also the source of
-    /// replies by UDP.
-    pub fn start_at(namespace: &Netns, name: &str, address: SocketAddr) -> Result<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let listener = namespace
-            .enter(|| TcpListener::bind(address))?
-            .with_context(|| format!("listening on TCP {address} in {}", namespace.name()))?;
-        let socket = namespace
-            .enter(|| UdpSocket::bind(address))?
-            .with_context(|| format!("listening on UDP {address} in {}", namespace.name()))?;
-        let (tcp_name, udp_name) = (name.to_owned(), name.to_owned());
-        let (tcp_stop, udp_stop) = (Arc::clone(&stop), Arc::clone(&stop));
-        let threads = vec![
-            namespace.spawn(move || serve_tcp(&listener, &tcp_name, &tcp_stop))?,
-            namespace.spawn(move || serve_udp(&socket, &udp_name, &udp_stop))?,
-        ];
-        Ok(Self { stop, threads })
+    /// An ICMP echo request with further options of `ping`, such as `-I ADDRESS`. A ping with other options is its control.
+    pub fn ping_with(from: &'a Netns, address: impl Into<IpAddr>, options: &str) -> Self {
+        Self::new(from, Target::Ping { address: address.into(), options: options.to_owned() })
     }
-}
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
+    /// An ICMP echo request in a packet of `size` bytes that must not be fragmented. If a router refuses the packet, Linux
+    /// caches the path MTU for ten minutes. A refusal by that cache flushes it, so a caller can wait for the MTU to grow.
+    pub fn ping_sized(from: &'a Netns, address: impl Into<IpAddr>, size: u32) -> Self {
+        let address = address.into();
+        let headers = if address.is_ipv4() { 28 } else { 48 };
+        Self::ping_with(from, address, &format!("-M do -s {}", size.saturating_sub(headers)))
+    }
+
+    /// A TCP connection to a [`Server`]. The reply is its greeting.
+    pub const fn tcp(from: &'a Netns, server: SocketAddr) -> Self {
+        Self::new(from, Target::Tcp(server))
+    }
+
+    /// A TCP connection to any server. The reply is the completed handshake.
+    pub const fn connect(from: &'a Netns, server: SocketAddr) -> Self {
+        Self::new(from, Target::Connect(server))
+    }
+
+    /// A datagram to a [`Server`].
+    pub const fn udp(from: &'a Netns, server: SocketAddr) -> Self {
+        Self::new(from, Target::Udp(server))
+    }
+
+    const fn new(from: &'a Netns, target: Target) -> Self {
+        Self { from, target, control: None }
+    }
+
+    /// Names a probe that differs only in what the rule under test looks at, for a request that is never allowed. Whenever
+    /// this probe must get no reply, `control` must get one.
+    #[must_use]
+    pub fn with_control(self, control: Self) -> Self {
+        Self { control: Some(Box::new(control)), ..self }
+    }
+
+    /// Sends the request once, and returns what has happened to it. For code that accepts several outcomes.
+    pub fn send(&self) -> Result<Outcome> {
+        self.wait(&mut self.start()?, SILENCE_STEPS)
+    }
+
+    /// Sends the request once, and waits for its reply, however slow the machine is. Returns the server's greeting, if any.
+    ///
+    /// # Errors
+    /// Returns an error if the request is refused or lost. It counts as lost once a later request has had a response.
+    pub fn reply(&self) -> Result<Option<Answer>> {
+        let mut first = self.start()?;
+        let mut outcome = self.wait(&mut first, SILENCE_STEPS)?;
+        // TCP would now send its SYN again, and hide the loss.
+        if outcome == Outcome::Silence && !first.is_connecting() {
+            outcome = eventually(&format!("{self} gets a reply"), || {
+                let later = self.send()?;
+                let outcome = self.wait(&mut first, 1)?;
+                ensure!(outcome != Outcome::Silence || later != Outcome::Silence, "silence");
+                Ok(outcome)
+            })?;
+        }
+        match outcome {
+            Outcome::Reply(answer) => Ok(answer),
+            Outcome::Refused(reason) => bail!("{self} is refused: {reason}"),
+            Outcome::Silence => bail!("{self} is lost"),
         }
     }
+
+    /// Checks that the request gets no response at all.
+    pub fn ensure_dropped(&self) -> Result<()> {
+        ensure_all_dropped(std::slice::from_ref(self))
+    }
+
+    /// Checks that the request is refused, and returns the reason: an ICMP error, a TCP reset, or an error of the local kernel.
+    pub fn ensure_refused(&self) -> Result<String> {
+        match self.send_forbidden()? {
+            Outcome::Refused(reason) => Ok(reason),
+            outcome @ (Outcome::Reply(_) | Outcome::Silence) => {
+                bail!("{self} should be refused: {outcome:?}")
+            }
+        }
+    }
+
+    /// Checks that the request is dropped or refused.
+    pub fn ensure_blocked(&self) -> Result<()> {
+        self.send_forbidden().map(drop)
+    }
+
+    /// Checks that the request is dropped or refused, and waits until `counter` has risen. This needs no other control.
+    pub fn ensure_counted(&self, mut counter: impl FnMut() -> Result<u64>) -> Result<()> {
+        let before = counter()?;
+        let outcome = self.send()?;
+        ensure!(!outcome.is_reply(), "{self} should be blocked: {outcome:?}");
+        until(&format!("{self} raises a counter from {before}"), counter, |count| *count > before).map(drop)
+    }
+
+    fn send_forbidden(&self) -> Result<Outcome> {
+        self.finish_forbidden(self.start()?, SILENCE_STEPS)
+    }
+
+    /// Fails if a request has got through. Otherwise sends the control, or leaves it to the lab to look for one.
+    fn finish_forbidden(&self, mut request: Request, steps: u32) -> Result<Outcome> {
+        let mut outcome = self.wait(&mut request, steps)?;
+        if let Some(control) = &self.control {
+            control.reply().with_context(|| format!("the control of {self} fails"))?;
+            outcome = self.wait(&mut request, 1)?;
+        }
+        ensure!(!outcome.is_reply() && !request.is_connected(), "{self} should be blocked, but gets through");
+        if self.control.is_none() {
+            controls::record_blocked(self.from, &self.target);
+        }
+        Ok(outcome)
+    }
+
+    fn start(&self) -> Result<Request> {
+        Request::send(self.from, &self.target).with_context(|| format!("sending {self}"))
+    }
+
+    fn wait(&self, request: &mut Request, steps: u32) -> Result<Outcome> {
+        let outcome = request.wait(steps).with_context(|| format!("{self} has failed"))?;
+        match &outcome {
+            Outcome::Reply(_) => controls::record_reply(self.from, &self.target),
+            Outcome::Refused(reason) if reason.contains("too long") => {
+                self.from.ip("-4 route flush cache")?;
+                self.from.ip("-6 route flush cache")?;
+            }
+            Outcome::Refused(_) | Outcome::Silence => {}
+        }
+        Ok(outcome)
+    }
+
+    fn greeting(&self) -> Result<Answer> {
+        self.reply()?.with_context(|| format!("the reply to {self} has no greeting"))
+    }
 }
 
-/// Sends a request by TCP from inside a namespace.
+impl fmt::Display for Probe<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} from {}", self.target, self.from.name())
+    }
+}
+
+/// Does what [`Probe::ensure_dropped`] does for several probes, which wait at the same time.
+pub fn ensure_all_dropped(probes: &[Probe<'_>]) -> Result<()> {
+    let requests: Vec<_> = probes.iter().map(Probe::start).collect::<Result<_>>()?;
+    for (index, (probe, request)) in probes.iter().zip(requests).enumerate() {
+        let outcome = probe.finish_forbidden(request, if index == 0 { SILENCE_STEPS } else { 1 })?;
+        ensure!(outcome == Outcome::Silence, "{probe} should be dropped: {outcome:?}");
+    }
+    Ok(())
+}
+
+/// Sends a request by TCP, and returns the server's greeting. See [`Probe::reply`].
 pub fn ask_tcp(from: &Netns, server: SocketAddr) -> Result<Answer> {
-    let answer = from.enter(|| -> Result<Answer> {
-        let mut stream = TcpStream::connect_timeout(&server, REPLY_TIMEOUT).context("connecting")?;
-        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        read_greeting(&mut stream)
-    })?;
-    answer.with_context(|| format!("TCP from {} to {server}", from.name()))
+    Probe::tcp(from, server).greeting()
 }
 
-/// Sends one request by UDP from inside a namespace.
+/// Sends a request by UDP, and returns the server's greeting. See [`Probe::reply`].
 pub fn ask_udp(from: &Netns, server: SocketAddr) -> Result<Answer> {
-    let answer = from.enter(|| -> Result<Answer> {
-        let socket = bind_for(server)?;
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        socket.connect(server).context("connecting")?;
-        socket.send(b"?").context("sending")?;
-        let mut buffer = [0; 256];
-        let length = socket.recv(&mut buffer).context("waiting for the reply")?;
-        parse_greeting(&String::from_utf8_lossy(&buffer[..length]))
-    })?;
-    answer.with_context(|| format!("UDP from {} to {server}", from.name()))
+    Probe::udp(from, server).greeting()
 }
 
-/// Opens a UDP socket of the destination's family.
-fn bind_for(destination: SocketAddr) -> std::io::Result<UdpSocket> {
-    UdpSocket::bind(if destination.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
+/// Sends an ICMP echo request, and waits for the reply. See [`Probe::reply`].
+pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
+    Probe::ping(from, address).reply().map(drop)
+}
+
+/// As [`ping`], with the packet of [`Probe::ping_sized`].
+pub fn ping_sized(from: &Netns, address: impl Into<IpAddr>, size: u32) -> Result<()> {
+    Probe::ping_sized(from, address, size).reply().map(drop)
 }
 
 /// Sends one UDP datagram from inside a namespace.
@@ -117,19 +227,15 @@ pub fn send_udp(from: &Netns, to: impl Into<SocketAddr>, payload: &[u8]) -> Resu
     sent.with_context(|| format!("sending from {} to {to}", from.name())).map(drop)
 }
 
-/// Sends one ICMP echo request, and waits for the reply for a second.
-pub fn ping(from: &Netns, address: impl Into<IpAddr>) -> Result<()> {
-    from.run(&format!("ping -n -q -c 1 -W 1 {}", address.into())).map(drop)
-}
-
-/// As [`ping`], for measurements: on a busy machine, it takes seconds to start hundreds of programs.
+/// As [`ping`], for measurements: on a busy machine, it takes seconds to start hundreds of programs. Gives up
+/// after the first silence.
 pub fn ping_by_socket(from: &Netns, address: Ipv4Addr) -> Result<()> {
     let echo = IcmpEchoHeader { id: 1, seq: 1 };
     let result = from.enter(|| -> Result<()> {
         let raw =
             socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP));
         let socket = UdpSocket::from(raw?);
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        socket.set_read_timeout(Some(STEP * SILENCE_STEPS))?;
         socket.connect((address, 0))?;
         socket.send(&Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes())?;
         let mut packet = [0; 128];
@@ -143,19 +249,6 @@ pub fn ping_by_socket(from: &Netns, address: Ipv4Addr) -> Result<()> {
         }
     })?;
     result.with_context(|| format!("ping from {} to {address}", from.name()))
-}
-
-/// As [`ping`], with a packet of `size` bytes that must not be fragmented. If a router refuses the packet, its ICMP
-/// message is part of the error. Linux then caches the path MTU for ten minutes. A refusal by that cache flushes it, so a
-/// caller can wait for the MTU to grow.
-pub fn ping_sized(from: &Netns, address: impl Into<IpAddr>, size: u32) -> Result<()> {
-    let address = address.into();
-    let (headers, family) = if address.is_ipv4() { (28, "-4") } else { (48, "-6") };
-    let result = from.run(&format!("ping -n -c 1 -W 1 -M do -s {} {address}", size.saturating_sub(headers)));
-    if result.as_ref().is_err_and(|error| format!("{error:#}").contains("too long")) {
-        from.ip(&format!("{family} route flush cache"))?;
-    }
-    result.map(drop)
 }
 
 /// Reaches a server by ping, TCP and UDP, and returns the answer by TCP.
@@ -172,16 +265,11 @@ pub fn reach(from: &Netns, server: SocketAddr, name: &str) -> Result<Answer> {
 
 /// Sends many bytes to a server by TCP, and compares them with the echo.
 pub fn transfer(from: &Netns, server: SocketAddr, bytes: usize) -> Result<()> {
-    // TCP doubles its timeout after each loss of the same segment: the seventh is 25 s. With a loss of 10 % in each
-    // direction, five losses in a row are common.
-    const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-    // With a loss of 10 %, the first three packets of a connection may be lost.
-    const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
     let sent: Vec<u8> = (0..bytes).map(|index| (index * 31 % 251).to_le_bytes()[0]).collect();
     let result = from.enter(|| -> Result<()> {
-        let mut stream = TcpStream::connect_timeout(&server, CONNECT_TIMEOUT).context("connecting")?;
-        stream.set_read_timeout(Some(STALL_TIMEOUT))?;
-        stream.set_write_timeout(Some(STALL_TIMEOUT))?;
+        let mut stream = TcpStream::connect_timeout(&server, deadline()).context("connecting")?;
+        stream.set_read_timeout(Some(deadline()))?;
+        stream.set_write_timeout(Some(deadline()))?;
         read_greeting(&mut stream)?;
         let mut writer = stream.try_clone()?;
         std::thread::scope(|scope| {
@@ -195,263 +283,4 @@ pub fn transfer(from: &Netns, server: SocketAddr, bytes: usize) -> Result<()> {
         })
     })?;
     result.with_context(|| format!("{bytes} bytes by TCP from {} to {server}", from.name()))
-}
-
-/// The result of a [`Flow`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FlowReport {
-    /// The number of messages.
-    pub sent: u64,
-    /// The number of messages without an echo, including those that could not be sent.
-    pub lost: u64,
-    /// The first lost messages, counted from zero.
-    pub missing: Vec<u64>,
-    /// The number of messages that the local kernel refused to send.
-    pub refused: u64,
-    /// The kernel's last reason for a refusal.
-    pub last_error: Option<String>,
-    /// The longest time without an echo. An outage that lasts until the last message counts too.
-    pub longest_gap: Duration,
-}
-
-/// A continuous exchange of messages in the background. It ends when dropped.
-#[derive(Debug)]
-pub struct Flow {
-    stop: Arc<AtomicBool>,
-    echoes: Arc<AtomicU64>,
-    echo_timeout: Duration,
-    thread: Option<JoinHandle<Result<FlowReport>>>,
-}
-
-impl Flow {
-    /// Sends a numbered datagram to a server per `interval`, whether or not earlier ones have been echoed.
-    pub fn udp(from: &Netns, server: SocketAddr, interval: Duration) -> Result<Self> {
-        Self::start(from, move |stop, echoes| udp_flow(server, interval, stop, echoes))
-    }
-
-    /// Exchanges numbered messages over one TCP connection, with a pause of `interval` after each echo. Returns once the
-    /// server has accepted the connection, so the caller may block the path next.
-    pub fn tcp(from: &Netns, server: SocketAddr, interval: Duration) -> Result<Self> {
-        Self::tcp_with_timeout(from, server, interval, ECHO_TIMEOUT)
-    }
-
-    /// Like [`Self::tcp`], with another limit on the wait for an echo.
-    pub fn tcp_with_timeout(
-        from: &Netns,
-        server: SocketAddr,
-        interval: Duration,
-        echo_timeout: Duration,
-    ) -> Result<Self> {
-        let stream = from.enter(|| connect_flow(server, echo_timeout))??;
-        let mut flow = Self::start(from, move |stop, echoes| tcp_flow(stream, interval, stop, echoes))?;
-        flow.echo_timeout = echo_timeout;
-        Ok(flow)
-    }
-
-    /// Waits for `count` more echoes. A TCP flow resumes only at its next retransmission, seconds after an outage.
-    pub fn wait_echoes(&self, count: u64) -> Result<()> {
-        let expected = self.echoes.load(Ordering::Relaxed) + count;
-        eventually_true(self.echo_timeout, "a flow receives echoes", || {
-            self.echoes.load(Ordering::Relaxed) >= expected
-        })
-    }
-
-    /// Returns the number of echoes so far.
-    pub fn echoes(&self) -> u64 {
-        self.echoes.load(Ordering::Relaxed)
-    }
-
-    /// Ends the flow and returns its report.
-    ///
-    /// # Errors
-    /// Returns an error if the TCP connection has failed.
-    pub fn finish(mut self) -> Result<FlowReport> {
-        self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().context("the flow has ended already")?;
-        thread.join().map_err(|_| anyhow!("a flow's thread panicked"))?
-    }
-
-    fn start(
-        from: &Netns,
-        work: impl FnOnce(&AtomicBool, &AtomicU64) -> Result<FlowReport> + Send + 'static,
-    ) -> Result<Self> {
-        let (stop, echoes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (seen, counted) = (Arc::clone(&stop), Arc::clone(&echoes));
-        Ok(Self {
-            stop,
-            echoes,
-            echo_timeout: ECHO_TIMEOUT,
-            thread: Some(from.spawn(move || work(&seen, &counted))?),
-        })
-    }
-}
-
-impl Drop for Flow {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
-}
-
-fn udp_flow(
-    server: SocketAddr,
-    interval: Duration,
-    stop: &AtomicBool,
-    echoes: &AtomicU64,
-) -> Result<FlowReport> {
-    let socket = bind_for(server)?;
-    let (mut report, mut gaps) = (FlowReport::default(), GapTimer::new());
-    let (mut echoed, mut next) = (BTreeSet::new(), Instant::now());
-    let mut last_sent = next;
-    // After the last message, the flow waits for echoes that are still on their way.
-    while !stop.load(Ordering::Relaxed) || last_sent.max(next).elapsed() < REPLY_TIMEOUT {
-        if !stop.load(Ordering::Relaxed) && next <= Instant::now() {
-            // Without a route to the server, only this message is lost.
-            if let Err(error) = socket.send_to(&message(report.sent), server) {
-                report.refused += 1;
-                report.last_error = Some(error.to_string());
-            }
-            report.sent += 1;
-            (next, last_sent) = (next + interval, Instant::now());
-        }
-        let left = next.saturating_duration_since(Instant::now());
-        socket.set_read_timeout(Some(left.clamp(Duration::from_millis(1), POLL_INTERVAL)))?;
-        let mut buffer = [0; 256];
-        if let Ok(length) = socket.recv(&mut buffer)
-            && let Some((_, number)) = buffer[..length].split_last_chunk::<8>()
-        {
-            echoed.insert(u64::from_be_bytes(*number));
-            gaps.on_echo();
-            echoes.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-    report.lost = report.sent - echoed.len() as u64;
-    report.missing = (0..report.sent).filter(|number| !echoed.contains(number)).take(MAX_MISSING).collect();
-    report.longest_gap = gaps.longest.max(last_sent.saturating_duration_since(gaps.last));
-    Ok(report)
-}
-
-fn connect_flow(server: SocketAddr, echo_timeout: Duration) -> Result<TcpStream> {
-    let mut stream = TcpStream::connect_timeout(&server, REPLY_TIMEOUT).context("connecting the flow")?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(echo_timeout))?;
-    read_greeting(&mut stream)?;
-    Ok(stream)
-}
-
-fn tcp_flow(
-    mut stream: TcpStream,
-    interval: Duration,
-    stop: &AtomicBool,
-    echoes: &AtomicU64,
-) -> Result<FlowReport> {
-    let (mut sent, mut gaps) = (0, GapTimer::new());
-    while !stop.load(Ordering::Relaxed) {
-        let message = message(sent);
-        stream.write_all(&message).with_context(|| format!("the flow failed at message {sent}"))?;
-        let mut echo = vec![0; message.len()];
-        stream.read_exact(&mut echo).with_context(|| format!("the flow failed at message {sent}"))?;
-        ensure!(echo == message, "the echo of message {sent} differs");
-        gaps.on_echo();
-        echoes.fetch_add(1, Ordering::Relaxed);
-        sent += 1;
-        pause(interval);
-    }
-    Ok(FlowReport { sent, longest_gap: gaps.longest, ..FlowReport::default() })
-}
-
-fn message(number: u64) -> Vec<u8> {
-    [&FLOW_MARKER[..], &number.to_be_bytes()].concat()
-}
-
-/// Measures the longest time between two echoes.
-struct GapTimer {
-    last: Instant,
-    longest: Duration,
-}
-
-impl GapTimer {
-    fn new() -> Self {
-        Self { last: Instant::now(), longest: Duration::ZERO }
-    }
-
-    fn on_echo(&mut self) {
-        self.longest = self.longest.max(self.last.elapsed());
-        self.last = Instant::now();
-    }
-}
-
-fn serve_tcp(listener: &TcpListener, name: &str, stop: &Arc<AtomicBool>) -> Result<()> {
-    listener.set_nonblocking(true)?;
-    let mut clients = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
-        match listener.accept() {
-            Ok((stream, client)) => {
-                let (stop, greeting) = (Arc::clone(stop), greeting(name, client));
-                clients.push(std::thread::spawn(move || echo(stream, &greeting, &stop)));
-            }
-            // A short interval, because a client waits for its greeting.
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => pause(POLL_INTERVAL / 50),
-            // The client has given up, or the namespace is being deleted.
-            Err(_) => pause(POLL_INTERVAL),
-        }
-    }
-    for client in clients {
-        let _ = client.join();
-    }
-    Ok(())
-}
-
-fn echo(mut stream: TcpStream, greeting: &str, stop: &AtomicBool) {
-    let prepared = stream
-        .set_nonblocking(false)
-        .and_then(|()| stream.set_nodelay(true))
-        .and_then(|()| stream.set_read_timeout(Some(POLL_INTERVAL)))
-        .and_then(|()| stream.write_all(greeting.as_bytes()));
-    let mut buffer = [0; 4096];
-    while prepared.is_ok() && !stop.load(Ordering::Relaxed) {
-        match stream.read(&mut buffer) {
-            Ok(0) => return,
-            Ok(length) if stream.write_all(&buffer[..length]).is_err() => return,
-            Ok(_) => {}
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-            Err(_) => return,
-        }
-    }
-}
-
-fn serve_udp(socket: &UdpSocket, name: &str, stop: &AtomicBool) -> Result<()> {
-    socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    let mut buffer = [0; 2048];
-    while !stop.load(Ordering::Relaxed) {
-        if let Ok((length, client)) = socket.recv_from(&mut buffer) {
-            let mut answer = greeting(name, client).into_bytes();
-            answer.extend_from_slice(&buffer[..length]);
-            let _ = socket.send_to(&answer, client);
-        }
-    }
-    Ok(())
-}
-
-fn greeting(name: &str, client: SocketAddr) -> String {
-    format!("{name} {client}\n")
-}
-
-fn read_greeting(stream: &mut TcpStream) -> Result<Answer> {
-    let mut text = Vec::new();
-    let mut byte = [0];
-    while byte != *b"\n" {
-        stream.read_exact(&mut byte).context("waiting for the greeting")?;
-        text.extend_from_slice(&byte);
-    }
-    parse_greeting(&String::from_utf8_lossy(&text))
-}
-
-fn parse_greeting(text: &str) -> Result<Answer> {
-    let line = text.lines().next().unwrap_or_default();
-    let (server, client) = line.split_once(' ').with_context(|| format!("{line:?} is not a greeting"))?;
-    let client = client.parse().with_context(|| format!("{client:?} is not an address"))?;
-    Ok(Answer { server: server.to_owned(), client })
 }

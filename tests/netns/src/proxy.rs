@@ -3,7 +3,6 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
@@ -44,9 +43,7 @@ impl Proxy {
         let process =
             ChildGuard(host.ns()?.start(command).context("is tinyproxy missing? run `make tools`")?);
         let address = SocketAddr::from((host.address(), PROXY_PORT));
-        eventually(Duration::from_secs(10), "the proxy listens", || {
-            Ok(host.ns()?.enter(|| TcpStream::connect(address))??)
-        })?;
+        eventually("the proxy listens", || Ok(host.ns()?.enter(|| TcpStream::connect(address))??))?;
         Ok(Self { host, _process: process })
     }
 

@@ -9,7 +9,6 @@ use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -31,9 +30,6 @@ mount -t proc proc /proc
 for folder in /run /dev/shm /var/lib; do mount -t tmpfs tmpfs $folder; done
 echo $pid
 read -r _ || true";
-
-/// How long control groups may remain busy after their processes have ended.
-const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The namespaces of a node's programs. The programs end when it is dropped.
 #[derive(Debug)]
@@ -118,7 +114,7 @@ impl Drop for Userland {
         // The parent ends after the kernel has ended all processes of the namespace.
         let _ = kill_process(self.init, Signal::KILL);
         let _ = self.parent.wait();
-        let _ = eventually(CGROUP_TIMEOUT, "the control groups are empty", || {
+        let _ = eventually("the control groups are empty", || {
             cgroup::starting_with(&self.label).iter().try_for_each(|group| Ok(cgroup::remove(group)?))
         });
     }

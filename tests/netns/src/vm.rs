@@ -8,17 +8,14 @@ use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::api_server::write_account;
 use crate::command::{self, ChildGuard};
 use crate::lab::{BRIDGE, GATEWAY, Lab};
-use crate::wait::eventually;
+use crate::wait::{deadline, eventually};
 
-/// Time limit for a boot, a script, or a change. An emulated processor is about twenty times slower than a real one.
-pub const VM_TIMEOUT: Duration = Duration::from_secs(240);
 /// The folder of the Kubernetes service account in the machine.
 pub const ACCOUNT: &str = "/account";
 const SHELL_PORT: u16 = 23;
@@ -185,8 +182,7 @@ impl<'a> Vm<'a> {
 
     /// Waits until the machine runs scripts.
     pub fn wait_booted(&self) -> Result<()> {
-        eventually(VM_TIMEOUT, "the machine has booted", || self.run("true").map(drop))
-            .with_context(|| self.console())
+        eventually("the machine has booted", || self.run("true").map(drop)).with_context(|| self.console())
     }
 
     /// Returns the output of the kernel, and of programs that write to `/dev/console`.
@@ -197,7 +193,7 @@ impl<'a> Vm<'a> {
     /// Runs a shell script, which ends at its first error. Returns its output.
     pub fn run(&self, script: &str) -> Result<String> {
         let mut stream = self.lab.underlay().enter(|| TcpStream::connect((self.address, SHELL_PORT)))??;
-        stream.set_read_timeout(Some(VM_TIMEOUT))?;
+        stream.set_read_timeout(Some(deadline()))?;
         stream.write_all(format!("{{ {script}\n}} < /dev/null 2>&1\necho {SUCCESS}").as_bytes())?;
         stream.shutdown(Shutdown::Write)?;
         let mut output = String::new();

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use weave_netns::agent::SHIPPED_CAPABILITIES;
@@ -12,9 +11,6 @@ use weave_netns::measure::Path;
 use weave_netns::ns::Netns;
 use weave_netns::pair::PASSWORD;
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, probe};
-
-/// How long a network may take to carry packets.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A network under test.
 pub(super) struct Network {
@@ -57,7 +53,7 @@ impl Network {
         hosts.iter().try_for_each(|host| host.wait_ready())?;
         let pods = [a.pod("a")?, b.pod("b")?];
         // An agent loads its BPF programs when a pod has traffic.
-        a.wait_path_alive(b, method, TIMEOUT)?;
+        a.wait_path_alive(b, method)?;
         (0..100).try_for_each(|_| probe::send_udp(pods[0].ns(), pods[1].service(), b"x"))?;
         let namespace = |pod: &Pod| Netns::at(&pod.ns().path(), method);
         Self {
@@ -105,12 +101,10 @@ impl Network {
 
     /// Waits until the pods reach each other, with weave by the expected method.
     pub(super) fn wait_ready(&self) -> Result<()> {
-        eventually(TIMEOUT, &format!("{} carries packets", self.name), || {
-            probe::ping(&self.pods[0], self.address)
-        })?;
+        eventually(&format!("{} carries packets", self.name), || probe::ping(&self.pods[0], self.address))?;
         let (Some(method), [a, b]) = (self.method, &self.hosts) else { return Ok(()) };
-        a.wait_method(b, method, TIMEOUT)?;
-        b.wait_method(a, method, TIMEOUT)
+        a.wait_method(b, method)?;
+        b.wait_method(a, method)
     }
 
     pub(super) fn path(&self) -> Path<'_> {

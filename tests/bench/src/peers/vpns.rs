@@ -9,7 +9,7 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::ns::Netns;
 use weave_netns::{Host, Lab, eventually};
 
-use super::networks::{Network, TIMEOUT, two_hosts};
+use super::networks::{Network, two_hosts};
 
 /// The largest MTU that fits: like sleeve, both add 60 bytes over IPv4.
 const MTU: u32 = 1440;
@@ -32,7 +32,7 @@ pub(super) fn wireguard_go(lab: &Lab) -> Result<Network> {
             child.0.id(),
             hosts[other].address()
         );
-        eventually(TIMEOUT, "wireguard-go is configured", || {
+        eventually("wireguard-go is configured", || {
             ensure!(node.has_link("wg0")?, "it has no device");
             node.succeed(command::line(&configure), &keys[own])
         })?;

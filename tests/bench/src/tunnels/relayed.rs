@@ -5,7 +5,6 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use weave_netns::host::{UPLINK, wire};
@@ -17,8 +16,6 @@ use crate::dataplane::{UNIVERSE, load_nat};
 
 /// The relay's second uplink.
 const SECOND: &str = "uplink2";
-/// How long the nodes may take to use the relay.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct RelayNetwork {
     nodes: [Arc<Netns>; 3],
@@ -41,8 +38,8 @@ impl RelayNetwork {
         launch(&c, &[&b])?;
         [&a, &b, &c].into_iter().try_for_each(|host| host.wait_ready())?;
         let pods = [a.pod("a")?, c.pod("c")?];
-        a.wait_method(&c, "relay", TIMEOUT)?;
-        c.wait_method(&a, "relay", TIMEOUT)?;
+        a.wait_method(&c, "relay")?;
+        c.wait_method(&a, "relay")?;
         nodes.iter().try_for_each(|node| load_nat(node, UNIVERSE))?;
         Ok(Self { nodes, pods })
     }

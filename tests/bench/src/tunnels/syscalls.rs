@@ -1,15 +1,12 @@
 //! Counts system calls with strace.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use weave_netns::Host;
 use weave_netns::command;
 use weave_netns::wait::eventually;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts the system calls of all threads of an agent.
 pub(super) struct SyscallCounter {
@@ -25,7 +22,7 @@ impl SyscallCounter {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let strace = command.spawn().context("starting strace")?;
         let counter = Self { strace };
-        eventually(TIMEOUT, "strace is attached to all threads", || {
+        eventually("strace is attached to all threads", || {
             for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
                 let status = std::fs::read_to_string(thread?.path().join("status"))?;
                 let tracer = status.lines().find_map(|line| line.strip_prefix("TracerPid:"));

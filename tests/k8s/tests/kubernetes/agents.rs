@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{
-    AGENT_TIMEOUT, Agents, RECLAIM_AFTER, RECOVERY_TIMEOUT, condition, join_from_outside, peer_name, shares,
-};
+use weave_k8s::agents::{Agents, RECLAIM_AFTER, condition, join_from_outside, peer_name, shares};
 use weave_k8s::cluster::manifest;
 use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
 use weave_k8s::wait::eventually;
@@ -28,7 +26,7 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
             ensure!(*max - *min <= 1 << 15, "the shares are not equal: {shares:?}");
             let universe = host.status(&[])?["ipam"]["universe"].clone();
             ensure!(universe == cluster.hosts[0].status(&[])?["ipam"]["universe"], "two universes");
-            eventually(AGENT_TIMEOUT, "conflist, conditions and registration are written", || {
+            eventually("conflist, conditions and registration are written", || {
                 ensure!(host.cni_conf_dir().join("10-weave.conflist").is_file(), "no conflist");
                 let node = cluster.plane.kubectl()?.get(&["node", host.name()])?;
                 let available = condition(&node, "NetworkUnavailable").context("no NetworkUnavailable")?;
@@ -44,7 +42,7 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
         }
         let other = cluster.hosts[0].cni_conf_dir().join("00-other.conflist");
         std::fs::write(&other, "{}")?;
-        eventually(AGENT_TIMEOUT, "another network of the runtime is reported", || {
+        eventually("another network of the runtime is reported", || {
             let node = cluster.plane.kubectl()?.get(&["node", "node1"])?;
             let ready = condition(&node, "WeaveReady").context("no WeaveReady")?;
             ensure!(ready == ("True".to_owned(), "WeaveOtherNetwork".to_owned()), "{ready:?}");
@@ -54,7 +52,7 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
         })?;
         std::fs::remove_file(&other)?;
         std::fs::remove_file(cluster.hosts[0].cni_conf_dir().join("10-weave.conflist"))?;
-        eventually(AGENT_TIMEOUT, "the conflist is restored", || {
+        eventually("the conflist is restored", || {
             ensure!(cluster.hosts[0].cni_conf_dir().join("10-weave.conflist").is_file(), "not there");
             Ok(())
         })
@@ -84,7 +82,7 @@ fn check_shared_universe(release: Version) {
             let targets = cluster.hosts[0].status(&[])?["router"]["targets"].to_string();
             Ok(targets.contains(&cluster.hosts[1].address().to_string()))
         };
-        eventually(AGENT_TIMEOUT, "the new Node is a target", || {
+        eventually("the new Node is a target", || {
             ensure!(has_target_node2()?, "not yet");
             Ok(())
         })?;
@@ -96,7 +94,7 @@ fn check_shared_universe(release: Version) {
         join_mixed_cluster(&cluster, &cluster.hosts[0].weave(&["token", &first, &last])?)?;
         cluster.hosts[1].stop_agent()?;
         cluster.plane.kubectl()?.run(&["delete", "node", "node2"])?;
-        eventually(AGENT_TIMEOUT, "the deleted Node is no target", || {
+        eventually("the deleted Node is no target", || {
             ensure!(!has_target_node2()?, "still");
             Ok(())
         })?;
@@ -110,7 +108,7 @@ fn join_mixed_cluster(cluster: &Agents, command: &str) -> Result<()> {
     let paused = cluster.plane.pause_api()?;
     machines.iter().try_for_each(|machine| join_from_outside(machine, command))?;
     for machine in machines {
-        eventually(AGENT_TIMEOUT, "the machine waits, and VXLAN gets no reply", || {
+        eventually("the machine waits, and VXLAN gets no reply", || {
             let (status, path) = (machine.try_weave(&["status"])?.stdout, machine.path_to(node2)?);
             ensure!(status.contains("waiting until the Kubernetes cluster has saved"), "{status}");
             ensure!(path["blocked"] == json!(["fastdp"]), "{path}");
@@ -138,7 +136,7 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     let refused = vm.try_weave(&["rmpeer", "retired"])?;
     ensure!(!refused.success() && refused.stderr.contains("run `kubectl weave rmpeer"), "{refused:?}");
     let name = peer_name(vm)?;
-    eventually(AGENT_TIMEOUT, "the ConfigMap has the machines and the fixed address", || {
+    eventually("the ConfigMap has the machines and the fixed address", || {
         let data = &kubectl.get(&["-n", "kube-system", "configmap", "weave-net-outside"])?["data"];
         let addresses: Value = serde_json::from_str(data["addresses"].as_str().context("empty")?)?;
         ensure!(addresses[&name].to_string().contains("10.47.250.9"), "{data}");
@@ -153,7 +151,7 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
 
     cluster.create_node(2)?;
     new.launch(&cluster.options_with_grace(2, "600")?)?;
-    eventually(Duration::from_secs(30), "the new Node takes over all but the machines' addresses", || {
+    eventually("the new Node takes over all but the machines' addresses", || {
         let status = new.status(&[])?;
         ensure!(status["waiting_for"] == json!([]), "waiting for {}", status["waiting_for"]);
         let shown = new.weave(&["status", "ipam"])?;
@@ -188,14 +186,14 @@ fn check_policy_names_container(cluster: &Agents, named: &Pod, other: &Pod) -> R
     let both_directions = |container: &Pod| {
         [probe::ask_tcp(pod.ns(), container.service()), probe::ask_tcp(container.ns(), pod.service())]
     };
-    eventually(AGENT_TIMEOUT, "the pod and the containers reach each other", || {
+    eventually("the pod and the containers reach each other", || {
         [named, other].into_iter().flat_map(both_directions).try_for_each(|answer| answer.map(drop))
     })?;
     let block = json!([{"ipBlock": {"cidr": format!("{}/32", named.address())}}]);
     let spec = json!({"podSelector": {}, "ingress": [{"from": block}], "egress": [{"to": block}]});
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
     kubectl.apply(&policy.to_string())?;
-    eventually(AGENT_TIMEOUT, "the policy allows only the named container", || {
+    eventually("the policy allows only the named container", || {
         ensure!(both_directions(other).iter().all(Result::is_err), "the other container is allowed");
         both_directions(named).into_iter().try_for_each(|answer| answer.map(drop))
     })
@@ -229,9 +227,7 @@ fn partitioned_agents_share_a_universe_but_no_address() {
         let mut universes = Vec::new();
         let mut pods = Vec::new();
         for host in &cluster.hosts {
-            universes.push(eventually(AGENT_TIMEOUT, &format!("{} has addresses", host.name()), || {
-                universe(host)
-            })?);
+            universes.push(eventually(&format!("{} has addresses", host.name()), || universe(host))?);
             pods.push(host.pod(&format!("on-{}", host.name()))?);
         }
         ensure!(!universes[0].is_null() && universes.iter().all(|it| *it == universes[0]), "{universes:?}");
@@ -241,7 +237,7 @@ fn partitioned_agents_share_a_universe_but_no_address() {
         for host in &cluster.hosts {
             cluster.wait_ready(host, 3)?;
         }
-        eventually(AGENT_TIMEOUT, "all pods reach each other", || {
+        eventually("all pods reach each other", || {
             for from in &pods {
                 pods.iter().try_for_each(|to| probe::ping(from.ns(), to.address()))?;
             }
@@ -262,7 +258,7 @@ fn only_agents_without_a_ring_wait_for_the_api_server() {
         for (host, options) in cluster.hosts.iter().zip(&options) {
             host.launch(options)?;
         }
-        eventually(AGENT_TIMEOUT, "the status names the reason", || {
+        eventually("the status names the reason", || {
             let waiting = cluster.hosts[0].status(&[])?["waiting_for"].to_string();
             ensure!(waiting.contains("waiting for the Kubernetes API"), "{waiting}");
             Ok(())
@@ -275,13 +271,13 @@ fn only_agents_without_a_ring_wait_for_the_api_server() {
         cluster.hosts[0].stop_agent()?;
         cluster.hosts[0].relaunch()?;
         cluster.wait_ready(&cluster.hosts[0], 2)?;
-        eventually(AGENT_TIMEOUT, "the status warns of the outage", || {
+        eventually("the status warns of the outage", || {
             let warnings = cluster.hosts[1].status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("the Kubernetes API is unreachable"), "{warnings}");
             Ok(())
         })?;
         cluster.plane.start_api()?;
-        eventually(RECOVERY_TIMEOUT, "the warning ends after the outage", || {
+        eventually("the warning ends after the outage", || {
             let warnings = cluster.hosts[1].status(&[])?["warnings"].to_string();
             ensure!(!warnings.contains("Kubernetes API"), "{warnings}");
             Ok(())
@@ -302,14 +298,14 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
         for (kind, name) in [("secret", "weave-net-secret"), ("configmap", "weave-net-universe")] {
             let before = content(kind, name)?;
             kubectl.run(&["-n", "kube-system", "delete", kind, name])?;
-            eventually(AGENT_TIMEOUT, "the status names the missing object and the remedy", || {
+            eventually("the status names the missing object and the remedy", || {
                 let warnings = cluster.hosts[0].status(&[])?["warnings"].to_string();
                 ensure!(warnings.contains(&format!("{name} is missing")), "{warnings}");
                 ensure!(warnings.contains("apply weave-daemonset.yaml again"), "{warnings}");
                 Ok(())
             })?;
             kubectl.apply(&manifest()?)?;
-            eventually(AGENT_TIMEOUT, &format!("{name} is filled again"), || {
+            eventually(&format!("{name} is filled again"), || {
                 ensure!(content(kind, name)? == before, "not the same");
                 Ok(())
             })?;
@@ -318,7 +314,7 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
         let patch = r#"--patch={"stringData":{"secrets":"another secret of a good length, 7f3a\n"}}"#;
         kubectl.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", patch])?;
         for host in &cluster.hosts {
-            eventually(AGENT_TIMEOUT, "the copy is the new secret", || {
+            eventually("the copy is the new secret", || {
                 let copy = std::fs::read_to_string(host.data_dir().join("cluster-secret"))?;
                 ensure!(copy.starts_with("another secret"), "the old secret");
                 Ok(())
@@ -334,7 +330,7 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
 /// Gives the Secret its earlier data, as a restore of etcd does.
 fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
     let host = &cluster.hosts[0];
-    eventually(AGENT_TIMEOUT, "the agent has retired the old secret", || {
+    eventually("the agent has retired the old secret", || {
         let history = std::fs::read_to_string(host.data_dir().join("secret-history.json"))?;
         ensure!(!history.contains("[]"), "{history}");
         Ok(())
@@ -344,7 +340,7 @@ fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
     cluster.plane.kubectl()?.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", &patch])?;
     host.relaunch()?;
     let wait_warning = |text: &str, is_shown: bool| {
-        eventually(AGENT_TIMEOUT, text, || {
+        eventually(text, || {
             let warnings = host.status(&[])?["warnings"].to_string();
             ensure!(warnings.contains(text) == is_shown, "{warnings}");
             Ok(())
@@ -398,7 +394,7 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
         kubectl.run(&["-n", "kube-system", "delete", "configmap", "weave-net-universe"])?;
         kubectl.apply(&forged.to_string())?;
 
-        eventually(AGENT_TIMEOUT, "the agents report the contradiction", || {
+        eventually("the agents report the contradiction", || {
             let warnings = old[0].status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("names another first split"), "{warnings}");
             Ok(())
@@ -407,7 +403,7 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
         old[0].relaunch()?;
         cluster.create_node(2)?;
         cluster.launch(2)?;
-        eventually(AGENT_TIMEOUT, "a new agent refuses the forged split", || {
+        eventually("a new agent refuses the forged split", || {
             let waiting = cluster.hosts[2].status(&[])?["waiting_for"].to_string();
             ensure!(waiting.contains("names another first split"), "{waiting}");
             Ok(())
@@ -447,7 +443,7 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     let former = peer_name(gone)?;
     let kubectl = cluster.plane.kubectl()?;
     let (pod, other) = (gone.pod("left-behind")?, cluster.hosts[0].pod("other")?);
-    eventually(AGENT_TIMEOUT, "the pods reach each other", || probe::ping(pod.ns(), other.address()))?;
+    eventually("the pods reach each other", || probe::ping(pod.ns(), other.address()))?;
 
     // A stopped agent alone is not enough for a removal.
     gone.kill_agent()?;
@@ -467,12 +463,12 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     let paused = is_api_late.then(|| cluster.plane.pause_api()).transpose()?;
     gone.relaunch()?;
     if paused.is_some() {
-        eventually_true(AGENT_TIMEOUT, "the agent starts without the API server", || {
+        eventually_true("the agent starts without the API server", || {
             gone.status(&[]).is_ok_and(|status| status["ipam"].is_object())
         })?;
     }
     drop(paused);
-    eventually(AGENT_TIMEOUT, "the status says why pods get no address", || {
+    eventually("the status says why pods get no address", || {
         let reasons = gone.status(&[])?["waiting_for"].to_string();
         ensure!(reasons.contains("may have been removed"), "{reasons}");
         Ok(())
@@ -480,12 +476,12 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     let early = gone.pod("early").err().context("a pod has an address of another peer")?;
     ensure!(format!("{early:#}").contains("may have been removed"), "{early:#}");
     lab.heal()?;
-    eventually(AGENT_TIMEOUT, "the agent is a new peer", || {
+    eventually("the agent is a new peer", || {
         ensure!(peer_name(gone)? != former, "it is still the former peer");
         Ok(())
     })?;
     cluster.wait_ready(gone, 3)?;
-    eventually(AGENT_TIMEOUT, "an Event names the pod without network", || {
+    eventually("an Event names the pod without network", || {
         let events = kubectl.list(&["-n", "default", "events"])?;
         let event = events.iter().find(|event| event["reason"] == "WeavePeerRemoved").context("no Event")?;
         ensure!(event["message"].as_str().is_some_and(|it| it.contains("left-behind")), "{event}");
@@ -493,7 +489,7 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     })?;
     // Another pod may have its address now, so its packets and those to it must be dropped.
     let new = gone.pod("new")?;
-    eventually(AGENT_TIMEOUT, "a new pod has a network", || probe::ping(new.ns(), other.address()))?;
+    eventually("a new pod has a network", || probe::ping(new.ns(), other.address()))?;
     for to in [other.address(), new.address()] {
         ensure!(probe::ping(pod.ns(), to).is_err(), "the pod without an address reaches {to}");
     }
@@ -519,13 +515,13 @@ fn range_that_contains_services_is_refused_on_the_oldest_kubernetes() {
 fn check_overlap_is_refused(cluster: &Agents, services: &str) -> Result<()> {
     cluster.create_node(0)?;
     cluster.hosts[0].launch(&cluster.options(0)?.range("10.96.0.0/12"))?;
-    eventually(AGENT_TIMEOUT, "the status names the overlap and the remedy", || {
+    eventually("the status names the overlap and the remedy", || {
         let waiting = cluster.hosts[0].status(&[])?["waiting_for"].to_string();
         let named = ["10.96.0.0/12", services, "IPALLOC_RANGE"];
         ensure!(named.iter().all(|word| waiting.contains(word)), "{waiting}");
         Ok(())
     })?;
-    eventually(AGENT_TIMEOUT, "the Node and an Event report it", || {
+    eventually("the Node and an Event report it", || {
         let node = cluster.plane.kubectl()?.get(&["node", "node1"])?;
         let ready = condition(&node, "WeaveReady").context("no WeaveReady")?;
         ensure!(ready == ("False".to_owned(), "WeaveNotInCluster".to_owned()), "{ready:?}");

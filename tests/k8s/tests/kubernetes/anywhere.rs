@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use weave_k8s::Cluster;
-use weave_k8s::agents::{AGENT_TIMEOUT, join_from_outside};
+use weave_k8s::agents::join_from_outside;
 use weave_k8s::cluster::pod;
 use weave_k8s::programs::in_repository;
 use weave_k8s::wait::eventually;
@@ -92,9 +92,7 @@ fn long_nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
             )?);
         }
         for from in &workloads {
-            eventually(AGENT_TIMEOUT, "all workloads communicate", || {
-                workloads.iter().try_for_each(|to| from.reach(to))
-            })?;
+            eventually("all workloads communicate", || workloads.iter().try_for_each(|to| from.reach(to)))?;
         }
         check_paths(&cluster)?;
         create_absent_node(&cluster)?;
@@ -137,7 +135,7 @@ fn start_docker_host(lab: &Lab, command: &str) -> Result<Docker> {
 
 /// Checks that `weave check` shows the best path for each pair, and that no node has a warning.
 fn check_paths(cluster: &Cluster) -> Result<()> {
-    eventually(AGENT_TIMEOUT, "weave check shows the best paths", || {
+    eventually("weave check shows the best paths", || {
         let shown = cluster.weave("hub", &["check"])?;
         for (pair, path) in BEST_PATHS {
             ensure!(
@@ -150,7 +148,7 @@ fn check_paths(cluster: &Cluster) -> Result<()> {
     })?;
     // The API server cannot reach the kubelets behind NAT, so the test reads the status on the nodes.
     for node in cluster.nodes() {
-        eventually(AGENT_TIMEOUT, "the status has no problem", || {
+        eventually("the status has no problem", || {
             let status = node.host().ns()?.run("curl -sS http://127.0.0.1:6784/status")?;
             ensure!(status.starts_with("No problems"), "{}: {status}", node.name());
             Ok(())
@@ -166,7 +164,7 @@ fn check_policy(cluster: &Cluster, workloads: &[Workload]) -> Result<()> {
     let spec = json!({"podSelector": {"matchLabels": {"app": "home"}}, "ingress": [{"from": from}]});
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "home"}, "spec": spec});
     cluster.kubectl().apply(&policy.to_string())?;
-    eventually(AGENT_TIMEOUT, "the policy is enforced", || {
+    eventually("the policy is enforced", || {
         ensure!(shop.reach(home).is_err() && hub.reach(home).is_err(), "a denied pod connects");
         [docker, plant].iter().try_for_each(|allowed| allowed.reach(home))
     })

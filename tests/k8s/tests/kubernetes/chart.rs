@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_k8s::ControlPlane;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, manifest};
+use weave_k8s::cluster::manifest;
 use weave_k8s::programs::{in_repository, program};
 use weave_k8s::wait::eventually;
 use weave_netns::{command, run_in_lab};
@@ -231,7 +231,7 @@ fn kustomized_agents_create_events_only_in_the_default_namespace() {
                 });
                 kubectl.netns().succeed(kubectl.command(&["create", &account, "-f", "-"]), &event.to_string())
             };
-            eventually(CLUSTER_TIMEOUT, "the policy takes effect", || {
+            eventually("the policy takes effect", || {
                 check_refused(create_event(namespace), "only in the namespace default")
             })?;
             create_event("default")?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
-use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, PROXY_MODES, container, join};
+use weave_k8s::cluster::{self, PROXY_MODES, container, join};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::node::ProxyMode;
 use weave_k8s::wait::eventually;
@@ -83,7 +83,7 @@ fn check_restarts_of_kubelet_and_node(lab: &Lab, cluster: &Cluster) -> Result<()
     secret_change::change_while_node2_is_down(cluster, &machine)?;
     node.power_on()?;
     cluster.wait_ready()?;
-    eventually(CLUSTER_TIMEOUT, "the pod of the restarted node responds", || {
+    eventually("the pod of the restarted node responds", || {
         cluster.responding_pod("client", &cluster.pod_address("server")?, HTTP_PORT)?;
         cluster.responding_pod("server", &client, HTTP_PORT).map(drop)
     })
@@ -95,7 +95,7 @@ fn check_deleted_node_is_reclaimed(cluster: &Cluster) -> Result<()> {
     ensure!(cluster.weave("node1", &["status", "ipam"])?.contains("(node3)"), "node3 owns nothing");
     cluster.node("node3")?.power_off()?;
     cluster.kubectl().run(&["delete", "node", "node3"])?;
-    eventually(CLUSTER_TIMEOUT, "the others own all addresses", || {
+    eventually("the others own all addresses", || {
         let shares = cluster.weave("node1", &["status", "ipam"])?;
         ensure!(!shares.contains("(node3)") && !shares.contains("unreachable"), "{shares}");
         Ok(())
@@ -114,7 +114,7 @@ fn long_killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
         // Fingerprints use the machine's nft. Before 1.1.2, it crashes when it lists the sets that the node's nft writes.
         let node = cluster.node("node2")?;
         node.restart_proxy(ProxyMode::Iptables, &[])?;
-        eventually(CLUSTER_TIMEOUT, "the mode has changed", || node.check_proxy_mode(ProxyMode::Iptables))?;
+        eventually("the mode has changed", || node.check_proxy_mode(ProxyMode::Iptables))?;
         let initial = fingerprints(&cluster)?;
         cluster.install()?;
         cluster.wait_ready()?;
@@ -125,7 +125,7 @@ fn long_killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
         cluster.responding_pod("one", &two, HTTP_PORT).context("pods without an agent")?;
         cluster.install()?;
         cluster.wait_ready()?;
-        eventually(CLUSTER_TIMEOUT, "secret and first split are the same as before", || {
+        eventually("secret and first split are the same as before", || {
             ensure!(object_contents(&cluster)? == before, "different or empty");
             Ok(())
         })?;
@@ -158,7 +158,7 @@ fn check_removal(cluster: &Cluster, initial: &[BTreeSet<String>]) -> Result<()> 
     kubectl.run(&["delete", "pods", "--all", "--wait"])?;
     // These pods have no grace period, so the kubelets stop them later. A DEL after the reset would leave a file.
     for node in NODES {
-        eventually(CLUSTER_TIMEOUT, "the pods are detached", || check_no_address_is_left(cluster, node))?;
+        eventually("the pods are detached", || check_no_address_is_left(cluster, node))?;
     }
     let unconfirmed = kubectl.finish(&["weave", "uninstall"])?;
     ensure!(unconfirmed.stderr.contains("nothing was changed"), "{}", unconfirmed.output());
@@ -221,7 +221,7 @@ fn check_logs_and_status(cluster: &Cluster) -> Result<()> {
     let logs = ["logs", "-n", "kube-system", "-l", "name=weave-net", "-c", "weave", "--tail=-1"];
     let log = cluster.kubectl().run(&logs)?;
     ensure!(log.contains("[ipalloc]"), "no log of the allocator in {log}");
-    eventually(CLUSTER_TIMEOUT, "all Nodes have a network", || {
+    eventually("all Nodes have a network", || {
         for node in cluster.kubectl().list(&["nodes"])? {
             let unavailable = cluster::condition(&node, "NetworkUnavailable");
             ensure!(
@@ -246,7 +246,7 @@ fn check_page_through_port_forward(cluster: &Cluster) -> Result<()> {
         ChildGuard(kubectl.netns().start(kubectl.command(&line.split_whitespace().collect::<Vec<_>>()))?);
     for path in ["ui", "report"] {
         let get = format!("curl -fsS -m 5 http://127.0.0.1:6784/{path}");
-        eventually(CLUSTER_TIMEOUT, "the port is forwarded", || kubectl.netns().run(&get))?;
+        eventually("the port is forwarded", || kubectl.netns().run(&get))?;
     }
     Ok(())
 }
@@ -267,21 +267,19 @@ fn check_all_pods_reach_each_other(cluster: &Cluster, pods: &[(String, String)])
 fn check_service(cluster: &Cluster, pods: &[(String, String)]) -> Result<()> {
     let address = cluster.service_address("web")?;
     for (from, _) in pods {
-        eventually(CLUSTER_TIMEOUT, "the Service responds to a pod", || {
-            cluster.responding_pod(from, &address, 80)
-        })?;
+        eventually("the Service responds to a pod", || cluster.responding_pod(from, &address, 80))?;
     }
     for node in cluster.nodes() {
         for (_, pod) in pods {
-            eventually(CLUSTER_TIMEOUT, "a pod responds to a node", || {
+            eventually("a pod responds to a node", || {
                 http_get_from_host(node.host(), pod, HTTP_PORT, "hostname")
             })?;
         }
-        eventually(CLUSTER_TIMEOUT, "the Service responds to a node", || {
+        eventually("the Service responds to a node", || {
             http_get_from_host(node.host(), &address, 80, "hostname")
         })?;
         let own = node.host().address().to_string();
-        eventually(CLUSTER_TIMEOUT, "the node port responds", || {
+        eventually("the node port responds", || {
             http_get_from_host(cluster.plane().host(), &own, 30080, "hostname")
         })?;
     }
@@ -293,7 +291,7 @@ fn check_service_by_name(cluster: &Cluster, pods: &[(String, String)]) -> Result
     let requests = "for i in $(busybox seq 30); do web get web.default.svc.cluster.local:80 / || exit; done";
     let expected: BTreeSet<_> = pods.iter().map(|(name, _)| name.as_str()).collect();
     for from in &expected {
-        eventually(CLUSTER_TIMEOUT, "all pods of the Service respond to its name", || {
+        eventually("all pods of the Service respond to its name", || {
             let responses = cluster.shell(from, requests)?;
             ensure!(responses.lines().collect::<BTreeSet<_>>() == expected, "{from} reached {responses}");
             Ok(())
@@ -307,7 +305,7 @@ fn check_pod_reaches_itself_through_its_service(cluster: &Cluster) -> Result<()>
     cluster.create_pod("alone", "node1")?;
     cluster.kubectl().run(&["expose", "pod", "alone", "--port=80", &format!("--target-port={HTTP_PORT}")])?;
     let address = cluster.service_address("alone")?;
-    eventually(CLUSTER_TIMEOUT, "a pod reaches itself through its Service", || {
+    eventually("a pod reaches itself through its Service", || {
         let shown = cluster.responding_pod("alone", &address, 80)?;
         ensure!(shown == "alone", "{shown} responded");
         Ok(())
@@ -324,7 +322,7 @@ fn check_trace_to_services(cluster: &Cluster) -> Result<()> {
         ("none.default.svc", "it does not exist"),
         ("empty.default.svc", "the Service has no ready pod"),
     ] {
-        eventually(CLUSTER_TIMEOUT, "the trace has the result", || {
+        eventually("the trace has the result", || {
             let output = cluster
                 .weave("node1", &["trace", "default/alone", to])
                 .unwrap_or_else(|error| format!("{error:#}"));
@@ -372,11 +370,9 @@ fn check_network_policies(cluster: &Cluster, pods: &[(String, String)]) -> Resul
 
     std::thread::scope(|scope| {
         let flow = scope.spawn(|| request_until_end(cluster, "alone", service));
-        eventually(CLUSTER_TIMEOUT, "the connection has responses", || {
-            cluster.shell("alone", "[ -s /tmp/responses ]")
-        })?;
+        eventually("the connection has responses", || cluster.shell("alone", "[ -s /tmp/responses ]"))?;
         NODES.iter().try_for_each(|node| cluster.kill_agent(node))?;
-        eventually(CLUSTER_TIMEOUT, "the agents have restarted", || {
+        eventually("the agents have restarted", || {
             NODES.iter().try_for_each(|node| cluster.weave(node, &["status"]).map(drop))
         })?;
         allow(json!([pod]))?;
@@ -393,14 +389,14 @@ fn create_guest(cluster: &Cluster) -> Result<()> {
     cluster.kubectl().apply(&namespace.to_string())?;
     let mut guest = cluster::pod("guest", "node2");
     guest["metadata"]["namespace"] = json!("guests");
-    eventually(CLUSTER_TIMEOUT, "the namespace has an account for pods", || {
+    eventually("the namespace has an account for pods", || {
         cluster.kubectl().apply(&guest.to_string()).map(drop)
     })
 }
 
 /// Waits until pods can or cannot connect. An item has the client's namespace and name, the destination, and whether it is allowed.
 fn expect_connections(cluster: &Cluster, expected: &[(&str, &str, bool)]) -> Result<()> {
-    eventually(CLUSTER_TIMEOUT, "the policies are in force", || {
+    eventually("the policies are in force", || {
         expected.iter().try_for_each(|&(client, server, is_allowed)| {
             let (namespace, pod) = client.split_once('/').context("no namespace")?;
             let connect = ["exec", "-n", namespace, pod, "--", "web", "connect", server];
@@ -443,9 +439,7 @@ fn check_exec_and_logs(cluster: &Cluster, pods: &[(String, String)]) -> Result<(
 
 /// Restarts all agents, as soon as the pod `client` has received responses.
 fn update_agents(cluster: &Cluster) -> Result<()> {
-    eventually(CLUSTER_TIMEOUT, "the server responds", || {
-        cluster.shell("client", "[ -s /tmp/echoed ] && [ -s /tmp/pings ]")
-    })?;
+    eventually("the server responds", || cluster.shell("client", "[ -s /tmp/echoed ] && [ -s /tmp/pings ]"))?;
     cluster.kubectl().run(&["-n", "kube-system", "rollout", "restart", "daemonset/weave-net"])?;
     let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", "--timeout=180s"];
     cluster.kubectl().run(&wait).map(drop)
@@ -471,7 +465,7 @@ fn check_flow_cache(cluster: &Cluster) -> Result<()> {
     let script = format!(
         "busybox seq 2000000 > /tmp/sent; busybox timeout 60 nc {address} 90 < /tmp/sent | busybox cmp - /tmp/sent"
     );
-    eventually(CLUSTER_TIMEOUT, "the flow cache works with the rights of the manifest", || {
+    eventually("the flow cache works with the rights of the manifest", || {
         cluster.shell("client", &script)?;
         for node in ["node1", "node2"] {
             let status: serde_json::Value =
@@ -519,12 +513,11 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
     let before = settled_fingerprints(cluster)?;
     for node in NODES {
         kubectl.run(&["scale", "deployment/many", &format!("--replicas={PODS}")])?;
-        eventually(CLUSTER_TIMEOUT, "a third of the pods run", || check_running(cluster, PODS / 3))?;
+        eventually("a third of the pods run", || check_running(cluster, PODS / 3))?;
         cluster.kill_agent(node)?;
-        eventually(CLUSTER_TIMEOUT, "all pods run", || check_running(cluster, PODS))
-            .with_context(|| cluster.diagnosis())?;
+        eventually("all pods run", || check_running(cluster, PODS)).with_context(|| cluster.diagnosis())?;
         kubectl.run(&["scale", "deployment/many", "--replicas=0"])?;
-        eventually(CLUSTER_TIMEOUT, "no pod is left", || {
+        eventually("no pod is left", || {
             let left = kubectl.list(&["pods", "-l", "app=many"])?.len();
             ensure!(left == 0, "{left} are left");
             Ok(())
@@ -533,7 +526,7 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
     cluster.wait_ready()?;
     // The API server forgets these pods before the kubelets have stopped them, and those collect garbage only once a minute.
     for (node, before) in NODES.iter().zip(&before) {
-        eventually(CLUSTER_TIMEOUT, "nothing of the pods is left", || {
+        eventually("nothing of the pods is left", || {
             check_no_address_is_left(cluster, node)?;
             let after = cluster.node(node)?.host().fingerprint()?;
             ensure!(*before == after, "{node} has changed:\n{}", difference(before, &after));
@@ -546,7 +539,7 @@ fn create_and_delete_pods(cluster: &Cluster) -> Result<()> {
 /// Returns the fingerprints once all nodes use VXLAN to each other. An agent is ready before it has paths to its peers.
 fn settled_fingerprints(cluster: &Cluster) -> Result<Vec<BTreeSet<String>>> {
     for node in NODES {
-        eventually(CLUSTER_TIMEOUT, "VXLAN has replied to probes", || {
+        eventually("VXLAN has replied to probes", || {
             let status: serde_json::Value = serde_json::from_str(&cluster.weave(node, &["report"])?)?;
             let methods =
                 status["router"]["peers"].as_array().into_iter().flatten().map(|peer| &peer["method"]);
@@ -555,7 +548,7 @@ fn settled_fingerprints(cluster: &Cluster) -> Result<Vec<BTreeSet<String>>> {
             Ok(())
         })?;
     }
-    cluster.nodes().iter().map(|node| node.host().wait_unchanged(CLUSTER_TIMEOUT)).collect()
+    cluster.nodes().iter().map(|node| node.host().wait_unchanged()).collect()
 }
 
 /// Returns the links, addresses, routes, forwarding entries and rules of each node.

@@ -2,11 +2,9 @@
 //!
 //! kubeadm makes each cluster, with the CIDRs, the CNI plugins and the ConfigMaps of a distribution.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, condition, manifest, pod};
+use weave_k8s::cluster::{condition, manifest, pod};
 use weave_k8s::http_client::http_get_from_host;
 use weave_k8s::kubeadm::KubeadmCluster;
 use weave_k8s::wait::eventually;
@@ -55,7 +53,7 @@ fn long_manifest_fits_kind() {
 fn long_manifest_fits_k3s() {
     in_cluster("{podSubnet: 10.42.0.0/16, serviceSubnet: 10.43.0.0/16}", |cluster| {
         on_all_nodes(cluster, "rm -r /opt/cni")?;
-        eventually(CLUSTER_TIMEOUT, "kube-proxy runs on all nodes", || {
+        eventually("kube-proxy runs on all nodes", || {
             on_all_nodes(cluster, "iptables-save | grep KUBE-SVC")
         })?;
         kubectl(cluster, "-n kube-system delete configmap kube-proxy kubeadm-config")?;
@@ -83,7 +81,7 @@ fn check_manifest(cluster: &KubeadmCluster, pod_cidr: &str) -> Result<()> {
     let service = kubectl(cluster, "get service server --output=jsonpath={.spec.clusterIP}")?;
     let request = |from: &str| kubectl(cluster, &format!("exec {from} -- web get {service}:8080 /clientip"));
     for name in ["client", "stranger"] {
-        let seen = eventually(CLUSTER_TIMEOUT, "the Service responds", || request(name))?;
+        let seen = eventually("the Service responds", || request(name))?;
         let own = kubectl(cluster, &format!("get pod {name} --output=jsonpath={{.status.podIP}}"))?;
         ensure!(seen.trim() == own, "the server sees {own} as {seen}");
     }
@@ -102,7 +100,7 @@ fn check_manifest(cluster: &KubeadmCluster, pod_cidr: &str) -> Result<()> {
         },
     });
     cluster.kubectl.apply(&policy.to_string())?;
-    eventually(CLUSTER_TIMEOUT, "the policy applies", || {
+    eventually("the policy applies", || {
         ensure!(request("stranger").is_err(), "the stranger connects");
         Ok(())
     })?;
@@ -119,7 +117,7 @@ fn check_other_cni_dirs(cluster: &mut KubeadmCluster) -> Result<()> {
     ] {
         cluster.machines[1].move_cni_dir(usual, other)?;
         cluster.kubectl.apply(&pod(name, "node1").to_string())?;
-        eventually(Duration::from_secs(60), "the Node names the chart's value", || {
+        eventually("the Node names the chart's value", || {
             let node = cluster.kubectl.get(&["node", "node1"])?;
             let conditions = node["status"]["conditions"].to_string();
             ensure!(

@@ -4,21 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECOVERY_TIMEOUT, condition};
+use weave_k8s::agents::{Agents, condition};
 use weave_k8s::cluster;
 use weave_k8s::wait::eventually;
 use weave_netns::run_in_lab;
-use weave_netns::wait::eventually_true;
+use weave_netns::wait::{eventually_true, within};
 
-/// Timeout for warnings about the API server, which appear only after a delay.
-const WARNING_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long an agent may take to notice that what it knows or has written is out of date.
 const STALE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Waits until the Node's condition and an Event have this reason.
 fn wait_for_report(agents: &Agents, node: &str, reason: &str, ready: &str) -> Result<()> {
     let kubectl = agents.plane.kubectl()?;
-    eventually(AGENT_TIMEOUT, &format!("{node} reports {reason}"), || {
+    eventually(&format!("{node} reports {reason}"), || {
         let node = kubectl.get(&["node", node])?;
         let found = condition(&node, "WeaveReady").context("no WeaveReady")?;
         ensure!(found == (ready.to_owned(), reason.to_owned()), "{found:?}");
@@ -104,7 +102,7 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
         let host = &agents.hosts[0];
         // An agent that is killed in its first second has saved no policies, and attaches no pod without them.
         let saved = host.data_dir().join("network-policies.json");
-        eventually_true(AGENT_TIMEOUT, "the policies are saved", || saved.is_file())?;
+        eventually_true("the policies are saved", || saved.is_file())?;
         let paused = agents.plane.pause_api()?;
         host.pod("during-pause").context("a pod needs the API server")?;
         host.kill_agent()?;
@@ -116,11 +114,11 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
             ensure!(warnings.contains("the Kubernetes API is unreachable") == expected, "{warnings}");
             Ok(())
         };
-        eventually(WARNING_TIMEOUT, "the status warns of the outage", || check_warning(true))?;
+        eventually("the status warns of the outage", || check_warning(true))?;
         drop(paused);
-        eventually(RECOVERY_TIMEOUT, "the warning ends after the outage", || check_warning(false))?;
+        eventually("the warning ends after the outage", || check_warning(false))?;
         agents.plane.kubectl()?.run(&["delete", "node", "node2"])?;
-        eventually(AGENT_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
+        eventually("the deleted Node is no target", || check_target(&agents, 1, false))
     });
 }
 
@@ -133,7 +131,7 @@ fn agent_lists_nodes_again_after_http_410() {
         agents.create_node(1)?;
         agents.launch(0)?;
         agents.wait_ready(&agents.hosts[0], 1)?;
-        eventually(AGENT_TIMEOUT, "node2 is a target", || check_target(&agents, 1, true))?;
+        eventually("node2 is a target", || check_target(&agents, 1, true))?;
         let kubectl = agents.plane.kubectl()?;
         let list: Value = serde_json::from_str(&kubectl.run(&["get", "--raw", "/api/v1/nodes"])?)?;
         let known =
@@ -149,8 +147,8 @@ fn agent_lists_nodes_again_after_http_410() {
         agents.plane.start_api()?;
         ensure!(is_gone(&agents, &known)?, "the API server still knows version {known}");
         lab.heal()?;
-        eventually(RECOVERY_TIMEOUT, "the new Node is a target", || check_target(&agents, 2, true))?;
-        eventually(RECOVERY_TIMEOUT, "the deleted Node is no target", || check_target(&agents, 1, false))
+        eventually("the new Node is a target", || check_target(&agents, 2, true))?;
+        eventually("the deleted Node is no target", || check_target(&agents, 1, false))
     });
 }
 
@@ -171,7 +169,7 @@ fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
         let ports = ports.join(", ");
         lab.add_rules("dead", &format!("tcp sport {{ {ports} }} drop\ntcp dport {{ {ports} }} drop"))?;
         agents.create_node(1)?;
-        eventually(STALE_TIMEOUT, "the new Node is a target", || check_target(&agents, 1, true))
+        within(STALE_TIMEOUT, "the new Node is a target", || check_target(&agents, 1, true))
     });
 }
 
@@ -297,7 +295,7 @@ fn check_networks_available(agents: &Agents) -> Result<()> {
 }
 
 fn wait_for_condition(agents: &Agents, kind: &str, status: &str) -> Result<()> {
-    eventually(STALE_TIMEOUT, &format!("{kind} is {status}"), || {
+    within(STALE_TIMEOUT, &format!("{kind} is {status}"), || {
         let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, kind);
         ensure!(found.as_ref().is_some_and(|(found, _)| found == status), "{found:?}");
         Ok(())

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents, cluster_policy_definition, condition};
+use weave_k8s::agents::{Agents, cluster_policy_definition, condition};
 use weave_k8s::wait::eventually;
 use weave_netns::cni::{self, Call};
 use weave_netns::probe::{self, PORT};
-use weave_netns::wait::pause;
+use weave_netns::wait::{pause, within};
 use weave_netns::{Lab, Pod, run_in_lab};
 
 /// How long an agent may take to name an input that is stale or not applied.
@@ -30,7 +30,7 @@ fn each_broken_input_is_named_as_a_problem() {
 
         let conf_dir = host.cni_conf_dir();
         let moved = conf_dir.with_extension("moved");
-        eventually(AGENT_TIMEOUT, "a file replaces the folder", || {
+        eventually("a file replaces the folder", || {
             let _ = std::fs::remove_dir_all(&moved);
             std::fs::rename(&conf_dir, &moved)?;
             Ok(std::fs::write(&conf_dir, "")?)
@@ -72,9 +72,7 @@ fn timed_denied_connection_is_denied_again_within_a_second() {
         let (node, server) = (agents.hosts[0].ns()?, protected_pod(&agents)?);
         let (client, stranger, _server) =
             (pod(&agents, "client")?, pod(&agents, "stranger")?, server.serve()?);
-        eventually(AGENT_TIMEOUT, "the client is admitted", || {
-            probe::ask_tcp(client.ns(), server.service())
-        })?;
+        eventually("the client is admitted", || probe::ask_tcp(client.ns(), server.service()))?;
         for change in [
             "flush ruleset",
             "delete table inet weave_policy",
@@ -142,7 +140,7 @@ fn cluster_policies_stay_when_their_version_is_withdrawn() {
             ensure!(probe::ask_tcp(client.ns(), server.service()).is_err(), "the client is admitted");
             Ok(())
         };
-        eventually(AGENT_TIMEOUT, "the policy is in force", check_denied)?;
+        eventually("the policy is in force", check_denied)?;
 
         let mut later = definition["spec"]["versions"][0].clone();
         (later["name"], later["storage"]) = (json!("v2"), json!(false));
@@ -177,7 +175,7 @@ fn sandbox_of_a_deleted_pod_gets_no_rights_of_its_successor() {
             call.args = Some(format!("K8S_POD_NAMESPACE=lab;K8S_POD_NAME=client;K8S_POD_UID={uid}"));
             call.succeed(&*host.ns()?)?;
             let target = SocketAddr::from((server.address(), PORT));
-            eventually(AGENT_TIMEOUT, "the client is admitted", || probe::ask_tcp(&sandbox, target))?;
+            eventually("the client is admitted", || probe::ask_tcp(&sandbox, target))?;
             anyhow::Ok(sandbox)
         };
         let old = start_client()?;
@@ -230,7 +228,7 @@ fn protected_pod(agents: &Agents) -> Result<Pod> {
     });
     agents.plane.kubectl()?.apply(&policy.to_string())?;
     let server = pod(agents, "server")?;
-    eventually(AGENT_TIMEOUT, "the policy is in force", || {
+    eventually("the policy is in force", || {
         let rules = agents.hosts[0].ns()?.run("nft list table inet weave_policy")?;
         ensure!(rules.contains("@pods_"), "{rules}");
         Ok(())
@@ -243,15 +241,13 @@ fn apply_cluster_object(agents: &Agents, version: &str, kind: &str, spec: &Value
     let object = json!({
         "apiVersion": format!("policy.networking.k8s.io/{version}"), "kind": kind, "metadata": {"name": "all"}, "spec": spec,
     });
-    eventually(AGENT_TIMEOUT, "the kind is served", || {
-        agents.plane.kubectl()?.apply(&object.to_string()).map(drop)
-    })
+    eventually("the kind is served", || agents.plane.kubectl()?.apply(&object.to_string()).map(drop))
 }
 
 /// Waits until the status names a problem, and the metrics count one.
 fn wait_named(agents: &Agents, text: &str) -> Result<()> {
     let host = &agents.hosts[0];
-    eventually(STALE_TIMEOUT, &format!("the status says {text:?}"), || {
+    within(STALE_TIMEOUT, &format!("the status says {text:?}"), || {
         let problems = host.status(&[])?["problems"].to_string();
         ensure!(problems.contains(text), "{problems}");
         Ok(())
@@ -267,7 +263,7 @@ fn wait_named(agents: &Agents, text: &str) -> Result<()> {
 /// Waits until the Node's condition names the problem too.
 fn wait_reported(agents: &Agents, text: &str) -> Result<()> {
     wait_named(agents, text)?;
-    eventually(AGENT_TIMEOUT, &format!("WeaveReady says {text:?}"), || {
+    eventually(&format!("WeaveReady says {text:?}"), || {
         let conditions = agents.plane.kubectl()?.get(&["node", "node1"])?["status"]["conditions"].to_string();
         ensure!(conditions.contains(text), "{conditions}");
         Ok(())
@@ -275,7 +271,7 @@ fn wait_reported(agents: &Agents, text: &str) -> Result<()> {
 }
 
 fn wait_healthy(agents: &Agents) -> Result<()> {
-    eventually(AGENT_TIMEOUT, "the agent has no problems", || {
+    eventually("the agent has no problems", || {
         let status = agents.hosts[0].weave(&["status"])?;
         ensure!(status.contains("No problems"), "{status}");
         let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, "WeaveReady");

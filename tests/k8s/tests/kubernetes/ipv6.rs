@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::Cluster;
 use weave_k8s::agents::cluster_policy_definition;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, pod};
+use weave_k8s::cluster::pod;
 use weave_k8s::control_plane::Families;
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host, with_port};
 use weave_k8s::node::IPV6_PREFIX;
@@ -45,7 +45,7 @@ fn check_cluster(families: Families) {
         }
         let services = create_services(&cluster)?;
         let pods = PODS.iter().map(|(name, _)| pod_addresses(&cluster, name)).collect::<Result<Vec<_>>>()?;
-        eventually(CLUSTER_TIMEOUT, "Services and ports work", || {
+        eventually("Services and ports work", || {
             check_from_pods(&cluster, &pods, &services)?;
             check_from_hosts(&cluster, &services)
         })
@@ -165,7 +165,7 @@ fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
         (cluster_policy("Pass"), [&ipv6, &all]),
     ] {
         cluster.kubectl().apply(&policy.to_string())?;
-        eventually(CLUSTER_TIMEOUT, "the policy is in force", || {
+        eventually("the policy is in force", || {
             let found = [cluster.shell("near", &script)?, cluster.shell("far", &script)?];
             ensure!(found.each_ref() == expected, "near and far connect {found:?}");
             Ok(())

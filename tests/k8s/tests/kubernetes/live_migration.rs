@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::Cluster;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, PROXY_MODES, condition, name};
+use weave_k8s::cluster::{PROXY_MODES, condition, name};
 use weave_k8s::http_client::HTTP_PORT;
 use weave_k8s::programs::{in_repository, program};
 use weave_k8s::wait::eventually;
@@ -114,7 +114,7 @@ impl Migration {
     }
 
     fn wait_shown(&self, node: &str, line: &str, text: &str) -> Result<()> {
-        eventually(CLUSTER_TIMEOUT, &format!("`weave {line}` shows {text:?}"), || {
+        eventually(&format!("`weave {line}` shows {text:?}"), || {
             let output = self.weave(node, line).unwrap_or_else(|error| format!("{error:#}"));
             ensure!(output.contains(text), "{output}");
             Ok(())
@@ -123,7 +123,7 @@ impl Migration {
 
     /// Creates a pod behind a Service of the same name, until it has an address that begins so. Returns its name and address.
     fn pod(&self, name: &'static str, node: &str, start: &str) -> Result<(&'static str, String)> {
-        let address = eventually(CLUSTER_TIMEOUT, "the runtime uses the expected network", || {
+        let address = eventually("the runtime uses the expected network", || {
             self.kubectl(&format!("delete pod --ignore-not-found {name}"))?;
             let address = self.cluster.create_pod(name, node)?;
             ensure!(address.starts_with(start), "{name} has {address}");
@@ -139,7 +139,7 @@ impl Migration {
             for ((from, source), target) in
                 pods.iter().filter(|it| it.0 != *to).flat_map(|it| targets.iter().map(move |to| (it, to)))
             {
-                eventually(Duration::from_secs(20), &format!("{from} reaches {to} at {target}"), || {
+                eventually(&format!("{from} reaches {to} at {target}"), || {
                     let seen = self.cluster.source_address(from, target, HTTP_PORT)?;
                     ensure!(seen == *source, "{from} arrives as {seen}");
                     Ok(())
@@ -168,7 +168,7 @@ impl Migration {
         let connect = |(from, to): (&(&str, String), &(&str, String))| {
             self.cluster.responding_pod(from.0, &to.1, HTTP_PORT)
         };
-        eventually(Duration::from_secs(30), "the policy selects old pods", || {
+        eventually("the policy selects old pods", || {
             ensure!(
                 [(stranger, pod), (pod, stranger)].into_iter().all(|it| connect(it).is_err()),
                 "the stranger passes"
@@ -182,7 +182,7 @@ impl Migration {
     fn check_agents_closed(&self, pod: &str) -> Result<()> {
         let (near, far) = (self.cluster.node("node1")?, self.cluster.node("node2")?);
         let socket = near.pod_namespace(pod)?.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
-        eventually(CLUSTER_TIMEOUT, "the old pod's packet is dropped", || {
+        eventually("the old pod's packet is dropped", || {
             socket.send_to(b"forged", (far.host().address(), 6785))?;
             let status: Value = serde_json::from_str(&self.weave("node1", "status --json")?)?;
             ensure!(status["node"]["drops"]["pod_to_agent"].as_u64() > Some(0), "{}", status["node"]);
@@ -275,9 +275,7 @@ fn long_cluster_leaves_weave_net_for_encrypted_tunnels_without_a_lost_connection
             );
             migration.wait_shown(node, "reset --weave-net", "Weave Net is running")?;
             migration.cluster.node(node)?.run("bash", &["-c", "kill $(cat /run/router.pid)"])?;
-            let removed = eventually(CLUSTER_TIMEOUT, "Weave Net is removed", || {
-                migration.weave(node, "reset --weave-net")
-            })?;
+            let removed = eventually("Weave Net is removed", || migration.weave(node, "reset --weave-net"))?;
             ensure!(
                 removed.contains("removed device weave\n") && removed.contains("weave-plugin"),
                 "{removed}"

@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use weave_k8s::cluster::{self, CLUSTER_TIMEOUT, container, manifest};
+use weave_k8s::cluster::{self, container, manifest};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::wait::eventually;
 use weave_k8s::{Cluster, Node, image};
@@ -67,10 +67,9 @@ fn long_cluster_migrates_from_weave_net_and_one_node_back() {
             drain(&cluster, name)?;
             replace_agent(&cluster, name)?;
             // The agent responds, although the leftovers prevent pods from starting.
-            let output = eventually(CLUSTER_TIMEOUT, "leftovers are removed", || {
-                cluster.weave(name, &["reset", "--weave-net"])
-            })
-            .with_context(|| cluster.diagnosis())?;
+            let output =
+                eventually("leftovers are removed", || cluster.weave(name, &["reset", "--weave-net"]))
+                    .with_context(|| cluster.diagnosis())?;
             for word in
                 ["vethwe-bridge", "vxlan-6784", "chain WEAVE-NPC", "ipset weave-all", "weave-netdata.db"]
             {
@@ -96,7 +95,7 @@ fn check_plain_manifest_is_refused(cluster: &Cluster) -> Result<()> {
     let wait = "-n kube-system rollout status daemonset/weave-net --timeout=180s";
     cluster.kubectl().run(&wait.split(' ').collect::<Vec<_>>())?;
     cluster.install()?;
-    eventually(CLUSTER_TIMEOUT, "the init container names the remedy", || {
+    eventually("the init container names the remedy", || {
         let agents = json!(cluster.agents()?).to_string();
         ensure!(agents.contains("Apply Weave Net's manifest again") && agents.contains(CONSENT), "{agents}");
         Ok(())
@@ -181,7 +180,7 @@ fn replace_agent(cluster: &Cluster, node: &str) -> Result<()> {
 
 /// Checks that the new agent is ready, and that nothing of the old network is left.
 fn check_new_network(cluster: &Cluster, node: &Node) -> Result<()> {
-    eventually(CLUSTER_TIMEOUT, "the new agent is ready", || {
+    eventually("the new agent is ready", || {
         let agents = cluster.agents()?;
         let agent = agents.iter().find(|pod| pod["spec"]["nodeName"] == node.name()).context("no agent")?;
         ensure!(cluster::condition(agent, "Ready") == Some("True"), "{}", agent["status"]);

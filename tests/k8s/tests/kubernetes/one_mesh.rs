@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents, RECLAIM_AFTER, condition, peer_name};
+use weave_k8s::agents::{Agents, RECLAIM_AFTER, condition, peer_name};
 use weave_k8s::cluster::manifest;
 use weave_k8s::wait::eventually;
 use weave_netns::wait::throughout;
@@ -35,7 +35,7 @@ fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
         lab.cut(&[blocked], &[pool1, pool2])?;
         cluster.create_node(3)?;
         cluster.launch(3)?;
-        eventually(AGENT_TIMEOUT, "the Node names the other Nodes and the port", || {
+        eventually("the Node names the other Nodes and the port", || {
             let node = kubectl.get(&["node", "blocked"])?;
             let ready = condition(&node, "WeaveReady").context("no WeaveReady")?;
             ensure!(ready == ("False".to_owned(), "WeaveUnreachableNodes".to_owned()), "{ready:?}");
@@ -56,7 +56,7 @@ fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
         lab.heal()?;
         cluster.wait_ready(blocked, 3)?;
         let new = blocked.pod("new")?;
-        eventually(AGENT_TIMEOUT, "the pods reach each other", || probe::ping(new.ns(), pod.address()))
+        eventually("the pods reach each other", || probe::ping(new.ns(), pod.address()))
     });
 }
 
@@ -91,7 +91,7 @@ fn reset_node_joins_the_mesh_of_its_new_cluster_when_its_pods_are_gone() {
         cluster.launch(0)?;
         wait_for_refusal(worker)?;
         // The Node names the peer by now. That must not make it a member at its next start.
-        eventually(AGENT_TIMEOUT, "the peer is registered", || {
+        eventually("the peer is registered", || {
             ensure!(cluster.annotation("worker", "weave-net/peer")?.as_ref() == Some(&former), "not yet");
             Ok(())
         })?;
@@ -133,7 +133,7 @@ fn reset_node_joins_a_cluster_with_another_range() {
 }
 
 fn wait_for_refusal(host: &Host) -> Result<()> {
-    eventually(AGENT_TIMEOUT, "the status names the other cluster", || {
+    eventually("the status names the other cluster", || {
         let reasons = host.status(&[])?["waiting_for"].to_string();
         ensure!(reasons.contains("come from another cluster"), "{reasons}");
         Ok(())

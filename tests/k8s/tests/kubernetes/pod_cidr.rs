@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents};
+use weave_k8s::agents::Agents;
 use weave_k8s::cluster::manifest;
 use weave_k8s::wait::eventually;
 use weave_netns::program::Version;
@@ -36,7 +36,7 @@ fn empty_the_config_map(agents: &Agents) -> Result<()> {
 }
 
 fn wait_for_pod_cidr(host: &Host, expected: &str) -> Result<()> {
-    eventually(AGENT_TIMEOUT, &format!("{} is ready with {expected}", host.name()), || {
+    eventually(&format!("{} is ready with {expected}", host.name()), || {
         let status = host.status(&[])?;
         ensure!(status["waiting_for"] == json!([]), "{}", status["waiting_for"]);
         ensure!(status["ipam"]["range"] == expected, "{}", status["ipam"]["range"]);
@@ -46,7 +46,7 @@ fn wait_for_pod_cidr(host: &Host, expected: &str) -> Result<()> {
 
 /// Waits until the command of the startup probe fails with all these texts.
 fn wait_for_refusal(host: &Host, texts: &[&str]) -> Result<()> {
-    eventually(AGENT_TIMEOUT, &format!("the startup probe names {texts:?}"), || {
+    eventually(&format!("the startup probe names {texts:?}"), || {
         let probe = host.try_weave(&["prime", "--timeout=0"])?;
         ensure!(!probe.success() && texts.iter().all(|text| probe.stderr.contains(text)), "{probe:?}");
         Ok(())
@@ -105,7 +105,7 @@ fn nodes_alone_give_the_pod_cidr_also_after_a_reset_of_the_cluster() {
         create_node_with(&agents, 0, &["10.52.0.0/24", "fd00:52::/64"])?;
         agents.launch(0)?;
         wait_for_pod_cidr(host, "10.52.0.0/16")?;
-        eventually(AGENT_TIMEOUT, "the status says how to turn IPv6 on", || {
+        eventually("the status says how to turn IPv6 on", || {
             let warnings = host.status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("WEAVE_IPV6_PREFIX=fd00:52::/64"), "{warnings}");
             Ok(())

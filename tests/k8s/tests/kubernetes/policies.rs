@@ -14,7 +14,7 @@ use weave_netns::lab::GATEWAY;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, PORT, Server};
 use weave_netns::rules::{self, Service, local_port};
-use weave_netns::wait::{eventually, pause, throughout};
+use weave_netns::wait::{eventually, pause, throughout, within};
 use weave_netns::{Lab, Pod, run_in_lab};
 
 /// How soon a change must have an effect. The machine may be busy, so inputs.rs tests the promised second alone.
@@ -32,8 +32,6 @@ const NODE_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 const OTHER_PORT: u16 = PORT + 1;
 /// The port of a node that leads to the pod `far`.
 const HOST_PORT: u16 = 8081;
-/// Agents look for ClusterNetworkPolicies in intervals of up to 30 s.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pods that are created and deleted while other objects change.
 const GUESTS: usize = 8;
 /// The pause between two messages of a connection.
@@ -66,7 +64,7 @@ fn policies_decide_who_reaches_a_pod() {
             "server",
             &json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": client}),
         )?;
-        eventually(SOON, "the stranger is cut off", || blocked(&stranger, &server))?;
+        within(SOON, "the stranger is cut off", || blocked(&stranger, &server))?;
         let report = forbidden.finish()?;
         ensure!(report.lost > 10, "the stranger's connection continues: {report:?}");
         ensure!(probe::ask_udp(near.ns(), server.service()).is_err(), "a port of another protocol is open");
@@ -74,7 +72,7 @@ fn policies_decide_who_reaches_a_pod() {
         probe::ask_tcp(&node, server.service()).context("the node must reach its own pod")?;
         // Debian's nftables service does this at each reload.
         node.nft("flush ruleset")?;
-        eventually(SOON, "the rules are restored", || node.run("nft list table inet weave_policy"))?;
+        within(SOON, "the rules are restored", || node.run("nft list table inet weave_policy"))?;
         blocked(&stranger, &server).context("after a flush of all rules")?;
         check_trace(&cluster, "far", "ok")?;
         check_trace(&cluster, "stranger", "FAILED")?;
@@ -92,7 +90,7 @@ fn policies_decide_who_reaches_a_pod() {
 
         let none = json!({"podSelector": {"matchLabels": {"role": "client"}}, "policyTypes": ["Egress"]});
         apply(&cluster, "clients", &none)?;
-        eventually(SOON, "the clients may not open connections", || {
+        within(SOON, "the clients may not open connections", || {
             blocked(&near, &server)?;
             blocked(&far, &server)
         })?;
@@ -101,7 +99,7 @@ fn policies_decide_who_reaches_a_pod() {
         check_denials(&cluster)?;
 
         cluster.plane.kubectl()?.run(&["-n", NAMESPACE, "delete", "networkpolicy", "--all"])?;
-        eventually(SOON, "everybody reaches the server again", || {
+        within(SOON, "everybody reaches the server again", || {
             [&near, &far, &stranger]
                 .into_iter()
                 .try_for_each(|from| probe::ask_tcp(from.ns(), server.service()).map(drop))
@@ -126,7 +124,7 @@ fn check_trace(cluster: &Agents, from: &str, result: &str) -> Result<()> {
 /// Checks that an agent with EXPECT_NPC=0 removes the rules of the agent before it. Both pods are on the first node.
 fn check_enforcement_can_be_switched_off(cluster: &Agents, client: &Pod, server: &Pod) -> Result<()> {
     apply(cluster, "closed", &json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}))?;
-    eventually(SOON, "all pods are isolated", || blocked(client, server))?;
+    within(SOON, "all pods are isolated", || blocked(client, server))?;
     let host = &cluster.hosts[0];
     host.stop_agent()?;
     blocked(client, server).context("the rules must stay while no agent runs")?;
@@ -148,17 +146,17 @@ fn new_pod_is_isolated_from_its_first_packet_on_also_without_the_api_server() {
         let friends = json!([{"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]}]);
         apply(&cluster, "friends", &json!({"podSelector": {}, "ingress": friends}))?;
         let early = cluster.hosts[1].pod("early")?;
-        eventually(SOON, "a pod whose labels are unknown is isolated", || blocked(&early, &server))?;
+        within(SOON, "a pod whose labels are unknown is isolated", || blocked(&early, &server))?;
         let _serves = early.serve()?;
         throughout(WHILE, "it stays isolated", || blocked(&server, &early))?;
         create_pod(&cluster, 1, "early", &json!({"role": "friend"}))?;
-        eventually(SOON, "it is allowed when its labels are known", || {
+        within(SOON, "it is allowed when its labels are known", || {
             probe::ask_tcp(early.ns(), server.service())
         })?;
 
         create_pod(&cluster, 1, "friend", &json!({"role": "friend"}))?;
         let friend = cluster.hosts[1].pod("friend")?;
-        eventually(Duration::from_secs(1), "the address of a new pod is known at other nodes", || {
+        within(Duration::from_secs(1), "the address of a new pod is known at other nodes", || {
             probe::ask_tcp(friend.ns(), server.service())
         })?;
 
@@ -335,7 +333,7 @@ impl<'a> Network<'a> {
         )?;
         ensure!(probe::ping(client, self.near.address()).is_err(), "a rule with ports allows ICMP");
         self.restrict("client", json!({"policyTypes": ["Egress"], "egress": [{}]}))?;
-        eventually(SOON, "a rule without ports allows ICMP", || probe::ping(client, self.near.address()))
+        within(SOON, "a rule without ports allows ICMP", || probe::ping(client, self.near.address()))
     }
 
     /// Policies, labels and pods change all the time. This must not affect connections that they always allow or deny.
@@ -430,7 +428,7 @@ impl<'a> Network<'a> {
         create_pod(self.cluster, 1, &name, &json!({"role": if is_client { "client" } else { "guest" }}))?;
         let guest = self.cluster.hosts[1].pod(&name)?;
         if is_client {
-            eventually(Duration::from_secs(1), "a new pod is allowed", || {
+            within(Duration::from_secs(1), "a new pod is allowed", || {
                 probe::ask_tcp(guest.ns(), self.near.service())
             })?;
         } else {
@@ -465,7 +463,7 @@ impl<'a> Network<'a> {
             |is_allowed| [&self.near, &self.far].map(|pod| (self.clients[0].ns(), pod.service(), is_allowed));
         set("Baseline", "Deny")?;
         set("Admin", "Deny")?;
-        eventually(DISCOVERY_TIMEOUT, "tier Admin overrides NetworkPolicies", || expect("", &result(false)))?;
+        eventually("tier Admin overrides NetworkPolicies", || expect("", &result(false)))?;
         set("Admin", "Pass")?;
         expect("NetworkPolicies override tier Baseline", &result(true))?;
         kubectl.run(&["-n", NAMESPACE, "delete", "networkpolicy", "--all"])?;
@@ -509,7 +507,7 @@ fn expect(what: &str, probes: &[Probe<'_>]) -> Result<()> {
         ensure!(answer.is_ok() == is_allowed, "{} to {to} should be {is_allowed}: {answer:?}", from.name());
         Ok(())
     };
-    eventually(SOON, what, || {
+    within(SOON, what, || {
         std::thread::scope(|scope| {
             let threads: Vec<_> = probes.iter().map(|probe| scope.spawn(|| check(probe))).collect();
             threads
@@ -584,7 +582,7 @@ fn blocked(from: &Pod, to: &Pod) -> Result<()> {
 
 /// Checks that the agent counts denied packets with the policy that denied them.
 fn check_denials(cluster: &Agents) -> Result<()> {
-    eventually(Duration::from_secs(15), "the denied packets are counted", || {
+    eventually("the denied packets are counted", || {
         let status = cluster.hosts[0].status(&[])?;
         let denied = status["node"]["policies"]["denied"].as_array().context("no policies")?;
         let has = |policy: &str, direction: &str| {

@@ -5,7 +5,7 @@ mod shop;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, container, pod};
+use weave_k8s::cluster::{container, pod};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::node::ProxyMode;
 use weave_k8s::wait::eventually;
@@ -39,7 +39,7 @@ fn long_services_work_for_pods_nodes_and_external_clients() {
         let addresses = [("client", client.as_str()), ("neighbor", neighbor.as_str())];
         for mode in [ProxyMode::Iptables, ProxyMode::OldIptables, ProxyMode::Nftables] {
             cluster.nodes().iter().try_for_each(|node| node.restart_proxy(mode, &[]))?;
-            eventually(CLUSTER_TIMEOUT, &format!("Services work with {mode:?}"), || {
+            eventually(&format!("Services work with {mode:?}"), || {
                 cluster.nodes().iter().try_for_each(|node| node.check_proxy_mode(mode))?;
                 check_services(&cluster, &addresses)
             })
@@ -112,7 +112,7 @@ fn check_doctor(cluster: &Cluster, client: &str, mode: ProxyMode) -> Result<()> 
         (&[], "kube-proxy: its settings suit"),
     ] {
         cluster.node("node2")?.restart_proxy(mode, options)?;
-        eventually(CLUSTER_TIMEOUT, finding, || {
+        eventually(finding, || {
             cluster.node("node2")?.check_proxy_mode(mode)?;
             let seen = cluster.source_address("client", &service, 80)?;
             ensure!((seen == client) == options.is_empty(), "the Service sees {client} as {seen}");
@@ -121,7 +121,7 @@ fn check_doctor(cluster: &Cluster, client: &str, mode: ProxyMode) -> Result<()> 
             ensure!(shown.contains(finding) && shown.contains("kernel: it has the devices"), "{shown}");
             Ok(())
         })?;
-        eventually(CLUSTER_TIMEOUT, "the check fails exactly for a wrong clusterCIDR", || {
+        eventually("the check fails exactly for a wrong clusterCIDR", || {
             let is_wrong = finding.contains("clusterCIDR");
             match cluster.weave("node1", &["check"]) {
                 Ok(output) => ensure!(!is_wrong, "{output}"),
@@ -143,7 +143,7 @@ fn check_dns_service(cluster: &Cluster) -> Result<()> {
     cluster.kubectl().apply(&by_tcp.to_string())?;
     cluster.pod_address("by-tcp")?;
     for pod in ["client", "neighbor", "by-tcp"] {
-        eventually(CLUSTER_TIMEOUT, &format!("{pod} resolves a name"), || {
+        eventually(&format!("{pod} resolves a name"), || {
             let shown = cluster.responding_pod(pod, "server", 80)?;
             ensure!(shown == "server", "{shown} responded");
             Ok(())
@@ -182,9 +182,7 @@ fn check_policy_with_domain_names(lab: &Lab, cluster: &Cluster) -> Result<()> {
         ensure!(is_expected, "{pod} should reach only {reached:?}:\n{output}");
         Ok(())
     };
-    eventually(CLUSTER_TIMEOUT, "the policy is in force", || {
-        expect("client", &["api.example.test"], &["other.test"])
-    })?;
+    eventually("the policy is in force", || expect("client", &["api.example.test"], &["other.test"]))?;
     expect("by-tcp", &["www.example.test"], &["198.18.0.1"])?;
 
     let select_nodes = |label: Value| {
@@ -201,13 +199,13 @@ fn check_policy_with_domain_names(lab: &Lab, cluster: &Cluster) -> Result<()> {
         ])
     };
     select_nodes("none".into())?;
-    eventually(CLUSTER_TIMEOUT, "the agents have ended", || {
+    eventually("the agents have ended", || {
         ensure!(cluster.kubectl().list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?.is_empty());
         Ok(())
     })?;
     expect("client", &["api.example.test"], &["www.example.test", "other.test"])?;
     select_nodes(Value::Null)?;
-    eventually(CLUSTER_TIMEOUT, "the new agent opens new addresses", || {
+    eventually("the new agent opens new addresses", || {
         expect("client", &["198.18.0.1", "www.example.test"], &["other.test"])
     })
 }
@@ -229,7 +227,7 @@ fn check_ingress_proxy(cluster: &Cluster) -> Result<()> {
     cluster.pod_address("ingress")?;
     let [one, two] = [0, 1].map(|node| cluster.nodes()[node].host().address().to_string());
     for (address, port) in [(&two, INGRESS_HOST_PORT), (&one, INGRESS_PORT), (&two, INGRESS_PORT)] {
-        eventually(CLUSTER_TIMEOUT, "the proxy forwards to the server", || {
+        eventually("the proxy forwards to the server", || {
             let shown = http_get_from_host(cluster.plane().host(), address, port, "hostname")?;
             ensure!(shown == "server", "{shown} responded at {address}:{port}");
             Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_k8s::Cluster;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, condition, manifest, pod};
+use weave_k8s::cluster::{condition, manifest, pod};
 use weave_k8s::control_plane::{API_PORT, API_SERVICE};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::wait::eventually;
@@ -87,7 +87,7 @@ fn check_encryption(cluster: &Cluster) -> Result<()> {
     let encrypted = Capture::start(&node, UPLINK, "udp port 6785")?;
     let (one, two) = (cluster.create_pod("one", "node1")?, cluster.create_pod("two", "node2")?);
     check_pods_reach_each_other(cluster, &one, &two)?;
-    encrypted.wait(Duration::from_secs(10))?;
+    encrypted.wait()?;
     let seen = unencrypted.finish()?;
     ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
     let connections = cluster.weave("node1", &["status", "connections"])?;
@@ -136,37 +136,37 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     cluster.responding_pod("two", "127.0.0.1", HTTP_PORT).context("without the standard loopback")?;
     ensure!(!conditions()?.contains("WeaveMissingPlugin"), "a plugin is reported that no pod needs");
     node.run("rm", &["/opt/cni/bin/portmap"])?;
-    eventually(CLUSTER_TIMEOUT, "the agent misses the plugin", || {
+    eventually("the agent misses the plugin", || {
         node.run("bash", &["-c", "! grep portmap /etc/cni/net.d/10-weave.conflist"])
     })?;
     create("early", 8888)?;
-    eventually(CLUSTER_TIMEOUT, "the Node names the plugin and the pod", || {
+    eventually("the Node names the plugin and the pod", || {
         let shown = conditions()?;
         let words = ["WeaveMissingPlugin", "portmap", "default/early"];
         ensure!(words.iter().all(|word| shown.contains(word)), "{shown}");
         Ok(())
     })?;
     node.run("ln", &["-s", "/usr/lib/cni/portmap", "/opt/cni/bin/"])?;
-    eventually(CLUSTER_TIMEOUT, "the agent has found the plugin", || {
+    eventually("the agent has found the plugin", || {
         node.run("grep", &["portmap", "/etc/cni/net.d/10-weave.conflist"])?;
         let shown = conditions()?;
         ensure!(shown.contains("default/early") && !shown.contains("is not in"), "{shown}");
         Ok(())
     })?;
     kubectl.run(&["delete", "pod", "early", "--grace-period=1"])?;
-    eventually(CLUSTER_TIMEOUT, "the warning ends with the pod", || {
+    eventually("the warning ends with the pod", || {
         ensure!(!conditions()?.contains("WeaveMissingPlugin"), "the warning stays");
         Ok(())
     })?;
     create("late", 8889)?;
-    eventually(CLUSTER_TIMEOUT, "the hostPort responds", || {
+    eventually("the hostPort responds", || {
         http_get_from_host(cluster.plane().host(), &node.host().address().to_string(), 8889, "hostname")
     })
     .map(drop)
 }
 
 fn check_pods_reach_each_other(cluster: &Cluster, one: &str, two: &str) -> Result<()> {
-    eventually(CLUSTER_TIMEOUT, "the pods reach each other", || {
+    eventually("the pods reach each other", || {
         cluster.responding_pod("one", two, HTTP_PORT)?;
         cluster.responding_pod("two", one, HTTP_PORT)
     })
@@ -192,7 +192,7 @@ fn long_node_stays_ready_with_a_full_range_and_without_an_agent() {
         for number in 0..5 {
             kubectl.apply(&pod(&format!("more{number}"), "node1").to_string())?;
         }
-        eventually(CLUSTER_TIMEOUT, "the range is full", || {
+        eventually("the range is full", || {
             let conditions = kubectl.get(&["node", "node1"])?["status"]["conditions"].to_string();
             ensure!(conditions.contains("WeaveRangeExhausted"), "{conditions}");
             Ok(())

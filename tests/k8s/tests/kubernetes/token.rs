@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_k8s::agents::{AGENT_TIMEOUT, Agents};
+use weave_k8s::agents::Agents;
 use weave_k8s::wait::eventually;
 use weave_netns::command::words;
 use weave_netns::run_in_lab;
@@ -136,7 +136,7 @@ fn check_admission_policies(attacker: &Attacker<'_>, has_policies: bool) -> Resu
 
     let annotate = json!({"metadata": {"annotations": {"weave-net/stolen": "yes"}}});
     // A new policy takes effect after a moment.
-    eventually(AGENT_TIMEOUT, "policies protect the status of other Nodes", || {
+    eventually("policies protect the status of other Nodes", || {
         ensure!(attacker.can_change_node("node2", &annotate)? != has_policies, "policies: {has_policies}");
         Ok(())
     })?;

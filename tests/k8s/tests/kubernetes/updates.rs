@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use weave_k8s::cluster::{self, CLUSTER_TIMEOUT};
+use weave_k8s::cluster::{self};
 use weave_k8s::kubeadm::KubeadmCluster;
 use weave_k8s::node::pod_namespace;
 use weave_k8s::programs::in_repository;
@@ -54,7 +54,7 @@ impl Observer<'_> {
         let pings = Flow::udp(&self.client, self.server, PING_INTERVAL)?;
         pings.wait_echoes(100)?;
         action().with_context(|| name.to_owned())?;
-        eventually(CLUSTER_TIMEOUT, &format!("no alert is pending after {name}"), || {
+        eventually(&format!("no alert is pending after {name}"), || {
             let alerts = self.prometheus.query("ALERTS")?;
             ensure!(alerts.is_empty(), "{alerts:?}");
             Ok(())
@@ -103,7 +103,7 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
     wait_for_rollout(cluster)?;
     // This agent works, but never answers the kubelet's probes.
     upgrade(cluster, "env.WEAVE_HTTP_ADDR=off")?;
-    eventually(CLUSTER_TIMEOUT, "the second successor refuses to take over", || {
+    eventually("the second successor refuses to take over", || {
         let states = kubectl(cluster, "get pods -l name=weave-net --output=jsonpath={..lastState}")?;
         ensure!(states.contains("the rollout has left no ready agent on"), "{states}");
         Ok(())
@@ -118,7 +118,7 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
     wait_for_rollout(cluster)?;
 
     upgrade(cluster, "handover=false,env.WEAVE_MTU=junk")?;
-    eventually(CLUSTER_TIMEOUT, "the plugin for kubectl says why no agent runs", || {
+    eventually("the plugin for kubectl says why no agent runs", || {
         let error = cluster.kubectl.run(&["weave", "status"]).err().context("an agent runs")?;
         let error = format!("{error:#}");
         ensure!(error.contains("node1: CrashLoopBackOff") && error.contains("junk"), "{error}");
@@ -146,8 +146,8 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Resul
     let (server_namespace, server) = create_pod(cluster, 2)?;
     let _server = Server::start(&server_namespace, "server", probe::PORT)?;
     // At the rollback, both ends restart in turn, and TCP's retransmissions can miss the time between them.
-    let connect = || Flow::tcp_with_timeout(&client, server, PING_INTERVAL, CLUSTER_TIMEOUT);
-    let stream = eventually(CLUSTER_TIMEOUT, "the pods connect", connect)?;
+    let connect = || Flow::tcp(&client, server, PING_INTERVAL);
+    let stream = eventually("the pods connect", connect)?;
     let observer =
         Observer { prometheus: start_prometheus(lab, cluster)?, client, server, faults: RefCell::default() };
 
@@ -221,7 +221,7 @@ fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<
 
 /// Waits for the alert. Checks that the rollout has stopped at one pod, which shows the cause, and that no Node has changed.
 fn check_stalled(cluster: &KubeadmCluster, observer: &Observer<'_>, cause: &str) -> Result<()> {
-    eventually(CLUSTER_TIMEOUT, "an alert fires", || {
+    eventually("an alert fires", || {
         ensure!(!observer.prometheus.query("ALERTS{alertstate='firing'}")?.is_empty(), "none fires");
         Ok(())
     })?;
@@ -242,7 +242,7 @@ fn hosts(cluster: &KubeadmCluster) -> Vec<&Host> {
 
 fn start_prometheus<'a>(lab: &'a Lab, cluster: &KubeadmCluster) -> Result<Prometheus<'a>> {
     let prometheus = Prometheus::start(lab, &hosts(cluster), ALERT_DELAY)?;
-    eventually(CLUSTER_TIMEOUT, "Prometheus reads all agents, and has no alert", || {
+    eventually("Prometheus reads all agents, and has no alert", || {
         let ready = prometheus.query("weave_ready == 1 unless on () ALERTS")?;
         ensure!(ready.len() == cluster.machines.len(), "{:?}", prometheus.query("up or ALERTS")?);
         Ok(())
@@ -269,7 +269,7 @@ fn upgrade(cluster: &KubeadmCluster, values: &str) -> Result<String> {
 fn wait_for_rollout(cluster: &KubeadmCluster) -> Result<()> {
     kubectl(cluster, "rollout status daemonset/weave-net --timeout=300s")?;
     // A Node that registers late is no part of that rollout. Kubernetes would replace its unready pod outside of `maxSurge`.
-    eventually(CLUSTER_TIMEOUT, "each node has one pod, which is ready", || {
+    eventually("each node has one pod, which is ready", || {
         let pods = kubectl(cluster, "get pods -l name=weave-net --no-headers")?;
         ensure!(pods.lines().count() == cluster.machines.len(), "{pods}");
         ensure!(pods.lines().all(|pod| pod.contains(" 1/1 ")), "{pods}");

@@ -10,15 +10,13 @@ use super::schedule::Fault;
 use super::traffic::{CLOSED_PORT, GUARDED_PORT, OPEN_PORT, SEND_INTERVAL};
 use crate::capture::Capture;
 use crate::lab::BRIDGE;
-use crate::wait::pause;
+use crate::wait::{pause, within};
 use crate::{Lab, Pod, eventually, probe};
 
 /// How long after healing all pods must reach each other, and the present policy must be in force.
 const HEALING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the flows are compared with the policy. Each sends several datagrams in this time.
 const POLICY_WINDOW: Duration = SEND_INTERVAL.saturating_mul(4);
-/// How long an agent may take to cache a flow and to report that.
-const CACHE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of a TCP transfer: many packets of the full MTU.
 const TRANSFER_BYTES: usize = 256 << 10;
 /// Packets of pods without a tunnel, and VXLAN packets from or to the nodes that encrypt, whose addresses are even.
@@ -48,7 +46,7 @@ impl UnderlayWatch {
 impl Cluster<'_> {
     /// Checks that an agent has cached packets since its start.
     pub(super) fn check_flow_cache(&self) -> Result<()> {
-        eventually(CACHE_TIMEOUT, "a status counts cached packets", || {
+        eventually("a status counts cached packets", || {
             let cached = |node: &Node| node.host.status(&[]).ok()?["node"]["flow_cache"]["packets"].as_u64();
             ensure!(self.nodes.iter().any(|node| cached(node) > Some(0)), "none does");
             Ok(())
@@ -57,7 +55,7 @@ impl Cluster<'_> {
 
     /// Checks that a datagram of each pod reaches each other pod within [`HEALING_TIMEOUT`] after `healed`.
     pub(super) fn check_reachability(&self, healed: Instant) -> Result<()> {
-        eventually(HEALING_TIMEOUT.saturating_sub(healed.elapsed()), "all pods reach each other", || {
+        within(HEALING_TIMEOUT.saturating_sub(healed.elapsed()), "all pods reach each other", || {
             let silent = self.pairs(|from, to| !self.traffic.has_arrived(from, to, OPEN_PORT, healed));
             ensure_none("pairs without a datagram", &silent)
         })
@@ -75,7 +73,7 @@ impl Cluster<'_> {
 
     /// Checks that exactly the flows that the present policy allows arrive, within [`HEALING_TIMEOUT`] after `healed`.
     pub(super) fn check_present_policy(&self, healed: Instant) -> Result<()> {
-        eventually(HEALING_TIMEOUT.saturating_sub(healed.elapsed()), "the policy is in force", || {
+        within(HEALING_TIMEOUT.saturating_sub(healed.elapsed()), "the policy is in force", || {
             let since = Instant::now();
             pause(POLICY_WINDOW);
             let has_arrived = |from: &Pod, to: &Pod, port| self.traffic.has_arrived(from, to, port, since);
@@ -122,7 +120,7 @@ impl Cluster<'_> {
     pub(super) fn check_allocations(&self) -> Result<()> {
         self.nodes.iter().try_for_each(|node| {
             let used = node.pods.iter().map(|pod| (pod.container().to_owned(), pod.address().to_string()));
-            let waited = node.host.wait_allocations(&used.collect(), HEALING_TIMEOUT);
+            let waited = node.host.wait_allocations(&used.collect());
             waited.with_context(|| format!("on {}", node.host.name()))
         })
     }

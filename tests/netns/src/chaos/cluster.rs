@@ -1,7 +1,6 @@
 //! The nodes, pods and policy of a run. This module acts as kubelet and as the operator.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::json;
@@ -16,8 +15,6 @@ use crate::{AgentOptions, Host, Lab, Pod, eventually};
 const SECRET: &str = "Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u";
 /// The namespace that the lab names in CNI_ARGS.
 const NAMESPACE: &str = "lab";
-/// How long a pod may take to start, or a peer to be removed, once all faults have healed.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(super) struct Cluster<'a> {
     pub(super) lab: &'a Lab,
@@ -95,12 +92,12 @@ impl<'a> Cluster<'a> {
             if !self.nodes[position].is_on() {
                 let new = self.start_node()?;
                 let old = std::mem::replace(&mut self.nodes[position], new).host;
-                eventually(RECOVERY_TIMEOUT, &format!("{} is removed", old.name()), || {
+                eventually(&format!("{} is removed", old.name()), || {
                     self.nodes[0].host.weave(&["rmpeer", old.name()])
                 })?;
             }
             self.nodes[position].host.wait_ready()?;
-            eventually(RECOVERY_TIMEOUT, "the node has its pods", || self.sync_pods(position))?;
+            eventually("the node has its pods", || self.sync_pods(position))?;
         }
         Ok(())
     }

@@ -15,14 +15,8 @@ use crate::lab::BRIDGE;
 use crate::wait::pause;
 use crate::{Host, eventually};
 
-/// How long the nodes may take to return to their best paths. An agent avoids a path that has failed often for 64 s.
-const PATH_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long the flow cache may take to detach or to load its programs. Without pods, it does both after a minute.
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long no node may change before it is measured. After a node has joined, peers donate ranges every 5 s for a while.
 const QUIET_PERIOD: Duration = Duration::from_secs(11);
-/// How long a rebooted node may take to reach its earlier state, once its paths are alive.
-const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How much more memory than a new agent an old one may have. Traffic adds up to 4 MiB, and the first new TUN device adds
 /// 4.5 MiB. Both happen only once.
 const MAX_MEMORY_GROWTH_KIB: u64 = 12 << 10;
@@ -39,7 +33,7 @@ pub(super) struct Usage {
 impl Usage {
     /// Checks that the rebooted node has the same links, routes and rules.
     pub(super) fn check_kernel(&self, rebooted: &Host) -> Result<()> {
-        eventually(STATE_TIMEOUT, "the rebooted node has the same state", || {
+        eventually("the rebooted node has the same state", || {
             let now = kernel_state(rebooted)?;
             ensure!(now == self.kernel, "{}", difference(&self.kernel, &now));
             Ok(())
@@ -48,7 +42,7 @@ impl Usage {
 
     /// Checks that the new agent needs as many descriptors.
     pub(super) fn check_descriptors(&self, rebooted: &Host) -> Result<()> {
-        eventually(STATE_TIMEOUT, "the new agent has as many descriptors", || {
+        eventually("the new agent has as many descriptors", || {
             let (old, new) = (&self.descriptors, descriptors(rebooted)?);
             let (before, now) = (&self.sockets, sockets(rebooted)?);
             ensure!(
@@ -75,10 +69,10 @@ impl Cluster<'_> {
             self.detach_terminating(position)?;
         }
         self.wait_for_best_paths()?;
-        eventually(PROGRAM_TIMEOUT, "the programs of deleted pods are detached", || {
+        eventually("the programs of deleted pods are detached", || {
             self.nodes.iter().try_for_each(|node| check_bpf(&node.host, "link_type:", false))
         })?;
-        let usage = eventually(PATH_TIMEOUT, "no node changes", || self.measure_at_rest())?;
+        let usage = eventually("no node changes", || self.measure_at_rest())?;
         self.nodes.iter().try_for_each(|node| node.host.power_off())?;
         // The new uplinks have other MAC addresses.
         self.lab.underlay().ip(&format!("neigh flush dev {BRIDGE}"))?;
@@ -87,7 +81,7 @@ impl Cluster<'_> {
             node.host.relaunch()?;
         }
         self.wait_for_best_paths()?;
-        eventually(PROGRAM_TIMEOUT, "agents without pods load their programs", || {
+        eventually("agents without pods load their programs", || {
             self.nodes.iter().try_for_each(|node| check_bpf(&node.host, "prog_type:", true))
         })?;
         Ok(usage)
@@ -114,7 +108,7 @@ impl Cluster<'_> {
         for node in &self.nodes {
             for peer in self.nodes.iter().filter(|peer| peer.host.name() != node.host.name()) {
                 let method = if node.is_encrypting() || peer.is_encrypting() { "sleeve" } else { "fastdp" };
-                node.host.wait_path_alive(&peer.host, method, PATH_TIMEOUT)?;
+                node.host.wait_path_alive(&peer.host, method)?;
             }
         }
         Ok(())

@@ -12,10 +12,6 @@ use weave_netns::rng::SeededRng;
 use weave_netns::wait::{eventually_true, pause};
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// On a busy machine, one pod takes more than a second.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(90);
-
 /// The container ids of all nodes by address.
 #[derive(Default)]
 struct Register(Mutex<BTreeMap<String, String>>);
@@ -56,7 +52,7 @@ fn long_partition_under_load_causes_no_duplicate_address() {
             pause(Duration::from_secs(2));
             let cut = lab.cut(&[&hosts[0], &hosts[1]], &[&hosts[2], &hosts[3]]);
             pause(Duration::from_secs(6));
-            let loaded = eventually_true(LOAD_TIMEOUT, "each node has attached more than 10 pods", || {
+            let loaded = eventually_true("each node has attached more than 10 pods", || {
                 attached.iter().all(|count| count.load(Ordering::Relaxed) > 10)
             });
             let healed = lab.heal();
@@ -113,7 +109,7 @@ fn agent_killed_at_random_points_keeps_all_allocations() {
         }
         let far = hosts[1].pod("far")?;
         for pod in &pods {
-            eventually(TIMEOUT, "every pod is connected", || probe::ping(pod.ns(), far.address()))?;
+            eventually("every pod is connected", || probe::ping(pod.ns(), far.address()))?;
         }
         Ok(())
     });
@@ -138,9 +134,9 @@ fn reboot_keeps_name_and_ranges_and_frees_addresses_of_lost_pods() {
         hosts[0].wait_ready()?;
         let after = identity(&hosts[0])?;
         ensure!(after == before, "{before:?} became {after:?}");
-        hosts[0].wait_allocations(&BTreeMap::new(), TIMEOUT)?;
+        hosts[0].wait_allocations(&BTreeMap::new())?;
         let (fresh, other) = (hosts[0].pod("fresh")?, hosts[1].pod("other")?);
-        eventually(TIMEOUT, "a new pod is connected", || probe::ping(fresh.ns(), other.address()))
+        eventually("a new pod is connected", || probe::ping(fresh.ns(), other.address()))
     });
 }
 
@@ -182,7 +178,7 @@ fn address_freed_in_a_full_range_is_reused() {
         let last = pods.pop().context("no address was allocated")?;
         let address = last.address();
         last.detach(&host)?;
-        let again = eventually(TIMEOUT, "the address is free", || host.pod("again"))?;
+        let again = eventually("the address is free", || host.pod("again"))?;
         ensure!(again.address() == address, "{} was allocated instead of {address}", again.address());
         Ok(())
     });

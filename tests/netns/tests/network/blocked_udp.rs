@@ -1,11 +1,7 @@
 //! New nodes that cannot reach each other name the cause.
 
-use std::time::Duration;
-
 use anyhow::ensure;
 use weave_netns::{AgentOptions, eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(40);
 
 #[test]
 #[ignore = "needs root: make test"]
@@ -16,7 +12,7 @@ fn first_problem_of_new_nodes_names_the_blocked_port() {
         one.launch(&AgentOptions::founder(2, &[&other]))?;
         other.launch(&AgentOptions::founder(2, &[&one]))?;
         let cause = format!("no answer on UDP 6783 from {};", other.address());
-        eventually(TIMEOUT, "the first problem names the peer, the port and the remedy", || {
+        eventually("the first problem names the peer, the port and the remedy", || {
             let status = one.status(&[])?;
             let first = &status["problems"][0];
             let starts =

@@ -3,15 +3,12 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use std::{fs, io, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::{Host, Pair, PathKind, cgroup, eventually, run_in_lab};
 
-/// The agent checks every 10 s.
-const TIMEOUT: Duration = Duration::from_secs(90);
 const PORT: u16 = 4000;
 
 #[test]
@@ -33,7 +30,7 @@ fn timed_status_tells_a_limit_from_a_busy_node() {
         let is_done = AtomicBool::new(false);
         thread::scope(|scope| {
             let sender = scope.spawn(|| send_until(&is_done, &sockets));
-            let named = eventually(TIMEOUT, "each node names its shortage", || {
+            let named = eventually("each node names its shortage", || {
                 ensure_shortage(busy, "cpu.weight", "weave_processor_wait_seconds_total")?;
                 ensure_shortage(limited, "cpu.max", "weave_processor_throttled_seconds_total")
             });

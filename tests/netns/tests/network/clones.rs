@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Host, HostOptions, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 const REMEDY: &str =
     "to make the clone a new peer, stop its agent, remove its data directory and start it again";
 
@@ -26,14 +25,14 @@ fn clone_is_refused_until_it_becomes_a_new_peer() {
         let (near, far) = (third.pod("near")?, original.pod("far")?);
         let _server = far.serve()?;
         let reach = || probe::reach(near.ns(), far.service(), "far").map(drop);
-        eventually(TIMEOUT, "the pods connect", reach)?;
+        eventually("the pods connect", reach)?;
         let lost_links = || third.log().matches("is down").count();
         let before = lost_links();
 
         // The clone's UID is first equal to the original's, then larger.
         for (round, target) in [&third, &third, &original].into_iter().enumerate() {
             clone.launch(&AgentOptions::founder(2, &[target]))?;
-            eventually(TIMEOUT, "the clone shows the remedy", || ensure_refused(&clone, &original))?;
+            eventually("the clone shows the remedy", || ensure_refused(&clone, &original))?;
             let error =
                 format!("{:#}", clone.pod(&format!("no{round}")).err().context("a pod has an address")?);
             ensure!(error.contains(REMEDY) && error.contains("\"code\":11"), "not code 11: {error}");
@@ -47,8 +46,7 @@ fn clone_is_refused_until_it_becomes_a_new_peer() {
         clone.launch(&AgentOptions::with_peers(&[&third]))?;
         clone.wait_connected(&[&third, &original])?;
         let own = clone.pod("own")?;
-        eventually(TIMEOUT, "the new peer's pod connects", || probe::reach(own.ns(), far.service(), "far"))
-            .map(drop)
+        eventually("the new peer's pod connects", || probe::reach(own.ns(), far.service(), "far")).map(drop)
     });
 }
 

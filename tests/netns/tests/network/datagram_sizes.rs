@@ -17,7 +17,6 @@ use weave_netns::ns::Netns;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
 use weave_netns::{AgentOptions, Family, Host, Lab, Pair, PathKind, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a receiver waits for a datagram before the sender repeats it.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 const ETHERNET_MTU: u32 = 1500;
@@ -69,7 +68,7 @@ fn grid(lab: &Lab, kind: PathKind, underlay_mtu: u32) -> Result<()> {
     }
     let pair = Pair::from_hosts(hosts)?;
     pair.wait_path_alive(kind)?;
-    let path_mtu = eventually(TIMEOUT, "the path's MTU is found", || {
+    let path_mtu = eventually("the path's MTU is found", || {
         let mtu = pair.hosts[0].path_to(&pair.hosts[1])?["mtu"].as_u64().context("no MTU")?;
         let mtu = u32::try_from(mtu)?;
         ensure!((underlay_mtu - MAX_OVERHEAD..=underlay_mtu - VXLAN_OVERHEAD).contains(&mtu), "it is {mtu}");
@@ -127,7 +126,7 @@ fn send_all(sender: &Netns, receiver: &Netns, to: IpAddr, sizes: &BTreeSet<u32>)
     let (port, mut buffer) = (receiving.local_addr()?.port(), vec![0; 65_536]);
     for size in sizes {
         let payload: Vec<u8> = (0..=250).cycle().take(usize::try_from(size - headers)?).collect();
-        eventually(TIMEOUT, &format!("{size} bytes to {to} arrive"), || {
+        eventually(&format!("{size} bytes to {to} arrive"), || {
             sending.send_to(&payload, (to, port))?;
             // A repeated datagram of the last size may come first.
             while receiving.recv(&mut buffer).map(|len| buffer[..len] != payload)? {}

@@ -14,9 +14,9 @@ use weave_netns::family::IPV6_PREFIX;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::{BRIDGE, OUTSIDE};
 use weave_netns::probe::{self, Flow, PORT, Server};
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The addresses of the Service kube-dns.
 const CLUSTER_DNS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
 const CLUSTER_DNS_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x96, 0, 0, 0, 0, 0, 10));
@@ -92,7 +92,7 @@ impl Node {
         let (pod, neighbour) = (api.start_pod(&host, "confined")?, api.start_pod(&host, "confined2")?);
         let node = Self { api, host, pod, neighbour, _resolvers: resolvers, resolver_pod, _outside: outside };
         for pod in [&node.pod, &node.neighbour] {
-            eventually(TIMEOUT, "the policy applies", || {
+            eventually("the policy applies", || {
                 reaches(pod, Client::new(pod.ns(), CLUSTER_DNS)?.resolve("1.example.test")?)
             })?;
         }
@@ -117,7 +117,7 @@ impl Node {
             .context("by local TCP")?;
         // The node's first IPv6 packet to the outside may wait for neighbour discovery.
         let address = self.resolve(CLUSTER_DNS_IPV6, "300.many.example.test")?;
-        eventually(TIMEOUT, "the pod connects by IPv6", || reaches(pod, address))
+        eventually("the pod connects by IPv6", || reaches(pod, address))
     }
 
     fn check_answers_that_open_nothing(&self) -> Result<()> {
@@ -128,7 +128,7 @@ impl Node {
         let (ipv4, ipv6) = (self.neighbour.ip(), self.neighbour.ipv6_service()?.ip());
         for (server, address) in [(CLUSTER_DNS, ipv4), (CLUSTER_DNS_IPV6, ipv6)] {
             ensure!(self.resolve(server, &dns::name_at(address, "example.test"))? == address);
-            eventually(TIMEOUT, "a free pod connects", || reaches(&self.resolver_pod, address))?;
+            eventually("a free pod connects", || reaches(&self.resolver_pod, address))?;
         }
         all_denied(&[
             (&self.pod, ipv4),
@@ -160,7 +160,7 @@ impl Node {
     /// Sets the agent's wall clock beyond all TTLs. The next check needs earlier answers, also after a restart.
     fn step_clock(&self) -> Result<()> {
         set_clock(&self.host, "+2d")?;
-        eventually(TIMEOUT, "the agent has the new time", || {
+        eventually("the agent has the new time", || {
             let status: Value =
                 serde_json::from_str(&self.host.weave(&["status", "policy", "lab/confined", "--json"])?)?;
             let expires = status["resolved"][0]["expires"].as_u64();
@@ -174,30 +174,28 @@ impl Node {
         let (pod, known) = (&self.pod, dns::address(2, false));
         let short = self.resolve(CLUSTER_DNS, "20.short.example.test")?;
         let flow = Flow::tcp(pod.ns(), (short, PORT).into(), Duration::from_millis(50))?;
-        eventually(TIMEOUT, "the address expires", || all_denied(&[(pod, short)]))?;
+        eventually("the address expires", || all_denied(&[(pod, short)]))?;
 
         self.host.signal(Signal::STOP)?;
-        eventually(TIMEOUT, "DNS bypasses a paused agent", || self.resolve(CLUSTER_DNS, "21.example.test"))?;
+        eventually("DNS bypasses a paused agent", || self.resolve(CLUSTER_DNS, "21.example.test"))?;
         self.host.kill_agent()?;
         reaches(pod, known).context("without an agent")?;
         all_denied(&[(pod, self.resolve(CLUSTER_DNS, "22.example.test")?)])?;
         confine(&self.api, &format!("{ALLOWED} 12.other.test:7000"));
         self.host.relaunch()?;
-        eventually(TIMEOUT, "an earlier answer counts for the new name", || {
-            reaches(pod, dns::address(12, false))
-        })?;
+        eventually("an earlier answer counts for the new name", || reaches(pod, dns::address(12, false)))?;
         // The kernel drops the packets that it holds while a table is replaced. A client then repeats its question.
-        reaches(pod, eventually(TIMEOUT, "DNS answers", || self.resolve(CLUSTER_DNS, "22.example.test"))?)?;
+        reaches(pod, eventually("DNS answers", || self.resolve(CLUSTER_DNS, "22.example.test"))?)?;
 
         let node = self.host.ns()?;
         node.nft("delete table inet weave_policy")?;
-        eventually(TIMEOUT, "the rules are restored", || node.run("nft list table inet weave_policy"))?;
+        eventually("the rules are restored", || node.run("nft list table inet weave_policy"))?;
         reaches(pod, known).context("with restored rules")?;
         flow.wait_echoes(20)?;
         ensure!(!self.host.log().contains("stopped existing"), "an allowed connection was stopped");
 
         confine(&self.api, "*.example.test:7001/UDP");
-        eventually(TIMEOUT, "the connection is stopped", || {
+        eventually("the connection is stopped", || {
             let before = flow.echoes();
             all_denied(&[(pod, known)])?;
             ensure!(flow.echoes() == before, "it continues");
@@ -214,7 +212,7 @@ impl Node {
         let flow = Flow::tcp(self.pod.ns(), (oldest, PORT).into(), Duration::from_millis(50))?;
         let receiver =
             lab.underlay().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, FIRST_PACKETS_PORT)))??;
-        receiver.set_read_timeout(Some(TIMEOUT))?;
+        receiver.set_read_timeout(Some(deadline()))?;
         let sender = self.pod.ns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
         let mut client = Client::new(self.pod.ns(), CLUSTER_DNS)?;
         for number in 1000..11_000 {
@@ -222,9 +220,9 @@ impl Node {
             sender.send_to(b"?", (address, FIRST_PACKETS_PORT))?;
             receiver.recv(&mut [0]).with_context(|| format!("the first packet to {address} is lost"))?;
         }
-        eventually(TIMEOUT, "the oldest address closes", || all_denied(&[(&self.pod, oldest)]))?;
+        eventually("the oldest address closes", || all_denied(&[(&self.pod, oldest)]))?;
         flow.wait_echoes(20).context("beyond the limit")?;
-        eventually(TIMEOUT, "the status names the pod at its limit, and nothing else", || {
+        eventually("the status names the pod at its limit, and nothing else", || {
             let warnings = self.host.status(&[])?["warnings"].to_string();
             ensure!(
                 warnings.contains("early: lab/confined\"") && !warnings.contains("domain names"),

@@ -9,10 +9,9 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::ns::{Netns, format_mac};
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{Host, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a repair may take.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long packets are sent after damage: long enough for dozens of them.
@@ -45,10 +44,10 @@ impl Scene {
             (hosts[0].pod("near")?, hosts[0].pod("neighbour")?, hosts[1].pod("far")?);
         let servers = [near.serve()?, neighbour.serve()?, far.serve()?];
         let scene = Self { hosts, near, neighbour, far, _servers: servers };
-        eventually(TIMEOUT, "the pods reach each other", || scene.ensure_reachable())?;
+        eventually("the pods reach each other", || scene.ensure_reachable())?;
         // The first replies change kernel objects, too.
-        scene.hosts[0].wait_path_alive(&scene.hosts[1], "fastdp", TIMEOUT)?;
-        scene.hosts[0].wait_unchanged(TIMEOUT)?;
+        scene.hosts[0].wait_path_alive(&scene.hosts[1], "fastdp")?;
+        scene.hosts[0].wait_unchanged()?;
         Ok(scene)
     }
 
@@ -67,10 +66,8 @@ impl Scene {
     fn ensure_repaired(&self, damage: &str) -> Result<()> {
         let before = self.hosts[0].fingerprint()?;
         self.node()?.run(damage)?;
-        self.hosts[0]
-            .wait_fingerprint(&before, REPAIR_TIMEOUT)
-            .with_context(|| format!("after `{damage}`"))?;
-        eventually(REPAIR_TIMEOUT, &format!("connectivity after `{damage}`"), || self.ensure_reachable())
+        self.hosts[0].wait_fingerprint(&before).with_context(|| format!("after `{damage}`"))?;
+        within(REPAIR_TIMEOUT, &format!("connectivity after `{damage}`"), || self.ensure_reachable())
     }
 
     /// Returns the commands that delete each of the overlay's routes on the first node.
@@ -97,7 +94,7 @@ fn deleted_nftables_rules_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         scene.ensure_repaired("nft flush ruleset")?;
-        eventually(TIMEOUT, "the status names the flush", || {
+        eventually("the status names the flush", || {
             let warnings = scene.hosts[0].status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("remove `flush ruleset`"), "{warnings}");
             Ok(())
@@ -166,12 +163,12 @@ fn changed_sysctls_are_restored() {
         {
             let before = node.read_sysctl(sysctl)?;
             node.sysctl(sysctl, if before == "1" { "0" } else { "1" })?;
-            eventually(REPAIR_TIMEOUT, &format!("{sysctl} is {before} again"), || {
+            within(REPAIR_TIMEOUT, &format!("{sysctl} is {before} again"), || {
                 let now = node.read_sysctl(sysctl)?;
                 ensure!(now == before, "it is {now}");
                 Ok(())
             })?;
-            eventually(REPAIR_TIMEOUT, "the pods reach each other", || scene.ensure_reachable())?;
+            within(REPAIR_TIMEOUT, "the pods reach each other", || scene.ensure_reachable())?;
         }
         Ok(())
     });
@@ -210,7 +207,7 @@ fn ensure_no_leak(scene: &Scene, damage: &str) -> Result<()> {
     ensure!(seen.is_empty(), "pod packets on the uplink: {seen:#?}");
     scene.hosts[0].relaunch()?;
     scene.hosts[0].wait_ready()?;
-    eventually(TIMEOUT, "the pods reach each other again", || scene.ensure_reachable())
+    eventually("the pods reach each other again", || scene.ensure_reachable())
 }
 
 #[test]

@@ -1,14 +1,12 @@
 //! The underlay sees the DSCP of the pods' packets.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::{Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// A port without a server.
 const PORT: u16 = 9999;
 /// TOS bytes (EF, default, AF11 with ECT(0)), each with a payload length by which its tunnel packets are recognised.
@@ -56,7 +54,7 @@ fn ensure_copied(pair: &Pair, kind: PathKind) -> Result<()> {
     };
     let captures = CLASSES.iter().map(capture).collect::<Result<Vec<_>>>()?;
     let socket = pair.one.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
-    eventually(TIMEOUT, "each class arrives in the outer header", || {
+    eventually("each class arrives in the outer header", || {
         for (tos, len) in CLASSES {
             rustix::net::sockopt::set_ip_tos(&socket, tos)?;
             socket.send_to(&vec![0; len], (pair.other.address(), PORT))?;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
@@ -10,7 +9,6 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
 use weave_netns::{Lab, Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// A port without a server.
 const PORT: u16 = 9999;
 /// The payload length of the test's datagrams.
@@ -113,7 +111,7 @@ fn ensure_arrives(
             socket.send_to(&[0; LENGTH], (to.address(), PORT)).map(drop).context("sending")
         })?
     };
-    eventually(TIMEOUT, &format!("{sent:?} arrives as {outer:?} outside and {inner:?} inside"), || {
+    eventually(&format!("{sent:?} arrives as {outer:?} outside and {inner:?} inside"), || {
         send()?;
         ensure!(!wire.lines().is_empty(), "no such packet on the uplink; the pod received {:?}", pod.lines());
         let has_arrived = expected.as_ref().is_none_or(|expected| !expected.lines().is_empty());

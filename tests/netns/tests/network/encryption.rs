@@ -14,7 +14,6 @@ use weave_netns::probe::{self, Flow};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Family, Host, Lab, Pair, eventually, in_both_families, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval of flows.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Unencrypted packets on an uplink: those of fastdp, and those of pods without a tunnel.
@@ -57,7 +56,7 @@ fn packets_are_encrypted_with_a_password(family: Family) {
         let pair = Pair::from_hosts(hosts)?;
         pair.transfer(4 << 20)?;
         probe::reach(&node, pair.other.service(), "other")?;
-        encrypted.wait(TIMEOUT)?;
+        encrypted.wait()?;
         ensure_none(unencrypted)?;
         pair.wait_methods(["sleeve"; 2])?;
         let connection = pair.hosts[0].connection_to(&pair.hosts[1])?;
@@ -73,7 +72,7 @@ fn largest_encrypted_packet_passes_and_a_larger_one_is_refused(family: Family) {
         let (from, to) = (pair.one.ns(), pair.other.ip());
         let mtu = from.mtu(INTERFACE)?;
         ensure!(mtu == 1440, "the pod's MTU is {mtu} instead of the uplink's 1500 bytes minus 60");
-        eventually(TIMEOUT, "the largest packet passes", || probe::ping_sized(from, to, mtu))?;
+        eventually("the largest packet passes", || probe::ping_sized(from, to, mtu))?;
         ensure!(probe::ping_sized(from, to, mtu + 1).is_err(), "a packet larger than the MTU passed");
         Ok(())
     });
@@ -92,7 +91,7 @@ fn encrypted_flow_survives_agent_restarts_without_a_leak(family: Family) {
             ensure!(ping().is_err(), "packets pass without an agent");
             host.relaunch()?;
             host.wait_ready()?;
-            eventually(TIMEOUT, "the pods reach each other again", ping)?;
+            eventually("the pods reach each other again", ping)?;
         }
         pair.wait_reachable("new flows work")?;
         let report = flow.finish()?;
@@ -107,14 +106,14 @@ fn blocked_fastdp_is_replaced_by_sleeve_until_it_works_again(family: Family) {
         let pair = pair(lab, |options| options)?;
         let ping = || probe::ping(pair.one.ns(), pair.other.ip());
         let [a, b] = [&pair.hosts[0], &pair.hosts[1]];
-        a.wait_method(b, "fastdp", TIMEOUT)?;
+        a.wait_method(b, "fastdp")?;
         let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", ping)?;
         lab.add_rules("block", "udp dport 6784 drop")?;
-        a.wait_method(b, "sleeve", TIMEOUT)?;
-        eventually(TIMEOUT, "the pods reach each other by sleeve", ping)?;
+        a.wait_method(b, "sleeve")?;
+        eventually("the pods reach each other by sleeve", ping)?;
         lab.remove_rules("block")?;
-        a.wait_method(b, "fastdp", TIMEOUT * 3)?;
+        a.wait_method(b, "fastdp")?;
         pair.ensure_reachable()?;
         let report = flow.finish()?;
         ensure!(report.lost == 0, "{report:?}");
@@ -139,15 +138,13 @@ fn only_nodes_that_both_trust_the_subnet_skip_encryption() {
         let unencrypted = Capture::start(&*c.ns()?, UPLINK, UNENCRYPTED)?;
         let trusted = Capture::start(&*a.ns()?, UPLINK, &format!("udp port 6784 and host {}", b.address()))?;
         for (from, to, method) in [(a, b, "fastdp"), (b, a, "fastdp"), (b, c, "sleeve"), (c, b, "sleeve")] {
-            from.wait_method(to, method, TIMEOUT)?;
+            from.wait_method(to, method)?;
         }
         for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1)] {
             let (from, to) = (&pods[from], &pods[to]);
-            eventually(TIMEOUT, "a pod reaches another", || {
-                probe::reach(from.ns(), to.service(), to.name())
-            })?;
+            eventually("a pod reaches another", || probe::reach(from.ns(), to.service(), to.name()))?;
         }
-        trusted.wait(TIMEOUT)?;
+        trusted.wait()?;
         ensure_none(unencrypted)
     });
 }
@@ -175,7 +172,7 @@ fn secret_rotation_loses_no_packet_and_disables_the_old_secret() {
         ensure_none(unencrypted)?;
         let late = lab.host("late")?;
         late.launch(&AgentOptions::with_peers(&[a]).secret(SECRET).flag("--encrypt"))?;
-        eventually(TIMEOUT, "the old secret is refused with a reason", || {
+        eventually("the old secret is refused with a reason", || {
             let connections = late.status(&["connections"])?.to_string();
             ensure!(connections.contains("secret") && !connections.contains("established"), "{connections}");
             Ok(())
@@ -196,7 +193,7 @@ fn unencrypted_packets_are_dropped_and_counted_if_encryption_is_required() {
         // Without required encryption, the same packet from a peer arrives. So it is forged correctly.
         let allowed = capture()?;
         send(b)?;
-        allowed.wait(TIMEOUT).context("an allowed unencrypted packet does not arrive")?;
+        allowed.wait().context("an allowed unencrypted packet does not arrive")?;
         for host in [a, b] {
             host.stop_agent()?;
             let options = AgentOptions::founder(2, &others(&pair.hosts, host));
@@ -210,7 +207,7 @@ fn unencrypted_packets_are_dropped_and_counted_if_encryption_is_required() {
                 send(from)?;
             }
         }
-        eventually(TIMEOUT, "the drops are counted", || {
+        eventually("the drops are counted", || {
             let now = a.drops("forged_vxlan")?;
             ensure!(now >= before + 20, "{before} before, {now} now");
             Ok(())

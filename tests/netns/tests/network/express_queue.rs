@@ -10,7 +10,6 @@ use weave_netns::host::UPLINK;
 use weave_netns::wait::pause;
 use weave_netns::{Family, Pair, PathKind, eventually, in_both_families, probe};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The payload of small datagrams.
 const SMALL: usize = 700;
 const LARGE: usize = 1200;
@@ -25,7 +24,7 @@ fn express_use(pair: &Pair, send: impl Fn() -> Result<()>) -> Result<BTreeSet<bo
         (true, Capture::inbound(&node, UPLINK, &filter("="))?),
         (false, Capture::inbound(&node, UPLINK, &filter("!="))?),
     ];
-    eventually(TIMEOUT, "a record arrives", || {
+    eventually("a record arrives", || {
         send()?;
         captures.iter().any(|(_, capture)| !capture.lines().is_empty()).then_some(()).context("none")
     })?;
@@ -45,7 +44,7 @@ fn flow_leaves_the_express_queue_with_a_large_packet_until_it_pauses(family: Fam
         socket.connect((pair.other.ip(), 4000))?;
         let send = |len| socket.send(&vec![0; len]).map(drop).context("sending");
         let wait_use = |is_express: bool, send: &dyn Fn() -> Result<()>| {
-            eventually(TIMEOUT, &format!("the express queue is used: {is_express}"), || {
+            eventually(&format!("the express queue is used: {is_express}"), || {
                 let used = express_use(&pair, send)?;
                 ensure!(used == [is_express].into(), "{used:?}");
                 Ok(())

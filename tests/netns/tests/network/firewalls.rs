@@ -13,7 +13,6 @@ use weave_netns::rules::{self, Service, local_port};
 use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 const UNIVERSE: &str = "10.32.0.0/12";
 /// If it is 1, bridged packets pass iptables.
 const BRIDGE_NF: &str = "net.bridge.bridge-nf-call-iptables";
@@ -30,7 +29,7 @@ fn pods_are_connected_although_docker_drops_forwarded_packets() {
         // A restart of Docker puts its rules before the agent's.
         node.run("iptables -F FORWARD")?;
         rules::docker(&node)?;
-        eventually(TIMEOUT, "the pods reach each other again", || ensure_reachable(&pods))?;
+        eventually("the pods reach each other again", || ensure_reachable(&pods))?;
         hosts[0].reset()?;
         let left = node.run("iptables-save")?;
         ensure!(!left.contains("weave"), "reset left a rule of weave:\n{left}");
@@ -53,7 +52,7 @@ fn forward_accept_never_keeps_docker_rules_and_causes_a_warning() {
         let before = rules()?;
         launch(&hosts, "--forward-accept=never")?;
         let _pod = hosts[0].pod("pod")?;
-        eventually(TIMEOUT, "the status names the firewall", || {
+        eventually("the status names the firewall", || {
             let status = hosts[0].status(&[])?.to_string();
             ensure!(status.to_lowercase().contains("forward"), "{status}");
             Ok(())
@@ -85,7 +84,7 @@ fn status_warns_if_firewalld_rejects_forwarded_packets() {
         hosts.iter().try_for_each(|host| rules::firewalld(&*host.ns()?, &[]))?;
         launch(&hosts, "--no-masq-local")?;
         let _pods = [hosts[0].pod("one")?, hosts[1].pod("other")?];
-        eventually(TIMEOUT, "the status names the firewall", || {
+        eventually("the status names the firewall", || {
             let status = hosts[0].status(&[])?;
             let text = format!("{} {}", status["warnings"], status["node"]["problems"]).to_lowercase();
             ensure!(text.contains("firewall") || text.contains("forward"), "{text}");
@@ -113,8 +112,8 @@ fn services_of_kube_proxy_nftables_mode_keep_client_addresses_with_local_policy(
         let cluster = Cluster::new(lab, "1", Proxy::Nftables)?;
         for value in ["1", "0"] {
             cluster.hosts.iter().try_for_each(|host| host.ns()?.sysctl(BRIDGE_NF, value))?;
-            eventually(TIMEOUT, "all services reply", || cluster.ensure_services())?;
-            eventually(TIMEOUT, "the policy Local is applied", || cluster.ensure_local_policy())?;
+            eventually("all services reply", || cluster.ensure_services())?;
+            eventually("the policy Local is applied", || cluster.ensure_local_policy())?;
         }
         Ok(())
     });
@@ -125,7 +124,7 @@ fn services_of_kube_proxy_nftables_mode_keep_client_addresses_with_local_policy(
 fn services_and_flows_survive_changes_of_the_bridge_sysctl() {
     run_in_lab(|lab| {
         let cluster = Cluster::new(lab, "1", Proxy::Iptables)?;
-        cluster.hosts[0].wait_path_alive(&cluster.hosts[1], "fastdp", TIMEOUT)?;
+        cluster.hosts[0].wait_path_alive(&cluster.hosts[1], "fastdp")?;
         let interval = Duration::from_millis(5);
         let flows = [
             Flow::tcp(cluster.client.ns(), cluster.near.service(), interval)?,
@@ -134,7 +133,7 @@ fn services_and_flows_survive_changes_of_the_bridge_sysctl() {
         ];
         for value in ["0", "1", "0", "1"] {
             cluster.hosts[0].ns()?.sysctl(BRIDGE_NF, value)?;
-            eventually(TIMEOUT, &format!("all services reply with {value}"), || cluster.ensure_services())?;
+            eventually(&format!("all services reply with {value}"), || cluster.ensure_services())?;
         }
         for flow in flows {
             let report = flow.finish()?;
@@ -149,7 +148,7 @@ fn services_and_flows_survive_changes_of_the_bridge_sysctl() {
 fn service_under_load_loses_no_connection() {
     run_in_lab(|lab| {
         let cluster = Cluster::new(lab, "1", Proxy::Iptables)?;
-        cluster.hosts[0].wait_path_alive(&cluster.hosts[1], "fastdp", TIMEOUT)?;
+        cluster.hosts[0].wait_path_alive(&cluster.hosts[1], "fastdp")?;
         let (ending, service) = (AtomicBool::new(false), cluster.service(&cluster.far));
         let connect = || -> Result<u32> {
             let mut connections = 0;
@@ -207,7 +206,7 @@ impl<'a> Cluster<'a> {
                 Proxy::Nftables => rules::kube_proxy_nftables(&node, UNIVERSE, &services, &local_pods)?,
             }
         }
-        eventually(TIMEOUT, "all services reply", || cluster.ensure_services())?;
+        eventually("all services reply", || cluster.ensure_services())?;
         Ok(cluster)
     }
 
@@ -303,7 +302,7 @@ fn connected_pods(hosts: &[Arc<Host>; 2]) -> Result<Vec<(Pod, Server)>> {
     let pods = [hosts[0].pod("one")?, hosts[0].pod("two")?, hosts[1].pod("three")?];
     let serve = |pod: Pod| pod.serve().map(|server| (pod, server));
     let pods = pods.into_iter().map(serve).collect::<Result<Vec<_>>>()?;
-    eventually(TIMEOUT, "the pods reach each other", || ensure_reachable(&pods))?;
+    eventually("the pods reach each other", || ensure_reachable(&pods))?;
     Ok(pods)
 }
 

@@ -22,12 +22,11 @@ use weave_netns::ns::Netns;
 use weave_netns::pair::BLOCK_SLEEVE;
 use weave_netns::probe::{self, Flow, PORT};
 use weave_netns::raw_link::RawLink;
-use weave_netns::wait::{pause, throughout};
+use weave_netns::wait::{deadline, pause, throughout, within};
 use weave_netns::{
     AgentOptions, Family, Host, Lab, Pair, Pod, eventually, in_both_families, packet, run_in_lab,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time between two messages of a busy flow.
 const INTERVAL: Duration = Duration::from_millis(2);
 /// So many echoes are compared with the packets that take the ordinary way meanwhile.
@@ -77,7 +76,7 @@ fn ordinary_per_echo(host: &Host, flow: &Flow) -> Result<f64> {
 
 /// Waits until a node's only flow is cached in both directions.
 fn wait_cached(host: &Host, flow: &Flow) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} caches the flow", host.name()), || {
+    eventually(&format!("{} caches the flow", host.name()), || {
         let share = ordinary_per_echo(host, flow)?;
         ensure!(share < 0.5, "{share} packets per echo take the ordinary way");
         Ok(())
@@ -174,7 +173,7 @@ fn rules_of_other_programs_apply_to_cached_flows() {
         let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         wait_cached(a, &flow)?;
         add_rule(a, "meta l4proto udp drop")?;
-        eventually(Duration::from_secs(2), "the rule stops the flow", || {
+        within(Duration::from_secs(2), "the rule stops the flow", || {
             (!has_echoes(&flow)).then_some(()).context("echoes")
         })?;
         drop(flow);
@@ -232,7 +231,7 @@ fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
             ensure!(share >= 0.95, "{share} packets per echo take the ordinary way");
             Ok(())
         };
-        eventually(TIMEOUT, "the permit ends", passes_qdisc)?;
+        eventually("the permit ends", passes_qdisc)?;
         throughout(Duration::from_secs(2), "there is no new permit", passes_qdisc)?;
         wait_cached(b, &flow)
     });
@@ -251,7 +250,7 @@ fn packets_to_a_pod_skip_its_port_unless_that_has_a_qdisc() {
         let wait_share = |expected: RangeInclusive<f64>| {
             let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
             wait_cached(&pair.hosts[1], &flow)?;
-            eventually(TIMEOUT, &format!("the port sends {expected:?} of what the pod receives"), || {
+            eventually(&format!("the port sends {expected:?} of what the pod receives"), || {
                 // The port counts for longer than the pod. On a busy machine, the difference is most of the time.
                 let sent_before = packets(&node, &port, "tx")?;
                 let received_before = packets(pair.other.ns(), "eth0", "rx")?;
@@ -284,7 +283,7 @@ fn timed_renewed_leases_keep_the_order_of_bursts() {
             pair.one.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??,
             pair.other.ns().enter(|| UdpSocket::bind(to))??,
         );
-        receiver.set_read_timeout(Some(TIMEOUT))?;
+        receiver.set_read_timeout(Some(deadline()))?;
         // The node then segments each burst, and the other node receives its packets together.
         pair.hosts[0].ns()?.run("ethtool -K weave-vx tx-udp-segmentation off")?;
         let segmenting = UdpSocketState::new(UdpSockRef::from(&sender))?;
@@ -307,7 +306,7 @@ fn timed_renewed_leases_keep_the_order_of_bursts() {
             }
             Ok(disordered)
         };
-        eventually(TIMEOUT, "the bursts are cached", || {
+        eventually("the bursts are cached", || {
             let before = counter(&pair.hosts[1], "ordinary")?;
             let disordered = count_disordered()?;
             let ordinary = counter(&pair.hosts[1], "ordinary")? - before;
@@ -338,7 +337,7 @@ fn packets_unlike_the_witnessed_one_take_the_ordinary_way() {
         let (forger_mac, pod_mac) = (forger.mac()?, pair.one.mac()?);
         let inner_datagram = "udp dst port 6784 and udp[28:2] = 0x800 and udp[52:2] = 4000 and udp[58] != 0";
         let wrong = Capture::start(&*a.ns()?, UPLINK, inner_datagram)?;
-        eventually(TIMEOUT, "the flow is cached between the other packets", || {
+        eventually("the flow is cached between the other packets", || {
             let before = counter(a, "ordinary")?;
             for _ in 0..SAMPLE {
                 sender.send_to(&[0; 100], to)?;
@@ -375,15 +374,15 @@ fn bypass_tracking(pair: &Pair, mebibytes: u64) -> Result<(TcpStream, TcpStream)
     let (a, backend) = (&pair.hosts[0], SocketAddr::new(pair.other.ip(), BACKEND_PORT));
     let listener = pair.other.ns().enter(|| TcpListener::bind(backend))??;
     let service = add_service(a, 1, backend, false)?;
-    let mut client = pair.one.ns().enter(|| TcpStream::connect_timeout(&service, TIMEOUT))??;
+    let mut client = pair.one.ns().enter(|| TcpStream::connect_timeout(&service, deadline()))??;
     let (mut server, mut buffer) = (listener.accept()?.0, vec![0; 1 << 16]);
-    server.set_read_timeout(Some(TIMEOUT))?;
+    server.set_read_timeout(Some(deadline()))?;
     let mut send = |chunks| -> Result<()> {
         (0..chunks)
             .try_for_each(|_| client.write_all(&buffer).and_then(|()| server.read_exact(&mut buffer)))?;
         Ok(())
     };
-    eventually(TIMEOUT, "the stream is cached", || {
+    eventually("the stream is cached", || {
         for host in &pair.hosts {
             let before = counter(host, "ordinary")?;
             send(SAMPLE)?;
@@ -431,7 +430,7 @@ fn tracking_keeps_open_connections_and_forgets_reset_ones() {
         // The permits of the first node end with its agent, and those of the second one expire.
         pair.hosts[0].stop_agent()?;
         for host in &pair.hosts {
-            eventually(TIMEOUT, "each connection has the timeout of its state", || {
+            eventually("each connection has the timeout of its state", || {
                 let ports = [aborted_port, half_closed.local_addr()?.port(), idle.local_addr()?.port()];
                 let timeouts = ports.map(|port| tracking_timeout(host, port).ok());
                 ensure!(matches!(timeouts, [Some(..=10), Some(3000..=3600), Some(3601..)]), "{timeouts:?}");
@@ -516,7 +515,7 @@ fn counters_include_cached_packets() {
         wait_cached(b, &flow)?;
         flow.wait_echoes(5 * SAMPLE)?;
         let sent = flow.finish()?.sent;
-        eventually(TIMEOUT, "the counters have the flow", || {
+        eventually("the counters have the flow", || {
             let (received, cache) = (received()?, cache_status(b)?);
             ensure!((sent * 99 / 100..sent + 50).contains(&received), "{received} of {sent}");
             ensure!(
@@ -551,7 +550,7 @@ fn programs_are_loaded_when_a_pod_has_traffic() {
         let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
         let _receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
         (0..SAMPLE).try_for_each(|_| probe::send_udp(pair.one.ns(), to, b"x"))?;
-        eventually(TIMEOUT, "both agents load their programs", || check_loaded(true))
+        eventually("both agents load their programs", || check_loaded(true))
     });
 }
 

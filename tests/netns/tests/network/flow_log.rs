@@ -7,7 +7,6 @@ use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -17,9 +16,9 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{self, PORT};
 use weave_netns::rng::SeededRng;
 use weave_netns::rules::{Service, kube_proxy};
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const IPV6: &str = "--ipv6-prefix=auto";
 const SCANNED_PORTS: u16 = 1500;
 
@@ -45,7 +44,7 @@ fn describe(flow: &Value) -> String {
 }
 
 fn wait_flows(host: &Host, filter: &[&str], expected: &Flows) -> Result<()> {
-    eventually(TIMEOUT, "the flows are those that were made", || {
+    eventually("the flows are those that were made", || {
         let mut flows = Flows::new();
         for line in host.weave(&[&["flows", "--json"], filter].concat())?.lines() {
             let flow: Value = serde_json::from_str(line)?;
@@ -67,7 +66,7 @@ struct Traffic {
 impl Traffic {
     /// Connects to a port, which may be closed. `ends` are the names of source and destination.
     fn tcp(&mut self, from: &Netns, to: SocketAddr, ends: &str) -> Result<()> {
-        drop(from.enter(|| TcpStream::connect_timeout(&to, TIMEOUT))?);
+        drop(from.enter(|| TcpStream::connect_timeout(&to, deadline()))?);
         *self.made.entry(format!("{ends} TCP {}", to.port())).or_default() += 1;
         Ok(())
     }
@@ -106,7 +105,7 @@ fn start_containers(lab: &Lab) -> Result<([Arc<Host>; 2], Vec<Pod>)> {
     b.launch(&AgentOptions::founder(2, &[&a]).flags(&[IPV6, "--flow-log=false"]))?;
     for (host, other) in [(&a, &b), (&b, &a)] {
         host.wait_ready()?;
-        host.wait_path_alive(other, "fastdp", TIMEOUT)?;
+        host.wait_path_alive(other, "fastdp")?;
     }
     let pods = vec![a.pod("web")?, a.pod("cache")?, b.pod("db")?];
     Ok(([a, b], pods))
@@ -124,7 +123,7 @@ fn flows_of_containers_survive_restarts_reused_addresses_and_a_scan() {
         ensure!(warnings.contains("no flow log on b: it is off"), "{warnings}");
         b.stop_agent()?;
         b.launch(&AgentOptions::founder(2, &[&a]).flag(IPV6))?;
-        b.wait_ready().and_then(|()| b.wait_path_alive(&a, "fastdp", TIMEOUT))?;
+        b.wait_ready().and_then(|()| b.wait_path_alive(&a, "fastdp"))?;
         traffic.made.insert(format!("web db TCP {PORT}"), 1);
         wait_flows(&a, &[], &traffic.made)?;
 
@@ -180,7 +179,7 @@ fn flows_of_containers_survive_restarts_reused_addresses_and_a_scan() {
 
 /// Waits until an answer has no warning. One about pending names passes, but a gap stays.
 fn wait_no_gap(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the answer has no gap", || {
+    eventually("the answer has no gap", || {
         let warnings = host.try_weave(&["flows"])?.stderr;
         ensure!(warnings.is_empty(), "{warnings}");
         Ok(())
@@ -203,7 +202,7 @@ fn new_log_has_idle_and_early_connections_and_notices_counters_lost_after_a_cras
         // The longer timeout makes the connection look idle for more than a week.
         a.ns()?.sysctl("net.netfilter.nf_conntrack_tcp_timeout_established", "1200000")?;
         a.launch(&AgentOptions::founder(1, &[]))?;
-        eventually(TIMEOUT, "the node is primed", || a.weave(&["prime", "--timeout=0"]).map(drop))?;
+        eventually("the node is primed", || a.weave(&["prime", "--timeout=0"]).map(drop))?;
         traffic.tcp(web.ns(), (db.address(), 80).into(), "web db")?;
         wait_flows(&a, &[], &traffic.made)?;
 
@@ -232,7 +231,7 @@ fn check_crowded_keys_are_freed(host: &Host) -> Result<()> {
         (1..=7200).map(|port| format!("192.0.2.1 . 192.0.2.2 . tcp . {port} counter")).collect();
     let node = host.ns()?;
     node.nft(&format!("add element inet weave flow_keys {{ {} }}", keys.join(", ")))?;
-    eventually(TIMEOUT, "the keys are freed", || {
+    eventually("the keys are freed", || {
         let set = node.run("nft list set inet weave flow_keys")?;
         ensure!(!set.contains("192.0.2.1 "), "the set has {} lines", set.lines().count());
         Ok(())
@@ -246,7 +245,7 @@ fn follow(host: &Host, connect: impl FnOnce() -> Result<()>) -> Result<String> {
     let mut child = command.stdout(Stdio::piped()).spawn()?;
     let (output, (sender, lines)) = (child.stdout.take().context("no output")?, mpsc::channel());
     std::thread::spawn(move || sender.send(BufReader::new(output).lines().next()));
-    let line = connect().and_then(|()| Ok(lines.recv_timeout(TIMEOUT)?));
+    let line = connect().and_then(|()| Ok(lines.recv_timeout(deadline())?));
     child.kill().and_then(|()| child.wait())?;
     Ok(line?.context("the command has ended")??)
 }
@@ -271,7 +270,7 @@ fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
             host.launch(&options.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"))?;
             host.wait_ready()?;
         }
-        a.wait_path_alive(&b, "fastdp", TIMEOUT).and_then(|()| b.wait_path_alive(&a, "fastdp", TIMEOUT))?;
+        a.wait_path_alive(&b, "fastdp").and_then(|()| b.wait_path_alive(&a, "fastdp"))?;
         let db = deployed(&api, &b, "db", "1")?;
         let (old, new) = (deployed(&api, &a, "web", "1")?, deployed(&api, &a, "web", "2")?);
         let mut traffic = Traffic::default();
@@ -288,7 +287,7 @@ fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
             "networkpolicies",
             json!({ "metadata": { "namespace": "lab", "name": "closed" }, "spec": spec }),
         );
-        eventually(TIMEOUT, "the policy is in force", || {
+        eventually("the policy is in force", || {
             ensure!(b.status(&[])?["node"]["policies"]["pods"] == 1);
             Ok(())
         })?;
@@ -305,7 +304,7 @@ fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
         b.stop_agent()?;
         std::fs::write(b.data_dir().join("flow-log/flows"), "weave flow log, format 1\n{\"log\":")?;
         b.relaunch().and_then(|()| b.wait_ready())?;
-        eventually(TIMEOUT, "the status names the damage", || {
+        eventually("the status names the damage", || {
             let warnings = b.status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("the flow log has begun again"), "{warnings}");
             let flows = b.try_weave(&["flows", "--node=b"])?;

@@ -12,7 +12,6 @@ use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, PORT, Server};
 use weave_netns::{AgentOptions, Family, Host, Pair, eventually, in_both_families};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of a flow that is busy enough for the flow cache.
 const INTERVAL: Duration = Duration::from_millis(2);
 
@@ -47,15 +46,13 @@ fn neighbour_is_logged_and_no_gateway_leaves_it_only_published_ports(family: Fam
         let (node, outside, pods) = (a.ns()?, neighbour.ns()?, [&pair.one, &pair.other]);
         for pod in pods {
             outside.ip(&format!("route add {} via {gateway}", pod.ip()))?;
-            eventually(TIMEOUT, "the node is a gateway", || {
-                probe::reach(&outside, pod.service(), pod.name())
-            })?;
+            eventually("the node is a gateway", || probe::reach(&outside, pod.service(), pod.name()))?;
         }
         let own_address: IpAddr =
             a.weave(&["expose"])?.split_whitespace().next().unwrap_or_default().parse()?;
         outside.ip(&format!("route add {own_address} via {}", a.address()))?;
         probe::ping(&outside, own_address)?;
-        eventually(TIMEOUT, "the flow log names the host", || {
+        eventually("the flow log names the host", || {
             let flows = b.weave(&["flows", "--from", &client.to_string()])?;
             let routed: Vec<_> =
                 flows.lines().filter(|it| it.starts_with(&format!("{client} via a "))).collect();
@@ -70,7 +67,7 @@ fn neighbour_is_logged_and_no_gateway_leaves_it_only_published_ports(family: Fam
         a.wait_ready()?;
         pair.wait_reachable("the pods reach each other")?;
         let busy = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
-        eventually(TIMEOUT, "the flow cache is in use, and drops are counted", || {
+        eventually("the flow cache is in use, and drops are counted", || {
             let cache = &a.status(&[])?["node"]["flow_cache"];
             ensure!(cache["flows"].as_u64() > Some(0) && a.drops("no_gateway")? > 0, "{cache}");
             Ok(())

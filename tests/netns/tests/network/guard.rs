@@ -18,7 +18,6 @@ use weave_netns::raw_link::RawLink;
 use weave_netns::wait::throughout;
 use weave_netns::{Host, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a test waits for forged packets that must not arrive.
 const OBSERVATION: Duration = Duration::from_millis(400);
 /// The port of the tests' datagrams.
@@ -49,7 +48,7 @@ impl Scene {
             (hosts[0].pod("attacker")?, hosts[0].pod("victim")?, hosts[1].pod("far")?);
         let servers = [attacker.serve()?, victim.serve()?, far.serve()?];
         let scene = Self { hosts, attacker, victim, far, _servers: servers };
-        eventually(TIMEOUT, "the pods reach each other", || scene.ensure_reachable())?;
+        eventually("the pods reach each other", || scene.ensure_reachable())?;
         Ok(scene)
     }
 
@@ -80,7 +79,7 @@ impl Scene {
     }
 
     fn wait_drops(&self, expected: u64) -> Result<()> {
-        eventually(TIMEOUT, "the drops are counted", || {
+        eventually("the drops are counted", || {
             let drops = self.drops()?;
             ensure!(drops >= expected, "{drops} drops, expected {expected}");
             Ok(())
@@ -123,7 +122,7 @@ fn ensure_dropped(link: &RawLink, frames: &[Vec<u8>], pod: &Pod) -> Result<()> {
 fn ensure_arrives(link: &RawLink, frame: &[u8], pod: &Pod) -> Result<()> {
     let capture = capture(pod)?;
     link.send(frame)?;
-    capture.wait(TIMEOUT).context("a valid packet does not arrive")
+    capture.wait().context("a valid packet does not arrive")
 }
 
 #[test]
@@ -261,7 +260,7 @@ fn vxlan_packets_pass_only_from_the_peer_that_owns_the_source() {
         };
         let valid = capture(&scene.victim)?;
         send(peer, third.address())?;
-        valid.wait(TIMEOUT).context("a peer's valid packet does not arrive")?;
+        valid.wait().context("a peer's valid packet does not arrive")?;
         let forged = capture(&scene.victim)?;
         for source in [third.address(), scene.attacker.address(), FOREIGN] {
             send(&stranger, source)?;
@@ -289,7 +288,7 @@ fn vxlan_packets_from_a_pod_reach_no_pod_of_another_node() {
         };
         let valid = capture(&scene.far)?;
         send(&*node.ns()?, &scene.victim)?;
-        valid.wait(TIMEOUT).context("the node's valid packet does not arrive")?;
+        valid.wait().context("the node's valid packet does not arrive")?;
         let (forged, before) = (capture(&scene.far)?, scene.drops()?);
         for source in [&scene.victim, &scene.attacker] {
             send(scene.attacker.ns(), source)?;
@@ -343,7 +342,7 @@ fn a_pod_reaches_no_port_of_any_agent() {
         let agents = [near.address(), bridge, other, overlay_address(far)?];
         let agents = agents.map(|address| SocketAddrV4::new(address, 6783));
         for agent in &agents[..3] {
-            eventually(TIMEOUT, "the node reaches an agent", || reach_agent(&node, *agent))?;
+            eventually("the node reaches an agent", || reach_agent(&node, *agent))?;
         }
         let redirected = [1, 2].map(|port| SocketAddrV4::new(bridge, port));
         for agent in agents.into_iter().chain(redirected) {
@@ -354,7 +353,7 @@ fn a_pod_reaches_no_port_of_any_agent() {
         };
         ensure!(!connects(bridge, 3)?, "a pod reached the metrics through the node's loopback address");
         ensure!(connects(near.address(), 6782)?, "a pod does not reach the published metrics");
-        eventually(TIMEOUT, "the drops are counted", || {
+        eventually("the drops are counted", || {
             let now = drops()?;
             ensure!(now >= before + 7, "{before} before, {now} now");
             Ok(())

@@ -1,13 +1,10 @@
 //! Hosts as operators configure them: routed networks, routing rules, and many pods.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weave_netns::probe::{self, PORT, Server};
 use weave_netns::{eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs root: make test"]
@@ -25,7 +22,7 @@ fn only_listed_networks_see_the_address_of_a_pod() {
             let server = SocketAddr::from((address, PORT));
             let _server = Server::start_at(&outside, "outside", server)?;
             for ask in [probe::ask_tcp, probe::ask_udp] {
-                let seen = eventually(TIMEOUT, "the server answers", || ask(pod.ns(), server))?.client;
+                let seen = eventually("the server answers", || ask(pod.ns(), server))?.client;
                 ensure!(seen.ip() == expected, "{address} sees {seen}");
             }
         }
@@ -33,7 +30,7 @@ fn only_listed_networks_see_the_address_of_a_pod() {
         let server = SocketAddr::from((router.address(), PORT));
         let _server = Server::start_at(&outside, "outside", server)?;
         for _ in 0..100 {
-            let seen = eventually(TIMEOUT, "the server answers", || probe::ask_udp(pod.ns(), server))?.client;
+            let seen = eventually("the server answers", || probe::ask_udp(pod.ns(), server))?.client;
             ensure!(seen.port() > 6785, "masqueraded as {seen}");
         }
         Ok(())
@@ -51,7 +48,7 @@ fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
         })?;
         let (pod, server) = (hosts[0].pod("client")?, SocketAddr::from((hosts[1].address(), PORT)));
         let _server = Server::start_at(&*hosts[1].ns()?, "node", server)?;
-        let seen = eventually(TIMEOUT, "the node answers", || probe::ask_tcp(pod.ns(), server))?.client;
+        let seen = eventually("the node answers", || probe::ask_tcp(pod.ns(), server))?.client;
         ensure!(seen.ip() == hosts[0].address(), "the node sees {seen}");
         Ok(())
     });
@@ -68,7 +65,7 @@ fn routing_rules_of_other_programs_do_not_divert_pods() {
         // The rule without a priority lands before the agent's.
         for change in [by_source.as_str(), "add lookup 52", "del protocol 87"] {
             node.ip(&format!("rule {change}"))?;
-            eventually(TIMEOUT, "the agent's only rule follows the local one", || {
+            eventually("the agent's only rule follows the local one", || {
                 let rules = node.ip("rule")?;
                 let second = rules.lines().nth(1).context("no rules")?;
                 ensure!(second.contains("proto 87") && rules.matches("proto 87").count() == 1, "{rules}");
@@ -97,7 +94,7 @@ fn timed_add_and_status_name_a_full_bridge() {
         ensure!(format!("{error:#}").contains("1023 ports"), "{error:#}");
         // The agent notices ports of other programs only in its periodic pass. A new rule starts a pass now.
         hosts[0].ns()?.ip("rule add pref 40000 lookup 52")?;
-        eventually(TIMEOUT, "the status names the limit", || {
+        eventually("the status names the limit", || {
             let problems = hosts[0].status(&[])?["problems"].to_string();
             ensure!(problems.contains("1023 ports"), "{problems}");
             Ok(())

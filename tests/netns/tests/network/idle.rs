@@ -11,7 +11,6 @@ use weave_netns::{eventually, probe, run_in_lab};
 
 /// Without traffic for this time, an agent and its paths are idle.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
-const TIMEOUT: Duration = Duration::from_secs(20);
 const MEASUREMENT: Duration = Duration::from_secs(20);
 /// Limit per second for all threads of an agent with three peers. If idle paths were probed like active ones, it would be 70.
 const MAX_WAKE_UPS: f64 = 60.0;
@@ -41,10 +40,10 @@ fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
-        eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
+        eventually("the pods connect", || probe::ping(one.ns(), other.address()))?;
         pause(IDLE_AFTER);
-        hosts[0].wait_path_alive(&hosts[1], "fastdp", TIMEOUT)?;
-        hosts[1].wait_path_alive(&hosts[0], "fastdp", TIMEOUT)?;
+        hosts[0].wait_path_alive(&hosts[1], "fastdp")?;
+        hosts[1].wait_path_alive(&hosts[0], "fastdp")?;
         lab.underlay().nft(
             "table bridge block {\n chain forward {\n  type filter hook forward priority 0;\n  udp dport 6784 drop\n }\n}\n",
         )?;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use weave_netns::host::UPLINK;
 use weave_netns::proxy::TCP_PORT;
 use weave_netns::site::{Nat, Site};
-use weave_netns::wait::pause;
+use weave_netns::wait::{pause, within};
 use weave_netns::{AgentOptions, Pod, eventually, probe, run_in_lab};
 
 const DEFAULT_NODES: u64 = 5;
@@ -21,8 +21,6 @@ const ON_TCP: usize = 0;
 const NAT_SECONDS: u32 = 30;
 /// It has two keep-alives of each link.
 const MEASUREMENT: Duration = Duration::from_secs(50);
-/// A new mesh first tries all paths, and a large one closes the links that it made while it was small.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(200);
 const FIRST_CONNECTION: Duration = Duration::from_secs(1);
 /// Less than the interval of keep-alives, so the recovery must not wait for one.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,7 +70,7 @@ fn idle_sites_use_few_bytes_and_connect_at_once() {
         let connect = |from: usize, to: usize| probe::ask_tcp(pods[from].ns(), pods[to].service()).map(drop);
 
         let limit = if nodes <= 10 { 20 } else { 30 };
-        eventually(SETTLE_TIMEOUT, "the sites become quiet", || ensure_quiet(&sites, limit))?;
+        eventually("the sites become quiet", || ensure_quiet(&sites, limit))?;
         for site in &sites {
             let problems = &site.node.status(&[])?["problems"];
             ensure!(*problems == json!([]), "{}: {problems}", site.node.name());
@@ -85,10 +83,10 @@ fn idle_sites_use_few_bytes_and_connect_at_once() {
         }
 
         sites[3].change_address()?;
-        eventually(RECOVERY_TIMEOUT, "a site with a new address connects", || connect(3, 2))?;
+        within(RECOVERY_TIMEOUT, "a site with a new address connects", || connect(3, 2))?;
         hub.kill_agent()?;
         hub.relaunch()?;
         hub.wait_ready()?;
-        eventually(RECOVERY_TIMEOUT, "the restarted hub relays", || connect(1, ON_TCP))
+        within(RECOVERY_TIMEOUT, "the restarted hub relays", || connect(1, ON_TCP))
     });
 }

@@ -9,10 +9,9 @@ use weave_netns::lab::GATEWAY;
 use weave_netns::pair::{BLOCK_SLEEVE, BLOCK_TUNNEL_PORTS, MAX_SWITCH_GAP, PASSWORD};
 use weave_netns::probe::{self, Flow};
 use weave_netns::reorder::{Reordering, ReorderingLink};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// The same for a flow that measures gaps.
@@ -84,7 +83,7 @@ fn link_blocked_one_way(lab: &Lab, pair: &Pair) -> Result<()> {
         "block",
         &format!("ip saddr {} ip daddr {} udp dport 6783 drop", a.address(), b.address()),
     )?;
-    eventually(TIMEOUT, "both nodes close the link", || {
+    eventually("both nodes close the link", || {
         for host in [a, b] {
             let connections = host.status(&["connections"])?;
             ensure!(!connections.to_string().contains("established"), "{}: {connections}", host.name());
@@ -238,7 +237,7 @@ fn readdress(lab: &Lab, path: PathKind) -> Result<()> {
         pair.hosts[1].address()
     ))?;
     pair.wait_reachable("the pods connect again")?;
-    eventually(TIMEOUT, "the connection has the new address", || {
+    eventually("the connection has the new address", || {
         let connection = neighbour.connection_to(&pair.hosts[1])?;
         ensure!(connection["state"] == "established", "{connection}");
         ensure!(connection["address"].as_str().unwrap_or_default().starts_with(NEW), "{connection}");
@@ -298,7 +297,7 @@ fn nodes_of_one_lan_behind_nat_need_no_relay() {
         pair.wait_path_alive(PathKind::Fastdp)?;
         let pod = hub.pod("public")?;
         for private in [&pair.one, &pair.other] {
-            eventually(TIMEOUT, "the hub's pod is reached", || probe::ping(private.ns(), pod.address()))?;
+            eventually("the hub's pod is reached", || probe::ping(private.ns(), pod.address()))?;
         }
         hub.power_off()?;
         throughout(Duration::from_secs(4), "the pods communicate without the hub", || pair.ensure_reachable())
@@ -355,7 +354,7 @@ fn translation_changes(lab: &Lab, flags: &[&str], path: PathKind) -> Result<()> 
         router.ns()?.ip(&format!("addr replace 172.30.0.99/24 dev {UPLINK}"))?;
         set_translation(&router, statement)?;
         // The public node cannot send until it receives a packet from the private one.
-        eventually(recovery_timeout, "the public node's pod reaches the private node's", || {
+        within(recovery_timeout, "the public node's pod reaches the private node's", || {
             probe::ping(pair.one.ns(), pair.other.address())
         })?;
     }

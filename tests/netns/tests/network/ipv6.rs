@@ -16,9 +16,9 @@ use weave_netns::capture::Capture;
 use weave_netns::family::IPV6_PREFIX as PREFIX;
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, PORT};
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The addresses that follow from [`PREFIX`] and the default range.
 const RANGE: &str = "fd00:6::a20:0/108";
 
@@ -33,14 +33,14 @@ fn mesh(lab: &Lab, names: &[&str]) -> Result<Vec<Arc<Host>>> {
 
 /// Waits until one pod reaches the server of another by IPv6.
 fn wait_reach(from: &Pod, to: &Pod) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} reaches {} by IPv6", from.name(), to.name()), || {
+    eventually(&format!("{} reaches {} by IPv6", from.name(), to.name()), || {
         probe::reach(from.ns(), to.ipv6_service()?, to.name()).map(drop)
     })
 }
 
 /// Waits until the node's warnings about IPv6 contain all of these texts. Without texts, until there are none.
 fn wait_warning(host: &Host, texts: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} warns of {texts:?}", host.name()), || {
+    eventually(&format!("{} warns of {texts:?}", host.name()), || {
         let warnings = host.status(&[])?["warnings"].to_string();
         let is_expected = texts.iter().all(|text| warnings.contains(text));
         ensure!(is_expected && warnings.contains("IPv6") != texts.is_empty(), "{warnings}");
@@ -66,7 +66,7 @@ fn both_families_pass(kind: PathKind) {
         for (from, to) in one.addresses().into_iter().zip([other.service(), other.ipv6_service()?]) {
             ensure!(probe::reach(one.ns(), to, "other")?.client.ip() == from, "{from} was translated");
             probe::reach(&*a.ns()?, to, "other")?;
-            eventually(TIMEOUT, "the largest packet arrives", || {
+            eventually("the largest packet arrives", || {
                 let mtu = a.path_to(&pair.hosts[1])?["mtu"].as_u64().context("no MTU")?;
                 ensure!(mtu > 1300, "the MTU is {mtu}");
                 probe::ping_sized(one.ns(), to.ip(), u32::try_from(mtu)?)
@@ -164,16 +164,16 @@ fn path_below_1280_bytes_carries_ipv6_by_sleeve() {
         }
         let (one, to) = (pair.one.ns(), pair.other.ipv6_service()?);
         let _server = pair.other.serve_ipv6()?;
-        eventually(3 * TIMEOUT, "1280 bytes arrive", || probe::ping_sized(one, to.ip(), 1280))?;
+        eventually("1280 bytes arrive", || probe::ping_sized(one, to.ip(), 1280))?;
         pair.ensure_methods(["sleeve"; 2])?;
         probe::transfer(one, to, 1 << 20)?;
-        eventually(TIMEOUT, "the pod's own fragments arrive", || {
+        eventually("the pod's own fragments arrive", || {
             one.run(&format!("ping -c1 -W1 -s3000 {}", to.ip()))
         })?;
 
         // One call sends two full datagrams and a short one, whose checksums are left to the agent.
         let receiver = pair.other.ns().enter(|| UdpSocket::bind((to.ip(), PORT + 1)))??;
-        receiver.set_read_timeout(Some(TIMEOUT))?;
+        receiver.set_read_timeout(Some(deadline()))?;
         let (sender, sent) =
             (one.enter(|| UdpSocket::bind("[::]:0"))??, (0..=250).cycle().take(2500).collect::<Vec<u8>>());
         let transmit = Transmit {
@@ -240,7 +240,7 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
         restart(b, &options(a).flag("--ipv6-prefix=off"))?;
         wait_warning(a, &["this start lacks --ipv6-prefix", "--ipv6-prefix=off"])?;
         wait_warning(b, &[])?;
-        eventually(TIMEOUT, "nothing of IPv6 is left", || {
+        eventually("nothing of IPv6 is left", || {
             let now = objects()?;
             ensure!(now == without, "{now:#?} instead of {without:#?}");
             Ok(())
@@ -283,7 +283,7 @@ fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
         restart(&c, &spoke(new_prefix))?;
         wait_warning(&a, &["c has fd00:7::a20:0/108"])?;
         let new_far = c.pod("new-far")?;
-        eventually(TIMEOUT, "a blocks the new range", || {
+        eventually("a blocks the new range", || {
             ensure!(a.ns()?.ip("-6 route")?.contains("unreachable fd00:7:"));
             Ok(())
         })?;
@@ -298,7 +298,7 @@ fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
         send(&new, &old_far)?;
 
         probe::send_udp(new.ns(), node::OUTSIDE, b"public")?;
-        wire.wait(TIMEOUT)?;
+        wire.wait()?;
         let seen = wire.finish()?;
         ensure!(seen.iter().all(|line| line.contains("> 2001:db8:9::1")), "{seen:#?}");
         Ok(())

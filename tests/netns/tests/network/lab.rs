@@ -17,8 +17,6 @@ use weave_netns::settings::Settings;
 use weave_netns::wait::throughout;
 use weave_netns::{Host, Lab, eventually, leak, ns, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Two nodes without agents: two pods on the first, one on the second.
 struct ReferenceNetwork {
     hosts: [Arc<Host>; 2],
@@ -46,7 +44,7 @@ impl ReferenceNetwork {
             .into_iter()
             .collect::<Result<_>>()?;
         let network = Self { hosts, pods };
-        eventually(TIMEOUT, "the pods connect", || network.check_connectivity())?;
+        eventually("the pods connect", || network.check_connectivity())?;
         Ok(network)
     }
 
@@ -99,7 +97,7 @@ fn flows_count_the_packets_that_a_cut_drops() {
             Ok(())
         })?;
         lab.heal()?;
-        eventually(TIMEOUT, "the path works again", || probe::ask_tcp(&from.namespace, target))?;
+        eventually("the path works again", || probe::ask_tcp(&from.namespace, target))?;
         let report = flow.finish()?;
         ensure!(report.lost > 10 && report.lost < report.sent, "{report:?}");
         ensure!(report.longest_gap > Duration::from_millis(250), "{report:?}");
@@ -158,7 +156,7 @@ fn raw_frame_with_a_forged_source_reaches_another_node() {
         );
         let capture = Capture::start(&to.namespace, "eth0", "udp port 9999")?;
         link.send(&frame)?;
-        capture.wait(TIMEOUT)?;
+        capture.wait()?;
         let seen = capture.finish()?;
         ensure!(seen.iter().any(|line| line.contains("192.0.2.1")), "{seen:#?}");
         Ok(())
@@ -176,7 +174,7 @@ fn capture_on_the_uplink_shows_packets_outside_the_tunnel() {
         ensure!(capture.lines().is_empty(), "packets outside the tunnel: {:#?}", capture.lines());
         node.ip("link del flannel.1")?;
         let _ = probe::ping(&network.pods[0].pod.namespace, network.pods[2].pod.address);
-        capture.wait(TIMEOUT).context("the capture misses packets outside the tunnel")
+        capture.wait().context("the capture misses packets outside the tunnel")
     });
 }
 

@@ -16,7 +16,6 @@ use weave_netns::{AgentOptions, Host, Pod, eventually, probe, run_in_lab};
 const NODES: usize = 35;
 /// So many nodes make the first split. The others get addresses from them.
 const FOUNDERS: usize = 3;
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Unencrypted packets on an uplink: those of fastdp, and those of pods without a tunnel.
 const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12";
 /// How the status explains a path without a session.
@@ -49,14 +48,14 @@ fn long_timed_large_encrypted_mesh_has_few_links_and_loses_no_first_packet() {
             restarted.kill_agent()?;
             restarted.relaunch()?;
             let start = Instant::now();
-            eventually(TIMEOUT, "the pods connect after a restart", || probe::ping(from.ns(), to.address()))?;
+            eventually("the pods connect after a restart", || probe::ping(from.ns(), to.address()))?;
             println!("the pods connect {:.1?} after the restart of {}", start.elapsed(), restarted.name());
         }
 
         let ends = format!("{{ {}, {} }}", sender.address(), idle[5].address());
         lab.add_rules("sleeve", &format!("ip saddr {ends} ip daddr {ends} {BLOCK_SLEEVE}"))?;
         let start = Instant::now();
-        eventually(TIMEOUT, "the pods connect without sleeve", || probe::ping(from.ns(), pods[5].address()))?;
+        eventually("the pods connect without sleeve", || probe::ping(from.ns(), pods[5].address()))?;
         println!("another path carries packets after {:.1?}", start.elapsed());
         let seen = unencrypted.finish()?;
         ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
@@ -77,7 +76,7 @@ fn launch(hosts: &[Arc<Host>]) -> Result<()> {
         host.launch(&options.flag(PASSWORD))?;
     }
     hosts.iter().try_for_each(|host| wait_for_routes(host))?;
-    eventually(TIMEOUT, "most pairs have no link", || {
+    eventually("most pairs have no link", || {
         let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;
         ensure!(links <= 18 * NODES, "{links} ends of links");
         println!("{NODES} agents have all routes and {} links after {:.1?}", links / 2, start.elapsed());
@@ -86,7 +85,7 @@ fn launch(hosts: &[Arc<Host>]) -> Result<()> {
 }
 
 fn wait_for_routes(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} has routes to all others", host.name()), || {
+    eventually(&format!("{} has routes to all others", host.name()), || {
         let peers = host.status(&["peers"])?;
         let routes =
             peers.as_array().into_iter().flatten().filter(|it| it["method"]["name"] == "sleeve").count();

@@ -10,10 +10,9 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::{GATEWAY, OUTSIDE};
 use weave_netns::ns::Netns;
-use weave_netns::wait::pause;
+use weave_netns::wait::{deadline, pause};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// The host's own rules, which a reload replaces in one transaction.
 const HOST_RULES: &str = "table ip plain { chain out { type nat hook postrouting priority srcnat; ip saddr 172.17.0.0/16 masquerade; }; }";
 
@@ -92,7 +91,7 @@ fn check_stateless_firewall(lab: &Lab, client: &Netns) -> Result<()> {
     let server = lab.underlay().enter(|| TcpListener::bind((OUTSIDE, 0)))??;
     let address = server.local_addr()?;
     for _ in 0..50 {
-        client.enter(|| TcpStream::connect_timeout(&address, TIMEOUT))??;
+        client.enter(|| TcpStream::connect_timeout(&address, deadline()))??;
     }
     lab.underlay().nft("delete table ip acl").map(drop)
 }
@@ -104,10 +103,8 @@ fn check_reload(lab: &Lab, host: &Host, client: &Netns) -> Result<()> {
     host.ns()?.nft(&format!("flush ruleset\n{HOST_RULES}"))?;
     let _without_rules = flow.exchange();
     host.signal(Signal::CONT)?;
-    eventually(TIMEOUT, "the flow gets replies", || flow.exchange())?;
-    eventually(TIMEOUT, "the rules are back", || {
-        host.ns()?.run("nft list chain inet weave out_of_overlay").map(drop)
-    })
+    eventually("the flow gets replies", || flow.exchange())?;
+    eventually("the rules are back", || host.ns()?.run("nft list chain inet weave out_of_overlay").map(drop))
 }
 
 fn check_taken_ports(lab: &Lab, first: &Netns, pod: &Netns) -> Result<()> {
@@ -127,7 +124,7 @@ fn check_late_close(lab: &Lab, host: &Host, pod: &Netns) -> Result<()> {
     let node = host.ns()?;
     let server = lab.underlay().enter(|| TcpListener::bind((OUTSIDE, 0)))??;
     let address = server.local_addr()?;
-    let mut stream = pod.enter(|| TcpStream::connect_timeout(&address, TIMEOUT))??;
+    let mut stream = pod.enter(|| TcpStream::connect_timeout(&address, deadline()))??;
     drop(server.accept()?);
     stream.read_to_end(&mut Vec::new())?;
     let leaks = Capture::start(&node, UPLINK, "src net 10.32.0.0/12")?;
@@ -136,7 +133,7 @@ fn check_late_close(lab: &Lab, host: &Host, pod: &Netns) -> Result<()> {
     pause(Duration::from_millis(300));
     node.run("conntrack --flush")?;
     drop(stream);
-    fins.wait(TIMEOUT)?;
+    fins.wait()?;
     let leaked = leaks.finish()?;
     ensure!(leaked.is_empty(), "{leaked:?}");
     Ok(())

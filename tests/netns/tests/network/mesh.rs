@@ -11,10 +11,8 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
 use weave_netns::probe::{self, Server};
-use weave_netns::wait::{pause, throughout};
+use weave_netns::wait::{deadline, pause, throughout};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs root: make test"]
@@ -23,7 +21,7 @@ fn founders_wait_for_each_other_and_report_it() {
         let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
         let options = |others: &[&Host]| AgentOptions::founder(3, others);
         hosts[0].launch(&options(&[&hosts[1], &hosts[2]]))?;
-        eventually(TIMEOUT, "the first founder waits", || ensure_waiting(&hosts[0]))?;
+        eventually("the first founder waits", || ensure_waiting(&hosts[0]))?;
         let error = hosts[0].pod("early").err().context("a pod has an address before the first split")?;
         let error = format!("{error:#}");
         ensure!(error.contains('3'), "the error does not name the number of founders: {error}");
@@ -50,7 +48,7 @@ fn seeds_split_the_range_without_contact_and_observers_get_shares() {
         let mut names = Vec::new();
         for (host, peer) in [(&one, &other), (&other, &one)] {
             host.launch(&options("observer", peer))?;
-            eventually(TIMEOUT, "an observer waits", || ensure_waiting(host))?;
+            eventually("an observer waits", || ensure_waiting(host))?;
             throughout(Duration::from_secs(2), "an observer does not split the range", || {
                 ensure_waiting(host)
             })?;
@@ -69,7 +67,7 @@ fn seeds_split_the_range_without_contact_and_observers_get_shares() {
         one_universe(&[&one, &other, &late])?;
         let (pod, far) = (late.pod("pod")?, other.pod("far")?);
         let _server = far.serve()?;
-        eventually(TIMEOUT, "the observer's pod is part of the network", || {
+        eventually("the observer's pod is part of the network", || {
             probe::reach(pod.ns(), far.service(), "far")
         })?;
         Ok(())
@@ -93,7 +91,7 @@ fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
         let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
         let _servers: Vec<Server> = pods.iter().map(Pod::serve).collect::<Result<_>>()?;
         for (from, to) in pods.iter().flat_map(|from| pods.iter().map(move |to| (from, to))) {
-            eventually(TIMEOUT, "every pod reaches every pod", || {
+            eventually("every pod reaches every pod", || {
                 probe::reach(from.ns(), to.service(), to.name()).with_context(|| {
                     format!(
                         "{} ({}) to {} ({})",
@@ -106,7 +104,7 @@ fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
             })?;
         }
         one_universe(&hosts.iter().map(AsRef::as_ref).collect::<Vec<_>>())?;
-        eventually(TIMEOUT, "no share is more than twice another", || {
+        eventually("no share is more than twice another", || {
             let shares = shares(&hosts[0])?;
             let (min, max) = (shares.iter().min().context("none")?, shares.iter().max().context("none")?);
             ensure!(shares.len() == 8 && *max <= 2 * min, "the shares are {shares:?}");
@@ -216,7 +214,7 @@ fn cloned_disk_on_another_machine_becomes_a_new_peer() {
         hosts[1].wait_connected(&[&hosts[0]])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _server = other.serve()?;
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         Ok(())
     });
 }
@@ -234,7 +232,7 @@ fn peers_with_the_same_identity_refuse_and_name_each_other() {
         hosts[0].wait_ready()?;
         hosts[1].launch(&AgentOptions::with_peers(&[&hosts[0]]))?;
         for (host, clone) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
-            eventually(TIMEOUT, &format!("{} names the other", host.name()), || {
+            eventually(&format!("{} names the other", host.name()), || {
                 let status = format!("{}{}", host.status(&[])?, host.status(&["connections"])?);
                 ensure!(
                     status.contains(&clone.address().to_string()) && status.contains("identity"),
@@ -270,13 +268,13 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
         let attached = returned.bare_pod("attached")?;
         returned.weave(&["attach", attached.name()])?;
         let _server = near.serve()?;
-        eventually(TIMEOUT, "the pods connect", || probe::reach(lost.ns(), near.service(), "near"))?;
+        eventually("the pods connect", || probe::reach(lost.ns(), near.service(), "near"))?;
         let before = returned.status(&[])?;
         returned.kill_agent()?;
         let name = before["name"].as_str().unwrap_or_default().to_owned();
-        eventually(TIMEOUT, "the stopped peer is removed", || hosts[0].weave(&["rmpeer", &name]))?;
+        eventually("the stopped peer is removed", || hosts[0].weave(&["rmpeer", &name]))?;
         returned.relaunch()?;
-        eventually(TIMEOUT, "the node has a new name and address", || {
+        eventually("the node has a new name and address", || {
             let status = returned.status(&[])?;
             ensure!(status["name"] != before["name"], "it is still {name}");
             ensure!(status["node"]["address"].is_string(), "no address yet");
@@ -295,19 +293,17 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
             status.contains("no connectivity") && status.contains(&lost.address().to_string()),
             "{status}"
         );
-        eventually(TIMEOUT, "the lost address has no name", || {
+        eventually("the lost address has no name", || {
             let names = returned.weave(&["status", "dns"])?;
             ensure!(names.contains("near ") && !names.contains("lost "), "{names}");
             Ok(())
         })?;
         let new = returned.pod("new")?;
-        eventually(TIMEOUT, "a new pod has a network", || probe::reach(new.ns(), near.service(), "near"))?;
+        eventually("a new pod has a network", || probe::reach(new.ns(), near.service(), "near"))?;
         returned.weave(&["attach", attached.name()])?;
-        eventually(TIMEOUT, "a container is attached again", || {
-            probe::reach(&attached, near.service(), "near")
-        })?;
+        eventually("a container is attached again", || probe::reach(&attached, near.service(), "near"))?;
         lost.detach(returned)?;
-        eventually(TIMEOUT, "a deleted pod is not listed", || {
+        eventually("a deleted pod is not listed", || {
             let containers = returned.weave(&["ps"])?;
             ensure!(!containers.contains("lost"), "{containers}");
             Ok(())
@@ -332,14 +328,14 @@ fn pods_keep_addresses_after_their_agents_state_is_deleted() {
             probe::reach(far.ns(), one.service(), "one")?;
             probe::reach(two.ns(), one.service(), "one").map(drop)
         };
-        eventually(TIMEOUT, "the pods connect", check)?;
+        eventually("the pods connect", check)?;
         let former = hosts[0].status(&[])?["name"].clone();
         hosts[0].stop_agent()?;
         hosts[0].wipe()?;
         hosts[0].relaunch()?;
         hosts[0].wait_ready()?;
         ensure!(hosts[0].status(&[])?["name"] != former, "it has the old name");
-        eventually(TIMEOUT, "the pods connect again", check)?;
+        eventually("the pods connect again", check)?;
         let new = hosts[0].pod("new")?;
         for pod in [&one, &two] {
             ensure!(new.address() != pod.address(), "two pods have {}", pod.address());
@@ -392,9 +388,7 @@ fn wiped_founder_joins_as_a_new_peer_without_duplicate_addresses() {
         }
         one_universe(&[&hosts[0], &hosts[1], lost])?;
         let _server = pods[0].serve()?;
-        eventually(TIMEOUT, "a new pod has a network", || {
-            probe::reach(new_pods[0].ns(), pods[0].service(), "pod")
-        })?;
+        eventually("a new pod has a network", || probe::reach(new_pods[0].ns(), pods[0].service(), "pod"))?;
         remove_peer(&hosts[0], before.as_str().unwrap_or_default())
     });
 }
@@ -434,17 +428,17 @@ fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
             let pairs = pods.iter().zip(pods.iter().cycle().skip(1));
             pairs.into_iter().try_for_each(|(one, next)| probe::ping(one.ns(), next.address()))
         };
-        eventually(TIMEOUT, "the pods connect", check)?;
+        eventually("the pods connect", check)?;
         let new = |host: &Host| Ipv4Addr::from(u32::from(host.address()) + 100);
         for host in &hosts {
             host.ns()?.ip(&format!("addr del {}/24 dev {UPLINK}", host.address()))?;
             host.ns()?.ip(&format!("addr add {}/24 dev {UPLINK}", new(host)))?;
         }
         // The agents resolve the names again, and still get the old addresses.
-        pause(TIMEOUT);
+        pause(Duration::from_secs(15));
         ensure!(check().is_err(), "the pods connect before the names are updated");
         names.write(new)?;
-        eventually(Duration::from_secs(10), "the pods connect again", check)
+        eventually("the pods connect again", check)
     });
 }
 
@@ -456,7 +450,7 @@ fn silent_name_server_does_not_delay_pods() {
         let (host, files) = (&hosts[0], HostsFiles::new(&hosts)?);
         std::fs::write(files.folders[0].join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:30\n")?;
         let server = host.ns()?.enter(|| UdpSocket::bind("127.0.0.1:53"))??;
-        server.set_read_timeout(Some(TIMEOUT))?;
+        server.set_read_timeout(Some(deadline()))?;
         host.launch(&AgentOptions::founder(1, &[]))?;
         host.wait_ready()?;
         let names: Vec<_> = (0..100).map(|number| format!("node-{number}.example")).collect();
@@ -464,7 +458,7 @@ fn silent_name_server_does_not_delay_pods() {
         server.recv(&mut [0]).context("the agent looks up no name")?;
         // The plugin gives up long before these lookups end.
         host.pod("pod")?.detach(host)?;
-        eventually(2 * TIMEOUT, "the status names the cause", || {
+        eventually("the status names the cause", || {
             let shown = host.weave(&["status", "connections"])?;
             ensure!(shown.contains("the name server is too slow"), "{shown}");
             Ok(())
@@ -517,8 +511,8 @@ fn hosts_with_one_machine_id(lab: &Lab) -> Result<[Arc<Host>; 2]> {
 /// Removes a peer that is down, and waits until it owns no addresses.
 fn remove_peer(host: &Host, peer: &str) -> Result<()> {
     // The command fails until the agents have noticed that the peer is down.
-    eventually(TIMEOUT, "the wiped peer is removed", || host.weave(&["rmpeer", peer]))?;
-    eventually(TIMEOUT, "the removed peer owns nothing", || {
+    eventually("the wiped peer is removed", || host.weave(&["rmpeer", peer]))?;
+    eventually("the removed peer owns nothing", || {
         let ipam = host.status(&["ipam"])?;
         let owns = ipam["shares"]
             .as_array()
@@ -548,7 +542,7 @@ fn ensure_not_connected(host: &Host) -> Result<()> {
 /// Waits until `host` reports a failed connection to `peer` with `word` in the reason.
 fn wait_refused(host: &Host, peer: &Host, word: &str) -> Result<()> {
     let address = format!("{}:", peer.address());
-    eventually(TIMEOUT, &format!("{} reports why it refuses {}", host.name(), peer.name()), || {
+    eventually(&format!("{} reports why it refuses {}", host.name(), peer.name()), || {
         let connections = host.status(&["connections"])?;
         let found = connections.as_array().into_iter().flatten().any(|connection| {
             let info = connection["info"].as_str().unwrap_or_default();

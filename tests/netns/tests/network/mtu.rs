@@ -13,7 +13,6 @@ use weave_netns::{
     run_in_lab,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Time for which a flow runs before and after a change.
@@ -39,10 +38,10 @@ const fn overhead(path: PathKind) -> RangeInclusive<u32> {
 fn wait_largest_packet(pair: &Pair, path: PathKind, mtu: u32) -> Result<()> {
     let (min, max) = (mtu - overhead(path).end(), mtu - overhead(path).start());
     for (from, to) in [(&pair.one, &pair.other), (&pair.other, &pair.one)] {
-        eventually(TIMEOUT, &format!("a packet of {min} bytes arrives"), || {
+        eventually(&format!("a packet of {min} bytes arrives"), || {
             probe::ping_sized(from.ns(), to.ip(), min)
         })?;
-        eventually(TIMEOUT, "a larger one is refused", || ensure_refused(from, to, max + 1))?;
+        eventually("a larger one is refused", || ensure_refused(from, to, max + 1))?;
     }
     Ok(())
 }
@@ -172,7 +171,7 @@ fn pod_mtu_follows_the_uplink_although_no_path_changes() {
         host.wait_ready()?;
         for mtu in [SMALL, JUMBO] {
             host.ns()?.ip(&format!("link set {UPLINK} mtu {mtu}"))?;
-            eventually(TIMEOUT, &format!("the node follows the MTU {mtu}"), || {
+            eventually(&format!("the node follows the MTU {mtu}"), || {
                 let shown = &host.status(&[])?["node"]["mtu"];
                 ensure!(*shown == mtu - overhead_of_pods(PathKind::Fastdp), "the MTU is {shown}");
                 Ok(())
@@ -192,10 +191,9 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     wait_largest_packet(&pair, path, SMALL)?;
     pair.transfer(1 << 20)?;
     set_underlay_mtu(lab, &pair, JUMBO)?;
-    let timeout = RAISE_INTERVAL + TIMEOUT;
     let expected = JUMBO - overhead_of_pods(path);
     let jumbo_pod = |host: &Host, name: &str| -> Result<Pod> {
-        eventually(timeout, &format!("{} has jumbo frames", host.name()), || {
+        eventually(&format!("{} has jumbo frames", host.name()), || {
             let mtu = &host.status(&[])?["node"]["mtu"];
             ensure!(*mtu == expected, "the MTU is {mtu}");
             Ok(())
@@ -206,10 +204,10 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
         Ok(pod)
     };
     let (new, far) = (jumbo_pod(&pair.hosts[0], "new")?, jumbo_pod(&pair.hosts[1], "far")?);
-    eventually(timeout, "a jumbo frame arrives", || {
+    eventually("a jumbo frame arrives", || {
         probe::ping_sized(new.ns(), far.address(), JUMBO - overhead(path).end())
     })?;
-    eventually(TIMEOUT, "an old pod sends a packet that was too large", || {
+    eventually("an old pod sends a packet that was too large", || {
         probe::ping_sized(pair.one.ns(), pair.other.address(), SMALL)
     })?;
     pair.transfer(1 << 20)?;
@@ -319,7 +317,7 @@ fn routed(lab: &Lab, path: PathKind, behavior: Router) -> Result<()> {
     // The agents do not know the path's MTU yet. The transfer may pause, but must not stall.
     pair.transfer(1 << 20)?;
     let max = ROUTED - overhead(PathKind::Fastdp).start();
-    eventually(TIMEOUT, "larger packets are refused", || {
+    eventually("larger packets are refused", || {
         ensure_refused(&pair.one, &pair.other, max + 1)?;
         ensure_refused(&pair.other, &pair.one, max + 1)
     })?;
@@ -327,7 +325,7 @@ fn routed(lab: &Lab, path: PathKind, behavior: Router) -> Result<()> {
     let min = ROUTED - overhead(PathKind::Sleeve).end() - 8;
     for (host, peer) in [(0, 1), (1, 0)] {
         let (host, peer) = (&pair.hosts[host], &pair.hosts[peer]);
-        eventually(TIMEOUT, "the path's MTU is found", || {
+        eventually("the path's MTU is found", || {
             let connection = host.connection_to(peer)?;
             let mtu = connection["method"]["mtu"].as_u64().unwrap_or_default();
             ensure!((u64::from(min)..=u64::from(max)).contains(&mtu), "{connection}");
@@ -336,7 +334,7 @@ fn routed(lab: &Lab, path: PathKind, behavior: Router) -> Result<()> {
     }
     // The kernel keeps a path's MTU for ten minutes, so the old pods may still use a smaller one.
     let [one, other] = [pair.hosts[0].pod("new")?, pair.hosts[1].pod("far")?];
-    eventually(TIMEOUT, "packets of this size arrive", || {
+    eventually("packets of this size arrive", || {
         probe::ping_sized(one.ns(), other.address(), min)?;
         probe::ping_sized(other.ns(), one.address(), min)
     })?;

@@ -23,7 +23,6 @@ use weave_policy::{ClusterState, Labels, Policy};
 
 const MULTICAST: &str = "--multicast";
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef";
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a test waits for a datagram, or for a second copy of it.
 const OBSERVATION: Duration = Duration::from_millis(200);
 const PORT: u16 = 9999;
@@ -83,9 +82,8 @@ impl Member {
 
     fn wait_from(&self, sender: &Netns, len: usize) -> Result<()> {
         let what = format!("{len} bytes of {} to {} arrive", sender.name(), self.group);
-        let copies = eventually(TIMEOUT, &what, || {
-            Some(self.copies_from(sender, len)?).filter(|&it| it > 0).context("none")
-        })?;
+        let copies =
+            eventually(&what, || Some(self.copies_from(sender, len)?).filter(|&it| it > 0).context("none"))?;
         ensure!(copies == 1, "{what} {copies} times");
         Ok(())
     }
@@ -110,7 +108,7 @@ fn ensure_silent(capture: Capture) -> Result<()> {
 }
 
 fn wait_output(host: &Host, arguments: &[&str], text: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("{arguments:?} shows {text:?}"), || {
+    eventually(&format!("{arguments:?} shows {text:?}"), || {
         let output = host.try_weave(arguments)?.output();
         ensure!(output.split_whitespace().collect::<Vec<_>>().join(" ").contains(text), "{output}");
         Ok(())
@@ -146,12 +144,12 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
         }
         ensure_silent(copies)?;
         // A new bridge floods until the pods had time to answer its first query.
-        eventually(TIMEOUT, "a pod that is no member gets no copy", || {
+        eventually("a pod that is no member gets no copy", || {
             let copies = Capture::inbound(idle.ns(), INTERFACE, "udp")?;
             far_member.wait(&sender, 100).and_then(|()| ensure_silent(copies))
         })?;
         wait_output(a, &["status", "multicast"], &format!("{group} pod lab/near"))?;
-        eventually(TIMEOUT, "the third node knows both members", || {
+        eventually("the third node knows both members", || {
             let listed = c.status(&["multicast"])?;
             ensure!(listed[0]["nodes"].as_array().is_some_and(|it| it.len() == 2), "{listed}");
             Ok(())
@@ -170,7 +168,7 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
         }
 
         drop(far_member);
-        eventually(TIMEOUT, "the node of the former member gets no copy", || {
+        eventually("the node of the former member gets no copy", || {
             let copies = Capture::inbound(&*b.ns()?, UPLINK, COPIES)?;
             near_member.wait(&sender, 100).and_then(|()| ensure_silent(copies))
         })
@@ -220,7 +218,7 @@ fn large_datagrams_of_running_pods_arrive_after_the_mtu_shrinks() {
             host.ns()?.ip(&format!("link set {UPLINK} mtu 1400"))?;
         }
         for host in &pair.hosts {
-            eventually(TIMEOUT, "the bridge has the new MTU", || {
+            eventually("the bridge has the new MTU", || {
                 ensure!(host.ns()?.mtu("weave")? == 1350);
                 Ok(())
             })?;
@@ -299,7 +297,7 @@ fn stream_of_iperf_arrives_and_switching_off_removes_all() {
             format!("iperf --server --udp --bind {GROUP} --interval 1 --output {}", report.display());
         let server = ChildGuard(pair.other.ns().start(command::line(&server))?);
         wait_output(&pair.hosts[0], &["status", "multicast"], &GROUP.to_string())?;
-        eventually(TIMEOUT, "a whole stream arrives", || {
+        eventually("a whole stream arrives", || {
             pair.one.ns().run(&format!("iperf --client {GROUP} --udp --bandwidth 1M --time 1"))?;
             let report = std::fs::read_to_string(&report)?;
             ensure!(report.contains("(0%)"), "{report}");
@@ -315,7 +313,7 @@ fn stream_of_iperf_arrives_and_switching_off_removes_all() {
         let rules = host.ns()?.run("nft list ruleset")?;
         ensure!(!host.links()?.contains("weave-mc") && !rules.contains("weave-mc"), "{rules}");
         let member = Member::join(&pair.other, Ipv4Addr::BROADCAST)?;
-        eventually(TIMEOUT, "the node gets no copy", || {
+        eventually("the node gets no copy", || {
             let copies = Capture::inbound(&*host.ns()?, UPLINK, COPIES)?;
             ensure!(member.copies(&pair.one, 100)? == 0);
             ensure_silent(copies)
@@ -363,7 +361,7 @@ fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
             }
             link.send(&frame((GROUP_MAC, mac), sender.address(), GROUP, "honest"))?;
             for member in members {
-                let received = eventually(TIMEOUT, "a datagram arrives", || {
+                let received = eventually("a datagram arrives", || {
                     let texts =
                         member.received().into_iter().filter(|it| it.len() != 100).map(String::from_utf8);
                     Some(texts.collect::<Vec<_>>()).filter(|texts| !texts.is_empty()).context("none")
@@ -391,7 +389,7 @@ fn pod_above_its_rate_is_named_and_others_go_on() {
         ensure!(arrived < 2500, "{arrived} packets have arrived");
         ensure!(member.copies(&calm, 100)? == 1, "the other pod is limited, too");
         // Drops are a problem once they have gone on for 30 s.
-        eventually(TIMEOUT * 4, "the status names the pod", || {
+        eventually("the status names the pod", || {
             (0..500).try_for_each(|_| socket.send_to(b"flood", (GROUP, PORT)).map(drop))?;
             let status = host.try_weave(&["status"])?.output();
             ensure!(
@@ -531,7 +529,7 @@ fn enforce(hosts: &[Arc<Host>], pods: &[&Pod], policies: [(&str, Value); 5]) -> 
     let mut options = AgentOptions::with_peers(&[&hosts[1]]).secret(SECRET).flag(MULTICAST);
     options.flags.extend(kubernetes_flags(host, "https://127.0.0.1:6443")?);
     host.launch(&options)?;
-    eventually(TIMEOUT, "the agent enforces the policies", || {
+    eventually("the agent enforces the policies", || {
         let rules = host.ns()?.run("nft list map bridge weave_policy receivers")?;
         ensure!(rules.contains(&pods[0].host_interface()?), "{rules}");
         Ok(())

@@ -13,7 +13,6 @@ use weave_netns::{AgentOptions, eventually, run_in_lab};
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Limit for the packets that a flow loses until peers accept a new source address.
 const MAX_LOST: u64 = 25;
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// The address that b sends from after its first one is deleted.
 const NEXT: &str = "172.30.0.112";
 /// An address of b that peers dial, and that the kernel does not send from.
@@ -44,11 +43,11 @@ fn timed_nodes_use_fastdp_from_addresses_that_peers_did_not_dial() {
 
         let pods = hosts.iter().map(|host| host.pod("pod")).collect::<Result<Vec<_>>>()?;
         for pod in &pods[1..] {
-            eventually(TIMEOUT, "the pods connect", || probe::ping(pods[0].ns(), pod.address()))?;
+            eventually("the pods connect", || probe::ping(pods[0].ns(), pod.address()))?;
         }
         for host in &hosts {
             for peer in others(&hosts, host) {
-                host.wait_path_alive(peer, "fastdp", TIMEOUT)?;
+                host.wait_path_alive(peer, "fastdp")?;
             }
             let drops = host.drops("forged_vxlan")?;
             ensure!(drops == 0, "{} has dropped {drops} packets of its peers", host.name());
@@ -85,13 +84,13 @@ fn unlinked_nodes_use_fastdp_from_any_source_address() {
         a.launch(&AgentOptions { peers, ..AgentOptions::founder(3, &[]) })?;
         [&a, &b, &c].into_iter().try_for_each(|host| host.wait_ready())?;
         let (one, other) = (b.pod("one")?, c.pod("other")?);
-        b.wait_path_alive(&c, "fastdp", TIMEOUT)?;
-        c.wait_path_alive(&b, "fastdp", TIMEOUT)?;
+        b.wait_path_alive(&c, "fastdp")?;
+        c.wait_path_alive(&b, "fastdp")?;
         probe::ping(one.ns(), other.address())?;
 
         b.ns()?.sysctl("net.ipv4.conf.all.promote_secondaries", "1")?;
         b.ns()?.ip(&format!("addr del {}/24 dev {UPLINK}", b.address()))?;
-        eventually(TIMEOUT, "packets from the new address are accepted", || {
+        eventually("packets from the new address are accepted", || {
             probe::ping(one.ns(), other.address())?;
             let method = b.method_to(&c)?;
             ensure!(method == "fastdp", "{method}");

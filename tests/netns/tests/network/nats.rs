@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::site::{Nat, Site, add_public_ipv6};
-use weave_netns::wait::throughout;
-use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
+use weave_netns::wait::{throughout, within};
+use weave_netns::{AgentOptions, Host, Lab, Pod, run_in_lab};
 
 /// The time within which a pair gets its direct path.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,9 +103,7 @@ fn ensure_all_paths(nodes: &[Node]) -> Result<()> {
 /// Opens a TCP connection from the pod of one node to those of others.
 fn connect(from: &Node, others: &[Node]) -> Result<Vec<Flow>> {
     let open = |to: &Node| {
-        eventually(DIRECT_TIMEOUT, "two pods connect", || {
-            Flow::tcp(from.pod.ns(), to.pod.service(), INTERVAL)
-        })
+        within(DIRECT_TIMEOUT, "two pods connect", || Flow::tcp(from.pod.ns(), to.pod.service(), INTERVAL))
     };
     others.iter().map(open).collect()
 }
@@ -125,10 +123,10 @@ fn ensure_failover(from: &Node, to: &Node) -> Result<()> {
         ensure!(methods.iter().all(|method| (method == "relay") == expected), "{methods:?}");
         Ok(())
     };
-    eventually(DIRECT_TIMEOUT, "the traffic takes a direct path", || ensure_relayed(false))?;
+    within(DIRECT_TIMEOUT, "the traffic takes a direct path", || ensure_relayed(false))?;
     flow.wait_echoes(25)?;
     from.site()?.cut_off_from(to.site()?)?;
-    eventually(DIRECT_TIMEOUT, "a relay takes over", || ensure_relayed(true))?;
+    within(DIRECT_TIMEOUT, "a relay takes over", || ensure_relayed(true))?;
     flow.wait_echoes(5)?;
     let report = flow.finish()?;
     println!("the failover took {:.1?}", report.longest_gap);
@@ -157,7 +155,7 @@ fn long_each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
             flows.extend(connect(&node, &nodes)?);
             nodes.push(node);
             let left = DIRECT_TIMEOUT.saturating_sub(ready.elapsed());
-            eventually(left, "each pair has its best path", || ensure_all_paths(&nodes))?;
+            within(left, "each pair has its best path", || ensure_all_paths(&nodes))?;
             println!("{} had its best paths after {:.1?}", description.0, ready.elapsed());
         }
         finish(flows)?;
@@ -208,7 +206,7 @@ fn routers_change(nodes: &[Node]) -> Result<()> {
         forgets.site()?.forget_flows()?;
         moved.push((moves, moves.site()?.change_address()?));
     }
-    eventually(DIRECT_TIMEOUT, "the nodes learn their new addresses", || {
+    within(DIRECT_TIMEOUT, "the nodes learn their new addresses", || {
         moved.iter().try_for_each(|(node, address)| {
             let nat = &node.host.status(&[])?["router"]["nat"];
             ensure!(
@@ -218,8 +216,8 @@ fn routers_change(nodes: &[Node]) -> Result<()> {
             Ok(())
         })
     })?;
-    eventually(2 * DIRECT_TIMEOUT, "all pods communicate again", || ensure_connected(nodes))?;
-    eventually(RECOVERY_TIMEOUT, "each pair finds its direct path again", || {
+    within(2 * DIRECT_TIMEOUT, "all pods communicate again", || ensure_connected(nodes))?;
+    within(RECOVERY_TIMEOUT, "each pair finds its direct path again", || {
         weave_netns::wait::pause(Duration::from_secs(1));
         ensure_all_paths(nodes)
     })?;
@@ -239,14 +237,14 @@ fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
         for description in [("home", Some(Nat::Dropping)), ("shop", Some(Nat::Accepting))] {
             nodes.push(Node::start(lab, description, token)?);
         }
-        eventually(DIRECT_TIMEOUT, "each pair has its best path", || ensure_all_paths(&nodes))?;
+        within(DIRECT_TIMEOUT, "each pair has its best path", || ensure_all_paths(&nodes))?;
         let problems = |node: &Node| Ok::<_, anyhow::Error>(node.host.status(&[])?["problems"].clone());
         for node in &nodes {
             ensure!(problems(node)? == json!([]), "{}: {}", node.host.name(), problems(node)?);
         }
 
         nodes[0].site()?.block_sleeve()?;
-        eventually(4 * DIRECT_TIMEOUT, "the status names the closed port", || {
+        within(4 * DIRECT_TIMEOUT, "the status names the closed port", || {
             let shown = problems(&nodes[1])?.to_string();
             ensure!(shown.contains("hub") && shown.contains("6785"), "{shown}");
             Ok(())
@@ -272,14 +270,14 @@ fn long_home_with_both_families_reaches_sites_with_either_one() {
                 let site = Site::new(lab, &name, Nat::Dropping)?;
                 if has_ipv6 {
                     site.add_ipv6(lab)?;
-                    eventually(DIRECT_TIMEOUT, "IPv6 works", || probe::ping(&*site.node.ns()?, ipv6))?;
+                    within(DIRECT_TIMEOUT, "IPv6 works", || probe::ping(&*site.node.ns()?, ipv6))?;
                 }
                 if !has_ipv4 {
                     site.block_udp()?;
                 }
                 nodes.push(Node::start_at(lab, (&name, Some(Nat::Dropping)), Some(site), &options)?);
             }
-            eventually(RECOVERY_TIMEOUT, "each pair has a direct path, and no node warns", || {
+            within(RECOVERY_TIMEOUT, "each pair has a direct path, and no node warns", || {
                 for node in &nodes {
                     let problems = &node.host.status(&[])?["problems"];
                     ensure!(*problems == json!([]), "{}: {problems}", node.host.name());
@@ -304,16 +302,16 @@ fn long_site_that_only_receives_keeps_its_stream_when_its_nat_forgets() {
             probe::send_udp(hub.pod.ns(), (mobile.pod.address(), 9000), b"x")?;
             receiver.recv(&mut [0; 1]).map(drop).context("no packet arrives")
         };
-        eventually(DIRECT_TIMEOUT, "the stream begins", deliver)?;
+        within(DIRECT_TIMEOUT, "the stream begins", deliver)?;
         // A keep-alive may hide the fault once.
         for _ in 0..3 {
             let start = Instant::now();
             while start.elapsed() < DIRECT_TIMEOUT + MAX_GAP {
-                eventually(MAX_GAP, "the stream goes on", deliver)?;
+                within(MAX_GAP, "the stream goes on", deliver)?;
                 weave_netns::wait::pause(INTERVAL);
             }
             mobile.site()?.forget_flows()?;
         }
-        eventually(MAX_GAP, "the stream goes on", deliver)
+        within(MAX_GAP, "the stream goes on", deliver)
     });
 }

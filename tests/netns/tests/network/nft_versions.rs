@@ -2,14 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_netns::{AgentOptions, Lab, command, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// Debian suites, the oldest nft first.
 const SUITES: [&str; 3] = ["bookworm", "trixie", "sid"];
 /// Rules of the agent's tables that every version must list.
@@ -60,7 +58,7 @@ fn list_and_load(flags: &[&str]) {
         host.wait_ready()?;
         let (one, two) = (host.pod("one")?, host.pod("two")?);
         let _server = two.serve()?;
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), two.service(), "two").map(drop))?;
+        eventually("the pods connect", || probe::reach(one.ns(), two.service(), "two").map(drop))?;
         let mut output = Vec::new();
         for suite in SUITES {
             let program = program(suite)?;

@@ -12,13 +12,7 @@ use weave_netns::proxy::{PROXY_PASSWORD, Proxy, TCP_PORT};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Host, Pair, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-/// UDP is dialled again after at most 38 s.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL: Duration = Duration::from_secs(10);
-/// TCP doubles its timeout after each loss. So the proxy's connection can resume after twice the stall, and a pod's connection
-/// inside it after twice that time.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(70);
 const INTERVAL: Duration = Duration::from_millis(50);
 
 fn can_connect(from: &Netns, to: &Host) -> Result<bool> {
@@ -41,7 +35,7 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
             host.wait_ready()?;
             let pod = host.pod(host.name())?;
             let server = pod.serve()?;
-            eventually(TIMEOUT, "a relay carries the packets", || {
+            eventually("a relay carries the packets", || {
                 probe::reach(pair.one.ns(), pod.service(), host.name())
             })?;
             pods.push((pod, server));
@@ -52,8 +46,8 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
         ensure_closed_to_pods([(hub, &pair.other), (&third, &pods[0].0)], &old)?;
 
         let flows = [
-            Flow::tcp_with_timeout(pair.one.ns(), pair.other.service(), INTERVAL, RESUME_TIMEOUT)?,
-            Flow::tcp_with_timeout(pods[0].0.ns(), pair.one.service(), INTERVAL, RESUME_TIMEOUT)?,
+            Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?,
+            Flow::tcp(pods[0].0.ns(), pair.one.service(), INTERVAL)?,
         ];
         lab.cut(&[&proxy.host], &[hub])?;
         throughout(STALL, "the link outlasts a stall", || {
@@ -64,7 +58,7 @@ fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
         flows.iter().try_for_each(|flow| flow.wait_echoes(5))?;
 
         Proxy::release(lab)?;
-        eventually(RETURN_TIMEOUT, "the node returns to UDP", || {
+        eventually("the node returns to UDP", || {
             let connections = node.status(&["connections"])?;
             ensure!(
                 connections.as_array().is_some_and(|all| all.iter().all(|it| it["tcp"] == false)),
@@ -106,7 +100,7 @@ fn ensure_explained(node: &Host, hub: &Host, third: &Host) -> Result<()> {
     for (from, to, method) in
         [(node, hub, "quic"), (hub, node, "quic"), (node, third, "relay"), (third, node, "relay")]
     {
-        eventually(TIMEOUT, "the status explains the path", || {
+        eventually("the status explains the path", || {
             let (path, problems) = (from.path_to(to)?, &from.status(&[])?["problems"]);
             let is_explained =
                 path["reason"].as_str().is_some_and(|it| it.contains("node gets no answer by UDP"));
@@ -134,7 +128,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         let wrong = format!("--https-proxy={}", proxy.url().replace(PROXY_PASSWORD, "wrong"));
         let options = AgentOptions::joining(&hub.token()?).flag(&wrong).flag("--tcp-port=8443");
         node.launch(&options)?;
-        eventually(TIMEOUT, "the status names both faults", || {
+        eventually("the status names both faults", || {
             let problems = node.status(&[])?["problems"].to_string();
             let expected = ["check the user and the password", "TCP port 8443 cannot be opened"];
             ensure!(expected.iter().all(|text| problems.contains(text)), "{problems}");
@@ -154,7 +148,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         let hub = &pair.hosts[1];
         hub.stop_agent()?;
         hub.launch(&AgentOptions::secured().flag("--encrypt"))?;
-        eventually(TIMEOUT, "the hub warns of its lost port", || {
+        eventually("the hub warns of its lost port", || {
             ensure!(hub.log().contains("lacks --tcp-port"), "no warning");
             Ok(())
         })

@@ -6,11 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{Host, Lab, Pair, PathKind, eventually, run_in_lab};
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
-const TIMEOUT: Duration = Duration::from_secs(40);
 const TURNED_OFF: &str = "the NIC eth0 damages VXLAN packets";
 
 fn has_offload(host: &Host, device: &str) -> Result<bool> {
@@ -22,7 +21,7 @@ fn warnings(host: &Host) -> Result<String> {
 }
 
 fn wait_for_warning(host: &Host, text: &str) -> Result<()> {
-    eventually(REPAIR_TIMEOUT, text, || {
+    within(REPAIR_TIMEOUT, text, || {
         let warnings = warnings(host)?;
         ensure!(warnings.contains(text), "{warnings}");
         Ok(())
@@ -30,7 +29,7 @@ fn wait_for_warning(host: &Host, text: &str) -> Result<()> {
 }
 
 fn wait_for_no_warning(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the warning ends", || {
+    eventually("the warning ends", || {
         let warnings = warnings(host)?;
         ensure!(!warnings.contains("damages"), "{warnings}");
         Ok(())
@@ -57,7 +56,7 @@ fn wrong_inner_checksums_turn_the_own_offload_off_for_good() {
         peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
         let _card = FaultyCard::insert(lab, host, WrongChecksums::Inner)?;
         let _traffic = start_traffic(&pair)?;
-        eventually(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        within(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
         wait_for_warning(host, TURNED_OFF)?;
         pair.transfer(1 << 20)?;
         pair.ensure_methods(["fastdp"; 2])?;
@@ -127,7 +126,7 @@ fn check_broken_udp_segmentation(lab: &Lab, path: PathKind, method: &str) -> Res
     std::fs::remove_file(advice.split(' ').next().unwrap_or_default())?;
     host.kill_agent()?;
     host.relaunch()?;
-    eventually(TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+    eventually("the pods connect", || pair.ensure_reachable())?;
     wait_for_no_warning(host)
 }
 
@@ -143,7 +142,7 @@ fn agents_connect_although_segmentation_is_broken_from_their_start() {
             host.kill_agent()?;
             host.relaunch()?;
         }
-        eventually(TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        eventually("the pods connect", || pair.ensure_reachable())?;
         wait_for_warning(first, "damages UDP packets")?;
         wait_for_warning(second, "damages UDP packets")?;
         pair.transfer(8 << 20).map(drop)
@@ -158,12 +157,12 @@ fn path_that_drops_all_tcp_is_replaced_while_that_lasts() {
         let _traffic = start_traffic(&pair)?;
         // These are the EtherType and the IP protocol of the inner packet.
         lab.add_rules("inspection", "udp dport 6784 @th,224,16 0x0800 @th,312,8 6 drop")?;
-        eventually(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
+        within(REPAIR_TIMEOUT, "the pods connect", || pair.ensure_reachable())?;
         wait_for_warning(&pair.hosts[0], "even without offloads")?;
         ensure!(has_offload(&pair.hosts[0], "weave-vx")?, "the offload stays off in vain");
 
         lab.remove_rules("inspection")?;
-        eventually(TIMEOUT, "VXLAN is back", || pair.ensure_methods(["fastdp"; 2]))?;
+        eventually("VXLAN is back", || pair.ensure_methods(["fastdp"; 2]))?;
         wait_for_no_warning(&pair.hosts[0])
     });
 }

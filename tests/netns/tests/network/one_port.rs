@@ -9,8 +9,6 @@ use weave_netns::pair::{MAX_SWITCH_GAP, PASSWORD, Pair, PathKind};
 use weave_netns::probe::Flow;
 use weave_netns::{AgentOptions, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Waits until each node receives records with packets from this port.
 fn wait_records(pair: &Pair, source_ports: [u16; 2]) -> Result<()> {
     for (host, port) in pair.hosts.iter().zip(source_ports) {
@@ -18,7 +16,7 @@ fn wait_records(pair: &Pair, source_ports: [u16; 2]) -> Result<()> {
         let ttl = if port == 6785 { 64 } else { 65 };
         let filter = format!("ip[8] = {ttl} and udp src port {port} and udp[8] & 0xfe = 0x10");
         let records = Capture::inbound(&*host.ns()?, UPLINK, &filter)?;
-        eventually(TIMEOUT, &format!("records come from port {port}"), || {
+        eventually(&format!("records come from port {port}"), || {
             pair.ensure_reachable()?;
             ensure!(!records.lines().is_empty(), "{} has received none", host.name());
             Ok(())
@@ -67,7 +65,7 @@ fn one_open_port_carries_sleeve_after_restarts_without_a_warning() {
         a.relaunch()?;
         wait_records(&pair, ports)?;
         pair.transfer(4 << 20)?;
-        eventually(TIMEOUT, "the status has no problem", || {
+        eventually("the status has no problem", || {
             let problems = &a.status(&[])?["problems"];
             ensure!(problems.as_array().is_some_and(Vec::is_empty), "{problems}");
             Ok(())

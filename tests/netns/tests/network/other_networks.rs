@@ -16,7 +16,6 @@ use weave_netns::{Family, Host, Pair, PathKind, eventually, in_both_families};
 
 use crate::gateway::publish;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of a flow that is busy enough for the flow cache.
 const INTERVAL: Duration = Duration::from_millis(2);
 const REASON: &str = "outside_range";
@@ -48,9 +47,7 @@ impl Lan {
     /// Starts a server, and waits until the node's own pod reaches it.
     fn serve(&self, pair: &Pair) -> Result<Server> {
         let server = Server::start_at(&self.ns, "lan", self.service)?;
-        eventually(TIMEOUT, "the node's pod reaches the LAN", || {
-            probe::reach(pair.other.ns(), self.service, "lan")
-        })?;
+        eventually("the node's pod reaches the LAN", || probe::reach(pair.other.ns(), self.service, "lan"))?;
         Ok(server)
     }
 
@@ -60,14 +57,14 @@ impl Lan {
         ensure!(host.drops(REASON)? == 0, "valid packets were dropped");
         let capture = Capture::inbound(&self.ns, "lan0", &format!("udp dst port {PORT}"))?;
         send()?;
-        eventually(TIMEOUT, "drops are counted", || {
+        eventually("drops are counted", || {
             ensure!(host.drops(REASON)? > 0, "the LAN has received {} packets", capture.lines().len());
             Ok(())
         })?;
         let arrived = capture.lines();
         ensure!(arrived.is_empty(), "{arrived:?}");
         probe::send_udp(pair.other.ns(), self.service, b"valid")?;
-        capture.wait(TIMEOUT)
+        capture.wait()
     }
 }
 
@@ -99,7 +96,7 @@ fn only_translated_packets_reach_the_lan(family: Family, kind: PathKind, flags: 
         probe::reach(&lan.ns, to_pod, "one").context("replies to a client in the LAN")?;
 
         let _busy = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
-        eventually(TIMEOUT, "the flow cache is in use", || {
+        eventually("the flow cache is in use", || {
             let cache = &host.status(&[])?["node"]["flow_cache"];
             ensure!(cache["flows"].as_u64() > Some(0), "{cache}");
             Ok(())

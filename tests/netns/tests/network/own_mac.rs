@@ -1,7 +1,6 @@
 //! Pods that choose their MAC address work, and the status names pods that the guard cuts off.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -9,9 +8,6 @@ use weave_netns::cni::{self, Call, INTERFACE};
 use weave_netns::ns::format_mac;
 use weave_netns::{Host, Lab, Pod, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// The status reports drops that go on for 30 s, and the agent reads the counters every 10 s.
-const PROBLEM_TIMEOUT: Duration = Duration::from_secs(75);
 const CHOSEN_MAC: &str = "02:00:00:00:00:11";
 
 /// Attaches a pod, and lets the plugin `tuning` give it [`CHOSEN_MAC`].
@@ -27,7 +23,7 @@ fn tuned_pod(lab: &Lab, host: &Host, name: &str) -> Result<Pod> {
 
 /// Waits until the node sends the pod's packets to `mac`.
 fn wait_for_mac(host: &Host, pod: &Pod, mac: &str) -> Result<()> {
-    eventually(TIMEOUT, "the node knows the pod's MAC address", || {
+    eventually("the node knows the pod's MAC address", || {
         let entry = host.ns()?.ip(&format!("neigh show dev {}", pod.host_interface()?))?;
         ensure!(entry.contains(mac), "{entry}");
         Ok(())
@@ -45,7 +41,7 @@ fn tuned_pod_works_and_survives_a_restart_of_the_agent() {
         // The pod has not sent a packet of its own yet.
         wait_for_mac(host, &pod, CHOSEN_MAC)?;
         let _servers = [pod.serve()?, far.serve()?];
-        eventually(TIMEOUT, "the pod is reached", || probe::reach(far.ns(), pod.service(), "tuned"))?;
+        eventually("the pod is reached", || probe::reach(far.ns(), pod.service(), "tuned"))?;
         probe::reach(pod.ns(), far.service(), "far")?;
 
         // Without the recorded announcement, only the node's neighbour and forwarding entry have the address.
@@ -58,7 +54,7 @@ fn tuned_pod_works_and_survives_a_restart_of_the_agent() {
         ensure!(guard.contains(CHOSEN_MAC), "{guard}");
         pod.ns().ip(&format!("link set {INTERFACE} arp on"))?;
         pod.call(host, "CHECK")?;
-        eventually(TIMEOUT, "the pod is reached again", || probe::reach(far.ns(), pod.service(), "tuned"))?;
+        eventually("the pod is reached again", || probe::reach(far.ns(), pod.service(), "tuned"))?;
 
         pod.call(host, "DEL")?;
         let left = host.ns()?.run("nft list set bridge weave pods")? + &host.ns()?.ip("neigh show")?;
@@ -88,7 +84,7 @@ fn machine_behind_a_bridge_works_with_either_mac_address() {
                 "link set nic up\naddress add {}/32 dev nic\nroute add default via {gateway} dev nic onlink\n",
                 pod.address()
             ))?;
-            eventually(TIMEOUT, "the machine connects", || probe::reach(&machine, other.service(), "other"))?;
+            eventually("the machine connects", || probe::reach(&machine, other.service(), "other"))?;
             probe::ping(other.ns(), pod.address())?;
         }
         Ok(())
@@ -113,7 +109,7 @@ fn pods_with_a_taken_mac_or_another_address_are_named() {
             ensure!(problem.is_some_and(|problem| problem["detail"] == label), "{}", status["problems"]);
             Ok(())
         };
-        eventually(PROBLEM_TIMEOUT, "the status names both pods", || {
+        eventually("the status names both pods", || {
             // Neither gets a reply, so that the drops go on.
             let _ = (probe::ping(second.ns(), first.address()), router.ns().run(&forged));
             is_named(&second, "MAC address").and_then(|()| is_named(&router, "source address"))

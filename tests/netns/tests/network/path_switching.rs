@@ -14,9 +14,6 @@ use weave_netns::rules::{self, Service};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
-/// Timeout for one switch on all nodes. Agents notice a failure within 3 s. A path that has failed before must be alive for
-/// some time before it is selected again.
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
 /// How often a method is blocked and unblocked.
@@ -102,9 +99,7 @@ fn settings_that_change_node_by_node_break_no_connection() {
                 let options = AgentOptions::founder(2, &others(&hosts, host)).secret(secret);
                 host.launch(&flags.iter().fold(options, |options, flag| options.flag(flag)))?;
                 host.wait_ready()?;
-                eventually(TIMEOUT, "the pods connect", || {
-                    probe::ping(pods.pods[0].ns(), pods.pods[1].address())
-                })?;
+                eventually("the pods connect", || probe::ping(pods.pods[0].ns(), pods.pods[1].address()))?;
             }
             wait_everywhere(&hosts, method).with_context(|| format!("after {flags:?}"))?;
             wait_resumed(&flows)?;
@@ -172,7 +167,7 @@ fn wait_everywhere(hosts: &[Arc<Host>], method: &str) -> Result<usize> {
     let mut paths = 0;
     for host in hosts {
         let peers = others(hosts, host);
-        eventually(TIMEOUT, &format!("{} uses {method} only", host.name()), || {
+        eventually(&format!("{} uses {method} only", host.name()), || {
             let connections = host.status(&["connections"])?;
             let used = connections.as_array().into_iter().flatten();
             let used = used.filter(|one| one["method"]["name"] == method).count();
@@ -203,7 +198,7 @@ impl Pods {
         for (number, from) in self.pods.iter().enumerate() {
             for (other, to) in self.pods.iter().enumerate().filter(|(other, _)| *other != number) {
                 let name = format!("{} to {}", NODES[number], NODES[other]);
-                eventually(TIMEOUT, &name, || probe::ask_tcp(from.ns(), to.service()))?;
+                eventually(&name, || probe::ask_tcp(from.ns(), to.service()))?;
                 flows.push((name, Flow::tcp(from.ns(), to.service(), INTERVAL)?));
             }
         }
@@ -246,7 +241,7 @@ impl Services {
             ("from a pod to the external server", pod, external()),
         ];
         let start = |(name, from, to): (&str, _, SocketAddr)| {
-            eventually(TIMEOUT, name, || probe::ask_tcp(from, to))?;
+            eventually(name, || probe::ask_tcp(from, to))?;
             Ok((name.to_owned(), Flow::tcp(from, to, INTERVAL)?))
         };
         wanted.into_iter().map(start).collect()

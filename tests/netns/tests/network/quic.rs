@@ -11,7 +11,6 @@ use weave_netns::probe::{self, Flow};
 use weave_netns::wait::{eventually_true, throughout};
 use weave_netns::{eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(20);
 
@@ -21,8 +20,8 @@ fn path_status(host: &Host) -> Result<Value> {
 }
 
 /// Waits until the path to the only peer uses this method. Returns its status.
-fn wait_for(host: &Host, method: &str, timeout: Duration) -> Result<String> {
-    eventually(timeout, &format!("{method} is used"), || {
+fn wait_for(host: &Host, method: &str) -> Result<String> {
+    eventually(&format!("{method} is used"), || {
         let path = path_status(host)?;
         ensure!(path["name"] == method, "{path}");
         Ok(path.to_string())
@@ -36,27 +35,27 @@ fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
-        wait_for(&hosts[0], "fastdp", TIMEOUT)?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        wait_for(&hosts[0], "fastdp")?;
         let no_connection = || {
             let path = path_status(&hosts[0])?.to_string();
             ensure!(path.contains("no connection is opened while a better path is alive"), "{path}");
             Ok(())
         };
         // Fastdp is used before the first probe reply. Until then, the agent may open a QUIC connection.
-        eventually(TIMEOUT, "a better path is alive", no_connection)?;
+        eventually("a better path is alive", no_connection)?;
         throughout(Duration::from_secs(5), "no connection is opened", no_connection)?;
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", || probe::ping(one.ns(), other.address()))?;
         lab.add_rules("block", BLOCK_TUNNEL_PORTS)?;
-        eventually(TIMEOUT, "the pods connect despite the block", || {
+        eventually("the pods connect despite the block", || {
             probe::ping(one.ns(), other.address())?;
             let path = path_status(&hosts[0])?;
             ensure!(path["name"] == "quic", "{path}");
             Ok(())
         })?;
-        eventually(TIMEOUT, "the other node reports why it uses quic", || {
-            let path = wait_for(&hosts[1], "quic", TIMEOUT)?;
+        eventually("the other node reports why it uses quic", || {
+            let path = wait_for(&hosts[1], "quic")?;
             for better in ["fastdp", "sleeve"] {
                 ensure!(path.contains(&format!("\"name\":\"{better}\",\"reason\":\"no reply")), "{path}");
             }
@@ -66,8 +65,8 @@ fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
         probe::transfer(other.ns(), one.service(), 4 << 20)?;
         probe::reach(&*hosts[0].ns()?, other.service(), "other")?;
         lab.remove_rules("block")?;
-        wait_for(&hosts[0], "fastdp", TIMEOUT * 3)?;
-        wait_for(&hosts[1], "fastdp", TIMEOUT * 3)?;
+        wait_for(&hosts[0], "fastdp")?;
+        wait_for(&hosts[1], "fastdp")?;
         probe::reach(one.ns(), other.service(), "other")?;
         let report = flow.finish()?;
         ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
@@ -86,16 +85,16 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod(NAME)?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), NAME))?;
-        wait_for(&hosts[0], "quic", TIMEOUT)?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), NAME))?;
+        wait_for(&hosts[0], "quic")?;
         let node = hosts[0].ns()?;
         let tunnels = Capture::start(&node, UPLINK, "udp port 6784 or net 10.32.0.0/12")?;
         let outside = Capture::contents(&node, UPLINK, "ip or ip6")?;
         let inside = Capture::contents(one.ns(), "eth0", "ip")?;
         probe::reach(one.ns(), other.service(), NAME)?;
-        outside.wait(TIMEOUT)?;
+        outside.wait()?;
         // An interrupted tcpdump does not print the packets that it has not read yet.
-        eventually_true(TIMEOUT, "the name is in the pod's own packets", || contains_name(&inside.lines()))?;
+        eventually_true("the name is in the pod's own packets", || contains_name(&inside.lines()))?;
         drop(inside);
         ensure!(!contains_name(&outside.finish()?), "packets on the uplink are readable");
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
@@ -105,10 +104,10 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
             ensure!(probe::ping(one.ns(), other.address()).is_err(), "packets arrive without an agent");
             host.relaunch()?;
             host.wait_ready()?;
-            eventually(TIMEOUT, "the pods connect again", || probe::ping(one.ns(), other.address()))?;
-            wait_for(host, "quic", TIMEOUT).context("after a restart")?;
+            eventually("the pods connect again", || probe::ping(one.ns(), other.address()))?;
+            wait_for(host, "quic").context("after a restart")?;
         }
-        eventually(TIMEOUT, "a new flow works", || probe::reach(one.ns(), other.service(), NAME))?;
+        eventually("a new flow works", || probe::reach(one.ns(), other.service(), NAME))?;
         let report = flow.finish()?;
         ensure!(report.sent > 20 && report.lost == 0, "{report:?}");
         let unencrypted = tunnels.finish()?;
@@ -128,7 +127,7 @@ fn long_secret_change_loses_no_packet_with_only_quic() {
         let hosts = lab.mesh_with(&["a", "b"], quic)?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         let others = Capture::start(&*hosts[0].ns()?, UPLINK, "udp port 6784 or udp port 6785")?;
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         for round in [format!("{OLD}\n{NEW}\n"), format!("{NEW}\n{OLD}\n"), format!("{NEW}\n")] {
@@ -142,7 +141,7 @@ fn long_secret_change_loses_no_packet_with_only_quic() {
         }
         // Connections with the old secret are closed after 10 s.
         throughout(Duration::from_secs(12), "the pods connect", || probe::ping(one.ns(), other.address()))?;
-        wait_for(&hosts[0], "quic", TIMEOUT)?;
+        wait_for(&hosts[0], "quic")?;
         let report = flow.finish()?;
         ensure!(report.lost == 0 && report.sent > 500, "{report:?}");
         let others = others.finish()?;

@@ -1,18 +1,14 @@
 //! The steps of docs/tasks/recover.md work as written.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn owners(host: &Host) -> Result<usize> {
     Ok(host.status(&["ipam"])?["shares"].as_array().map_or(0, Vec::len))
 }
 
 fn wait_alone(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the others are out of reach", || {
+    eventually("the others are out of reach", || {
         let shares = &host.status(&["ipam"])?["shares"];
         let reachable = shares.as_array().into_iter().flatten().filter(|share| share["reachable"] == true);
         ensure!(reachable.count() == 1, "{shares}");
@@ -41,7 +37,7 @@ fn one_survivor_removes_the_rest_and_they_return_as_new_peers() {
         let allocations = survivor.allocations()?;
         others.iter().try_for_each(|host| host.relaunch())?;
         for (host, old) in others.iter().zip(names) {
-            eventually(TIMEOUT, "the node is a new peer", || {
+            eventually("the node is a new peer", || {
                 let status = host.status(&[])?;
                 ensure!(status["name"] != old && status["ipam"]["allocations"][0].is_object(), "{status}");
                 Ok(())
@@ -49,8 +45,7 @@ fn one_survivor_removes_the_rest_and_they_return_as_new_peers() {
         }
         ensure!(survivor.allocations()? == allocations, "{}", survivor.weave(&["ps"])?);
         let (new, _server) = (others[0].pod("new")?, pods[7].serve()?);
-        eventually(TIMEOUT, "the pods connect", || probe::reach(new.ns(), pods[7].service(), "pod7"))
-            .map(drop)
+        eventually("the pods connect", || probe::reach(new.ns(), pods[7].service(), "pod7")).map(drop)
     });
 }
 
@@ -65,7 +60,7 @@ fn reset_hands_the_addresses_over() {
 
         ensure!(output.contains("524288 IPs handed over") && !output.contains("rmpeer"), "{output}");
         ensure!(owners(&hosts[0])? == 1);
-        eventually(TIMEOUT, "the peer has left", || {
+        eventually("the peer has left", || {
             let peers = hosts[0].weave(&["status", "peers"])?;
             ensure!(peers.contains("(b) - has left"), "{peers}");
             Ok(())

@@ -11,12 +11,11 @@ use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, MAX_SWITCH_GAP, PASSWORD};
 use weave_netns::probe::{self, FLOW_MARKER, Flow};
 use weave_netns::recording::{self, Recording};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{
     AgentOptions, Family, Host, Lab, Pair, PathKind, eventually, in_both_families, run_in_lab,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// Agents replace a failed path within 3 s, as simulations of the overlay test. This leaves time for a slow machine.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two packets of a flow.
@@ -63,7 +62,7 @@ fn wait_for_standby_relay(one: &Host, other: &Host) -> Result<()> {
         };
         rejected.iter().find(is_live_relay).with_context(|| path.to_string()).map(drop)
     };
-    eventually(TIMEOUT, "a relay is alive", || is_alive(one, other).and_then(|()| is_alive(other, one)))
+    eventually("a relay is alive", || is_alive(one, other).and_then(|()| is_alive(other, one)))
 }
 
 /// Returns two nodes that have never had a link, and between them a node that is linked with both.
@@ -86,15 +85,15 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family)
         let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
         let (one, other) = (a.pod("one")?, c.pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         wait_for_standby_relay(a, c)?;
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         let unencrypted = Capture::start(&*b.ns()?, UPLINK, UNENCRYPTED)?;
         lab.cut(&[a], &[c])?;
-        eventually(SWITCH_TIMEOUT, "the pods connect despite the block", || {
+        within(SWITCH_TIMEOUT, "the pods connect despite the block", || {
             probe::ping(one.ns(), other.ip()).with_context(|| paths(a, c))
         })?;
-        eventually(SWITCH_TIMEOUT, "the third node is the relay", || {
+        within(SWITCH_TIMEOUT, "the third node is the relay", || {
             ensure_relayed(a, c, b)?;
             ensure_relayed(c, a, b)
         })?;
@@ -106,7 +105,7 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family)
         let connections = a.weave(&["status", "connections"])?;
         ensure!(connections.contains("encrypted relay through"), "{connections}");
         lab.heal()?;
-        eventually(TIMEOUT * 3, "the direct path is used again", || {
+        eventually("the direct path is used again", || {
             ensure_method(a, c, "fastdp")?;
             ensure_method(c, a, "fastdp")
         })?;
@@ -129,17 +128,17 @@ fn unlinked_nodes_agree_on_keys_and_survive_agent_crashes() {
         let _servers = [one.serve()?, other.serve()?];
         let unencrypted = Capture::start(&*b.ns()?, UPLINK, "udp port 6784 or net 10.32.0.0/12")?;
         let encrypted = Capture::start(&*b.ns()?, UPLINK, "udp port 6785")?;
-        eventually(SWITCH_TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        within(SWITCH_TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         probe::transfer(one.ns(), other.service(), 4 << 20)?;
-        eventually(TIMEOUT, "the third node is the relay", || ensure_relayed(a, c, b))?;
-        encrypted.wait(TIMEOUT)?;
+        eventually("the third node is the relay", || ensure_relayed(a, c, b))?;
+        encrypted.wait()?;
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", || probe::ping(one.ns(), other.address()))?;
         for host in [b, a, c] {
             host.kill_agent()?;
             host.relaunch()?;
             host.wait_ready()?;
-            eventually(TIMEOUT, &format!("the pods connect again after {} crashed", host.name()), || {
+            eventually(&format!("the pods connect again after {} crashed", host.name()), || {
                 probe::ping(one.ns(), other.address())
             })?;
             throughout(Duration::from_secs(2), "the pods connect", || {
@@ -163,12 +162,12 @@ fn another_relay_replaces_a_failed_one_within_seconds() {
         lab.cut(&[a], &[c])?;
         let (one, other) = (a.pod("one")?, c.pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         let is_relayed = |host: &Host, other: &Host| {
             ensure_method(host, other, "relay")?;
             host.path_to(other).map(|path| path["via"].clone())
         };
-        eventually(TIMEOUT, "both use a relay", || is_relayed(a, c).and_then(|_| is_relayed(c, a)))?;
+        eventually("both use a relay", || is_relayed(a, c).and_then(|_| is_relayed(c, a)))?;
         wait_for_standby_relay(a, c)?;
         let flow = Flow::udp(one.ns(), other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", || probe::ping(one.ns(), other.address()))?;
@@ -178,7 +177,7 @@ fn another_relay_replaces_a_failed_one_within_seconds() {
             std::mem::swap(&mut dead, &mut spare);
         }
         dead.kill_agent()?;
-        eventually(SWITCH_TIMEOUT, "the other relay is used", || {
+        within(SWITCH_TIMEOUT, "the other relay is used", || {
             ensure_relayed(a, c, spare)?;
             ensure_relayed(c, a, spare)?;
             probe::ping(one.ns(), other.address())
@@ -199,20 +198,20 @@ fn one_way_block_makes_both_directions_use_a_relay() {
         let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
         let (one, other) = (a.pod("one")?, c.pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         wait_for_standby_relay(a, c)?;
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         lab.add_rules("oneway", &format!("ip saddr {} ip daddr {} drop", a.address(), c.address()))?;
-        eventually(SWITCH_TIMEOUT, "the pods connect despite the block", || {
+        within(SWITCH_TIMEOUT, "the pods connect despite the block", || {
             probe::ping(one.ns(), other.address()).with_context(|| paths(a, c))
         })?;
-        eventually(SWITCH_TIMEOUT, "the third node is the relay", || {
+        within(SWITCH_TIMEOUT, "the third node is the relay", || {
             ensure_relayed(a, c, b)?;
             ensure_relayed(c, a, b)
         })?;
         throughout(Duration::from_secs(3), "the pods connect", || probe::ping(one.ns(), other.address()))?;
         lab.remove_rules("oneway")?;
-        eventually(TIMEOUT * 3, "the direct path is used again", || {
+        eventually("the direct path is used again", || {
             ensure_method(a, c, "fastdp")?;
             ensure_method(c, a, "fastdp")
         })?;
@@ -237,8 +236,8 @@ fn unlinked_nodes_use_sleeve_if_only_links_are_blocked() {
             host.wait_ready()?;
         }
         let (one, other) = (a.pod("one")?, c.pod("other")?);
-        eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
-        eventually(TIMEOUT, "the direct path is used", || {
+        eventually("the pods connect", || probe::ping(one.ns(), other.address()))?;
+        eventually("the direct path is used", || {
             ensure_method(&a, &c, "sleeve")?;
             ensure_method(&c, &a, "sleeve")
         })?;
@@ -256,7 +255,7 @@ fn long_secret_change_loses_no_packet_through_a_relay() {
         let [a, b, c] = &hosts;
         let (one, other) = (a.pod("one")?, c.pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         let flow = Flow::udp(one.ns(), other.service(), INTERVAL)?;
         for round in [format!("{OLD}\n{NEW}\n"), format!("{NEW}\n{OLD}\n"), format!("{NEW}\n")] {
             for host in [a, b, c] {
@@ -267,7 +266,7 @@ fn long_secret_change_loses_no_packet_through_a_relay() {
         }
         // Keys of the old secret are deleted after 10 s.
         throughout(Duration::from_secs(10), "the pods connect", || probe::ping(one.ns(), other.address()))?;
-        eventually(TIMEOUT, "the third node is the relay", || ensure_relayed(a, c, b))?;
+        eventually("the third node is the relay", || ensure_relayed(a, c, b))?;
         let report = flow.finish()?;
         ensure!(report.lost == 0 && report.sent > 1000, "{report:?}");
         Ok(())
@@ -286,14 +285,14 @@ fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
         let wire = Capture::start(&*b.ns()?, UPLINK, "udp port 6785")?;
         throughout(Duration::from_secs(1), "the flow runs", || pair.ensure_reachable())?;
         ensure_relayed(a, c, b)?;
-        wire.wait(TIMEOUT)?;
+        wire.wait()?;
         let ends = format!("{}, {}", a.address(), b.address());
         let gap = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         lab.add_rules(
             "narrow",
             &format!("ip saddr {{ {ends} }} ip daddr {{ {ends} }} {BLOCK_TUNNEL_PORTS}"),
         )?;
-        eventually(TIMEOUT, "one hop uses quic, the other still sleeve", || {
+        eventually("one hop uses quic, the other still sleeve", || {
             ensure_relayed_by("quic", a, c, b)?;
             ensure_relayed(c, a, b)?;
             ensure_method(b, a, "quic")?;
@@ -304,7 +303,7 @@ fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
         ensure!(report.longest_gap < MAX_SWITCH_GAP, "{report:?}");
         pair.transfer(4 << 20)?;
         lab.remove_rules("narrow")?;
-        eventually(TIMEOUT * 2, "the better hop is used again", || ensure_relayed(a, c, b))?;
+        eventually("the better hop is used again", || ensure_relayed(a, c, b))?;
         pair.transfer(1 << 20)?;
         let report = flow.finish()?;
         // After each change, TCP may wait several seconds for its next retransmission.
@@ -335,8 +334,8 @@ fn packets_between_the_ends_of_a_chain_pass_two_relays() {
         }
         let (one, other) = (a.pod("one")?, d.pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
-        eventually(TIMEOUT, "the next node is the relay", || {
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the next node is the relay", || {
             ensure_relayed(a, d, b)?;
             ensure_relayed(d, a, c)
         })?;

@@ -8,7 +8,6 @@ use weave_netns::probe::Flow;
 use weave_netns::wait::eventually_true;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(20);
 
 fn renumber(host: &Host, address: &str) -> Result<()> {
@@ -19,7 +18,7 @@ fn renumber(host: &Host, address: &str) -> Result<()> {
 }
 
 fn wait_for_link(host: &Host, is_expected: bool) -> Result<()> {
-    eventually(TIMEOUT, "the control connection changes", || {
+    eventually("the control connection changes", || {
         let connections = host.weave(&["status", "connections"])?;
         ensure!(connections.contains("established") == is_expected, "{connections}");
         Ok(())
@@ -37,7 +36,7 @@ fn nodes_that_both_move_without_a_link_connect_again() {
         lab.add_rules("control", "udp dport 6783 drop")?;
         for (moving, other, address) in [(0, 1, "172.30.0.201"), (1, 0, "172.30.0.202")] {
             renumber(&pair.hosts[moving], address)?;
-            eventually_true(TIMEOUT, "the tunnel follows", || pair.hosts[other].log().contains(address))?;
+            eventually_true("the tunnel follows", || pair.hosts[other].log().contains(address))?;
         }
         for host in &pair.hosts {
             wait_for_link(host, false)?;

@@ -17,7 +17,6 @@ const NODES: usize = 24;
 const LARGE_MESH: usize = 36;
 /// So many of its nodes make the first split. The others get addresses from them.
 const FOUNDERS: usize = 3;
-const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Limit for an agent's memory.
 const MAX_MEMORY_KIB: u64 = 96 * 1024;
@@ -33,16 +32,15 @@ fn long_timed_nodes_that_start_together_connect_and_become_idle() {
         for host in &hosts {
             host.launch(&AgentOptions::founder(NODES, &others(&hosts, host)))?;
         }
-        let deadline = Instant::now() + TIMEOUT;
         for host in &hosts {
-            wait_connected_to_all(host, deadline.saturating_duration_since(Instant::now()))?;
+            wait_connected_to_all(host)?;
         }
         let pods: Vec<Pod> = hosts.iter().map(|host| host.pod("pod")).collect::<Result<_>>()?;
         // Every pod sends to three others and receives from three others.
         for (number, from) in pods.iter().enumerate() {
             for step in [1, 7, 12] {
                 let to = &pods[(number + step) % NODES];
-                eventually(TIMEOUT, "a pod reaches a pod", || probe::ping(from.ns(), to.address()))?;
+                eventually("a pod reaches a pod", || probe::ping(from.ns(), to.address()))?;
             }
         }
         check_idle_load(&hosts)
@@ -92,7 +90,7 @@ fn long_timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails()
         check_flows(&hosts[0], 3 * nodes)?;
         let unused = (u32::from(pods[1].address()) + 1).into();
         ensure!(probe::ping_by_socket(pods[0].ns(), unused).is_err(), "{unused} has replied");
-        eventually(TIMEOUT, "most pairs have no link, and that is no problem", || {
+        eventually("most pairs have no link, and that is no problem", || {
             // Each round starts a program per node, which takes the processors from the agents.
             pause(Duration::from_secs(2));
             let links: usize = hosts.iter().map(|host| Ok(linked_names(host)?.len())).sum::<Result<_>>()?;
@@ -109,7 +107,7 @@ fn long_timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails()
 
 /// Checks that the flow logs of all nodes together have each ping once. All pods have the same name, so these are one flow.
 fn check_flows(host: &Host, pings: usize) -> Result<()> {
-    eventually(TIMEOUT, "the flow logs have all pings", || {
+    eventually("the flow logs have all pings", || {
         let start = Instant::now();
         let lines = host.weave(&["flows", "--json", "--from=pod"])?;
         println!("`weave flows` has the answers of all nodes after {:.1?}", start.elapsed());
@@ -131,7 +129,7 @@ fn in_parallel<N: Send, T: Send>(
 }
 
 fn wait_for_routes(host: &Host, peers: usize) -> Result<()> {
-    eventually(2 * TIMEOUT, &format!("{} has routes to {peers} peers", host.name()), || {
+    eventually(&format!("{} has routes to {peers} peers", host.name()), || {
         // `ip route` would wait for the kernel's lock, together with all agents.
         let routes = std::fs::read_to_string(format!("/proc/{}/net/route", host.pid()?))?;
         let routes = routes.lines().filter(|line| line.starts_with("weave-vx\t"));
@@ -160,7 +158,7 @@ fn check_fallback(lab: &Lab, hosts: &[Arc<Host>], pods: &[Pod], blocked: &str, m
     let ends = format!("{{ {}, {} }}", hosts[from].address(), hosts[to].address());
     lab.add_rules(method, &format!("ip saddr {ends} ip daddr {ends} {blocked} drop"))?;
     let start = Instant::now();
-    eventually(TIMEOUT, "the pods connect again", || probe::ping(pods[from].ns(), pods[to].address()))?;
+    eventually("the pods connect again", || probe::ping(pods[from].ns(), pods[to].address()))?;
     println!("{method} carries packets after {:.1?}", start.elapsed());
     let peers = hosts[from].status(&["peers"])?;
     let peer = peers.as_array().into_iter().flatten().find(|peer| peer["nickname"] == hosts[to].name());
@@ -168,8 +166,8 @@ fn check_fallback(lab: &Lab, hosts: &[Arc<Host>], pods: &[Pod], blocked: &str, m
     Ok(())
 }
 
-fn wait_connected_to_all(host: &Host, timeout: Duration) -> Result<()> {
-    eventually(timeout, &format!("{} is connected to all others", host.name()), || {
+fn wait_connected_to_all(host: &Host) -> Result<()> {
+    eventually(&format!("{} is connected to all others", host.name()), || {
         pause(POLL_INTERVAL);
         let connections = host.status(&["connections"])?;
         let all = connections.as_array().into_iter().flatten();
@@ -184,7 +182,7 @@ fn check_idle_load(hosts: &[Arc<Host>]) -> Result<()> {
     const MEASUREMENT: Duration = Duration::from_secs(3);
     let pids: Vec<u32> = hosts.iter().map(|host| host.pid()).collect::<Result<_>>()?;
     let used = || pids.iter().try_fold(Duration::ZERO, |sum, &pid| anyhow::Ok(sum + processor_time(pid)?));
-    eventually(TIMEOUT, "the agents are idle", || {
+    eventually("the agents are idle", || {
         let before = used()?;
         pause(MEASUREMENT);
         let load = (used()? - before).as_secs_f64() / MEASUREMENT.as_secs_f64() / hosts.len() as f64;

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use etherparse::{
@@ -13,10 +12,9 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::lab::GATEWAY;
 use weave_netns::packet::{self, EtherType};
 use weave_netns::raw_link::RawLink;
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Family, Host, Pod, eventually};
 
-/// The agent checks the limits every 10 s, and every 30 s during a warning.
-const TIMEOUT: Duration = Duration::from_secs(90);
 const PORT: u16 = 9999;
 /// An address that the node reaches by a device of the test, and that never answers.
 const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 2);
@@ -42,7 +40,7 @@ fn status_names_the_pods_that_use_up_shared_limits() {
 
         let socket = scanner.ns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
         let stream = sender.ns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-        eventually(TIMEOUT, "each warning names its pod", || {
+        eventually("each warning names its pod", || {
             for _ in 0..500 {
                 stream.send_to(&[0; 1200], (quiet.address(), PORT))?;
             }
@@ -91,7 +89,7 @@ fn ensure_share_of_narrow_paths(host: &Host, busy: &Pod, quiet: &Pod) -> Result<
         let socket = pod.ns().enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))??;
         socket.send_to(b"narrow", (OUTSIDE6, PORT))?;
         let quote = loop {
-            let frame = link.receive(TIMEOUT, &mut buffer)?.context("the datagram is lost")?;
+            let frame = link.receive(deadline(), &mut buffer)?.context("the datagram is lost")?;
             if frame.ends_with(b"narrow") {
                 break frame[14..].to_vec();
             }
@@ -104,7 +102,7 @@ fn ensure_share_of_narrow_paths(host: &Host, busy: &Pod, quiet: &Pod) -> Result<
             link.send(&error)?;
         }
     }
-    eventually(Duration::from_secs(15), "the node learns the MTU of the second pod", || {
+    eventually("the node learns the MTU of the second pod", || {
         let route = node.ip(&format!("route get {OUTSIDE6}"))?;
         ensure!(route.contains("mtu 1280"), "{route}");
         Ok(())

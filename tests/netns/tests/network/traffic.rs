@@ -6,10 +6,9 @@ use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{AgentOptions, Family, HostOptions, eventually, in_both_families, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two packets of a flow.
 const INTERVAL: Duration = Duration::from_millis(5);
 
@@ -21,9 +20,8 @@ fn pods_reach_each_other_with_their_own_addresses(family: Family) {
         let _servers: Vec<Server> = pods.iter().map(|pod| pod.serve()).collect::<Result<_>>()?;
         for from in &pods {
             for to in &pods {
-                let seen = eventually(TIMEOUT, "a pod reaches a pod", || {
-                    probe::reach(from.ns(), to.service(), to.name())
-                })?;
+                let seen =
+                    eventually("a pod reaches a pod", || probe::reach(from.ns(), to.service(), to.name()))?;
                 ensure!(
                     seen.client.ip() == from.ip(),
                     "{} sees {} instead of {} ({})",
@@ -46,7 +44,7 @@ fn large_transfers_between_pods_and_nodes_arrive_unchanged(family: Family) {
         let (one, neighbour, far) = (hosts[0].pod("one")?, hosts[0].pod("neighbour")?, hosts[1].pod("far")?);
         let _servers = [neighbour.serve()?, far.serve()?];
         let node = hosts[0].ns()?;
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), far.service(), "far"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), far.service(), "far"))?;
         for to in [&neighbour, &far] {
             probe::transfer(one.ns(), to.service(), SIZE)?;
             probe::transfer(&node, to.service(), SIZE)?;
@@ -70,9 +68,8 @@ fn nodes_and_pods_reach_each_other() {
         let status = hosts[0].status(&[])?;
         let own = status["node"]["address"].as_str().unwrap_or_default().to_owned();
         for pod in [&near, &far] {
-            let seen = eventually(TIMEOUT, "the node reaches a pod", || {
-                probe::reach(&node, pod.service(), pod.name())
-            })?;
+            let seen =
+                eventually("the node reaches a pod", || probe::reach(&node, pod.service(), pod.name()))?;
             ensure!(seen.client.ip().to_string() == own, "{} sees the node as {}", pod.name(), seen.client);
             let response = probe::ask_tcp(pod.ns(), format!("{own}:{}", probe::PORT).parse()?)?;
             ensure!(response.server == "node", "{own} is {}", response.server);
@@ -89,9 +86,8 @@ fn pods_reach_external_hosts_with_their_nodes_address() {
         let pod = hosts[0].pod("pod")?;
         let address = format!("{OUTSIDE}:{}", probe::PORT).parse()?;
         let _server = Server::start_at(lab.underlay(), "external", address)?;
-        let seen = eventually(TIMEOUT, "a pod reaches the external host", || {
-            probe::reach(pod.ns(), address, "external")
-        })?;
+        let seen =
+            eventually("a pod reaches the external host", || probe::reach(pod.ns(), address, "external"))?;
         ensure!(seen.client.ip() == hosts[0].address(), "the external host sees {}", seen.client);
         Ok(())
     });
@@ -104,8 +100,8 @@ fn packets_up_to_the_mtu_arrive_and_larger_ones_fail(family: Family) {
         let (pod, other) = (hosts[0].pod("pod")?, hosts[1].pod("other")?);
         let mtu = pod.ns().mtu("eth0")?;
         ensure!((1280..=1450).contains(&mtu), "a pod's MTU over an uplink of 1500 bytes is {mtu}");
-        eventually(TIMEOUT, "a small packet arrives", || probe::ping(pod.ns(), other.ip()))?;
-        eventually(TIMEOUT, "the largest packet arrives", || probe::ping_sized(pod.ns(), other.ip(), mtu))?;
+        eventually("a small packet arrives", || probe::ping(pod.ns(), other.ip()))?;
+        eventually("the largest packet arrives", || probe::ping_sized(pod.ns(), other.ip(), mtu))?;
         ensure!(probe::ping_sized(pod.ns(), other.ip(), mtu + 1).is_err(), "a larger packet arrived");
         Ok(())
     });
@@ -125,9 +121,7 @@ fn uplink_with_a_small_mtu_lowers_the_pods_mtu() {
         let (pod, other) = (hosts[0].pod("pod")?, hosts[1].pod("other")?);
         let mtu = pod.ns().mtu("eth0")?;
         ensure!(mtu <= 1350, "a pod's MTU over an uplink of 1400 bytes is {mtu}");
-        eventually(TIMEOUT, "the largest packet arrives", || {
-            probe::ping_sized(pod.ns(), other.address(), mtu)
-        })
+        eventually("the largest packet arrives", || probe::ping_sized(pod.ns(), other.address(), mtu))
     });
 }
 
@@ -139,11 +133,11 @@ fn agent_restart_loses_no_packet(family: Family) {
             (hosts[0].pod("one")?, hosts[0].pod("neighbour")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, neighbour.serve()?, other.serve()?];
         for to in [&neighbour, &other] {
-            eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), to.service(), to.name()))?;
+            eventually("the pods connect", || probe::reach(one.ns(), to.service(), to.name()))?;
         }
         // Only fastdp works without an agent.
-        hosts[0].wait_path_alive(&hosts[1], "fastdp", TIMEOUT)?;
-        hosts[1].wait_path_alive(&hosts[0], "fastdp", TIMEOUT)?;
+        hosts[0].wait_path_alive(&hosts[1], "fastdp")?;
+        hosts[1].wait_path_alive(&hosts[0], "fastdp")?;
         let flows = [
             Flow::udp(one.ns(), other.service(), INTERVAL)?,
             Flow::udp(other.ns(), one.service(), INTERVAL)?,
@@ -176,9 +170,9 @@ fn pods_communicate_while_every_agent_is_down(family: Family) {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
-        hosts[0].wait_path_alive(&hosts[1], "fastdp", TIMEOUT)?;
-        hosts[1].wait_path_alive(&hosts[0], "fastdp", TIMEOUT)?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        hosts[0].wait_path_alive(&hosts[1], "fastdp")?;
+        hosts[1].wait_path_alive(&hosts[0], "fastdp")?;
         hosts[0].kill_agent()?;
         hosts[1].stop_agent()?;
         // Each call opens a new connection.
@@ -195,11 +189,11 @@ fn timed_link_failure_is_noticed_within_seconds_and_pods_reconnect_later() {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _servers = [one.serve()?, other.serve()?];
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         let _flow = Flow::udp(one.ns(), other.service(), INTERVAL)?;
         lab.cut(&[&hosts[0]], &[&hosts[1]])?;
         // The agent needs up to 3 s, and the rest is for the query.
-        eventually(Duration::from_millis(3500), "no link is established", || {
+        within(Duration::from_millis(3500), "no link is established", || {
             let connections = hosts[0].status(&["connections"])?;
             ensure!(
                 connections.as_array().is_some_and(|all| all.iter().all(|one| one["state"] != "established")),
@@ -208,9 +202,7 @@ fn timed_link_failure_is_noticed_within_seconds_and_pods_reconnect_later() {
             Ok(())
         })?;
         lab.heal()?;
-        eventually(Duration::from_secs(40), "the pods connect again", || {
-            probe::reach(one.ns(), other.service(), "other")
-        })?;
+        eventually("the pods connect again", || probe::reach(one.ns(), other.service(), "other"))?;
         hosts[0].wait_connected(&[&hosts[1]])?;
         ensure!(hosts[0].ns()?.has_link(UPLINK)?, "the uplink is gone");
         Ok(())

@@ -3,7 +3,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddrV4, TcpStream, UdpSocket};
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
@@ -13,7 +12,6 @@ use weave_netns::ns::Netns;
 use weave_netns::pair::PASSWORD;
 use weave_netns::{Host, command, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const SLEEVE_PORT: u16 = 6785;
 /// Number of captured records.
 const RECORDS: usize = 8;
@@ -24,7 +22,7 @@ fn replayed_and_forged_records_are_dropped_and_counted() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
-        eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
+        eventually("the pods connect", || probe::ping(one.ns(), other.address()))?;
         let records =
             capture_records(&*hosts[0].ns()?, lab.scratch(), || probe::ping(one.ns(), other.address()))?;
         let seen = Capture::inbound(other.ns(), INTERFACE, "icmp")?;
@@ -40,7 +38,7 @@ fn replayed_and_forged_records_are_dropped_and_counted() {
             }
             Ok(())
         })??;
-        eventually(TIMEOUT, "they are counted", || {
+        eventually("they are counted", || {
             let now = (drops(&hosts[1], "replayed")?, drops(&hosts[1], "forged")?);
             // A forged record counts as a replay if its number is known.
             ensure!(now.0 >= before.0 + 2 * RECORDS as u64, "{before:?} before, {now:?} now");
@@ -77,7 +75,7 @@ fn capture_records(node: &Netns, scratch: &Path, send: impl Fn() -> Result<()>) 
     let mut tcpdump = command::words("tcpdump", ["-n", "-U", "-i", UPLINK, "-Q", "out", "-c", &count, "-w"]);
     tcpdump.arg(&file).arg(filter);
     let mut tcpdump = node.start(tcpdump)?;
-    eventually(TIMEOUT, "enough records are captured", || {
+    eventually("enough records are captured", || {
         send()?;
         tcpdump.try_wait()?.context("not enough yet").map(drop)
     })?;

@@ -1,13 +1,9 @@
 //! `weave check` finds what is wrong between nodes, and leaves nothing behind.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD};
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `weave check`, and returns its exit code and output.
 fn check(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
@@ -33,8 +29,8 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
         let [a, b, c] = [&hosts[0], &hosts[1], &hosts[2]];
         let sockets = || a.ns()?.run("ss -Hlntu");
         for (one, other) in [(a, b), (b, c), (c, a)] {
-            one.wait_path_alive(other, "sleeve", TIMEOUT)?;
-            other.wait_path_alive(one, "sleeve", TIMEOUT)?;
+            one.wait_path_alive(other, "sleeve")?;
+            other.wait_path_alive(one, "sleeve")?;
         }
         let before = sockets()?;
         let (code, output) = check(a, &[])?;
@@ -43,7 +39,7 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
             output.contains("6 paths must be encrypted, and no test packet on them was readable"),
             "{output}"
         );
-        eventually(TIMEOUT, "the test ports are closed", || {
+        eventually("the test ports are closed", || {
             let after = sockets()?;
             ensure!(after == before, "{before}\n{after}");
             Ok(())
@@ -75,9 +71,9 @@ fn check_names_each_fault_between_nodes_and_what_helps() {
                  ip daddr {third} {BLOCK_TUNNEL_PORTS}\nip saddr {third} {BLOCK_TUNNEL_PORTS}"
             ),
         )?;
-        a.wait_method(c, "quic", TIMEOUT)?;
-        b.wait_method(c, "quic", TIMEOUT)?;
-        eventually(TIMEOUT, "the check finds both faults", || {
+        a.wait_method(c, "quic")?;
+        b.wait_method(c, "quic")?;
+        eventually("the check finds both faults", || {
             let (code, output) = check(b, &[])?;
             ensure!(code == Some(0), "{output}");
             ensure_row(&output, &["warning", "a <-> b", "only smaller packets", "MTU"])?;

@@ -16,10 +16,6 @@ use weave_netns::system::System;
 use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// The agent reports dropped packets after half a minute, and reads the counters every ten seconds.
-const DROPS_TIMEOUT: Duration = Duration::from_secs(90);
-
 /// Starts the agent of a [`System`].
 const LAUNCH: &str = "weave launch --open-to-anyone";
 
@@ -154,9 +150,7 @@ fn doctor_finds_the_firewall_that_blocks_the_fast_path() {
         node.nft(
             "table inet other { chain in { type filter hook input priority 0; udp dport 6784 drop; }; }",
         )?;
-        eventually(TIMEOUT, "the chain with the rule is named", || {
-            advice(&one, "firewall", "inet other in").map(drop)
-        })
+        eventually("the chain with the rule is named", || advice(&one, "firewall", "inet other in").map(drop))
     });
 }
 
@@ -178,11 +172,11 @@ fn open_firewall_is_no_problem_if_a_node_is_off() {
             faults(host, "firewall").is_ok_and(|found| found.iter().any(|it| it["severity"] == severity))
         };
         node.nft("table inet other { chain in { type filter hook input priority 0; policy drop; }; }")?;
-        eventually_true(TIMEOUT, "the closed firewall is a problem", || has_severity("problem"))?;
+        eventually_true("the closed firewall is a problem", || has_severity("problem"))?;
         node.run(&advice(host, "firewall", "inet other in")?[0])?;
-        eventually(TIMEOUT, "the advice opens it", || ensure_mended(host, "firewall"))?;
+        eventually("the advice opens it", || ensure_mended(host, "firewall"))?;
         hosts[2].power_off()?;
-        eventually_true(TIMEOUT, "the firewall is only a suspect", || has_severity("warning"))
+        eventually_true("the firewall is only a suspect", || has_severity("warning"))
     });
 }
 
@@ -198,13 +192,13 @@ fn blocked_by(lab: &Lab, program: &str, chain: &str) -> Result<Arc<Host>> {
     }
     one.wait_connected(&[&other])?;
     let mut commands = Vec::new();
-    eventually(TIMEOUT, "the firewall is found", || {
+    eventually("the firewall is found", || {
         commands = advice(&one, "firewall", chain)?;
         Ok(())
     })?;
     ensure!(commands.len() == 1, "{commands:?}");
     node.run(&commands[0])?;
-    eventually(TIMEOUT, "the peers use the fast path", || ensure_mended(&one, "firewall"))?;
+    eventually("the peers use the fast path", || ensure_mended(&one, "firewall"))?;
     Ok(one)
 }
 
@@ -257,7 +251,7 @@ fn doctor_finds_a_network_that_loses_large_packets() {
             host.launch(&AgentOptions::founder(2, &[peer]))?;
         }
         let mut options = Vec::new();
-        eventually(TIMEOUT, "the lost packets are noticed", || {
+        eventually("the lost packets are noticed", || {
             options = advice(&hosts[0], "mtu", "the network carries only")?;
             ensure!(!options.is_empty(), "the agent is still measuring");
             Ok(())
@@ -268,7 +262,7 @@ fn doctor_finds_a_network_that_loses_large_packets() {
             host.launch(&AgentOptions::default().flags(&options))?;
         }
         hosts[0].wait_connected(&[&hosts[1]])?;
-        eventually(TIMEOUT, "the network carries the packets", || ensure_mended(&hosts[0], "mtu"))?;
+        eventually("the network carries the packets", || ensure_mended(&hosts[0], "mtu"))?;
         Pair::from_hosts(hosts)?.transfer(1 << 20)
     });
 }
@@ -282,11 +276,11 @@ fn doctor_advises_no_restart_on_a_path_that_is_too_small_for_quic() {
         host.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
         let _traffic = probe::Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(20))?;
         lab.add_rules("hole", &format!("ip saddr {} ip length > 1200 drop", host.address()))?;
-        let commands = eventually(TIMEOUT, "the lost packets are noticed", || {
+        let commands = eventually("the lost packets are noticed", || {
             advice(host, "mtu", "the network carries only 11")
         })?;
         ensure!(commands.is_empty(), "{commands:?}");
-        eventually(TIMEOUT, "the status warns of a restart", || {
+        eventually("the status warns of a restart", || {
             let problems = host.status(&[])?["problems"].to_string();
             ensure!(problems.contains("may not connect again after a restart"), "{problems}");
             Ok(())
@@ -309,10 +303,10 @@ fn doctor_finds_wrong_checksums_of_an_older_agents_nic() {
         // The card completes only checksums of the node.
         peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
         let _card = FaultyCard::insert(lab, host, WrongChecksums::InnerAndOuter)?;
-        eventually(TIMEOUT, "pings pass the card", || probe::ping(pair.one.ns(), pair.other.address()))?;
+        eventually("pings pass the card", || probe::ping(pair.one.ns(), pair.other.address()))?;
         let connect = || probe::ask_tcp(pair.one.ns(), pair.other.service());
         let mut commands = Vec::new();
-        eventually(DROPS_TIMEOUT, "the wrong checksums are found", || {
+        eventually("the wrong checksums are found", || {
             ensure!(connect().is_err(), "a connection passes the card");
             commands = advice(peer, "agent", "checksums")?;
             Ok(())
@@ -356,7 +350,7 @@ fn doctor_finds_a_route_that_diverts_packets_of_pods() {
         let (host, address) = (&pair.hosts[0], pair.other.address());
         host.ns()?.ip(&format!("route add {address} dev {UPLINK}"))?;
         ensure!(probe::ping(pair.one.ns(), address).is_err(), "the route has no effect");
-        eventually_true(TIMEOUT, "the agent warns", || {
+        eventually_true("the agent warns", || {
             host.weave(&["report"]).is_ok_and(|report| report.contains("takes packets"))
         })?;
         let found = host.examine()?.stdout;
@@ -405,7 +399,7 @@ fn doctor_finds_a_read_only_and_a_full_disk() {
         let data = system.host.data_dir().display().to_string();
         let ensure_no_start = |reason: &str| {
             system.spawn(LAUNCH)?;
-            eventually_true(TIMEOUT, reason, || system.host.log().contains(reason))
+            eventually_true(reason, || system.host.log().contains(reason))
         };
         system.run(&format!("mount -t tmpfs -o ro,size=40m tmpfs {data}"))?;
         ensure_no_start("Read-only file system")?;
@@ -441,7 +435,7 @@ fn taken_by(lab: &Lab, daemon: &str, show: &str, managed: &str) -> Result<()> {
     system.run("mount -o remount,bind,ro /sys; dbus-daemon --system")?;
     system.spawn(&format!("PATH=$PATH:/usr/lib/systemd {daemon}"))?;
     let wait_state = |state: &str| {
-        eventually(TIMEOUT, state, || {
+        eventually(state, || {
             let shown = system.run(&format!("{show} {}", pod.host_interface()?))?;
             ensure!(shown.contains(state), "{shown}");
             Ok(())
@@ -450,7 +444,7 @@ fn taken_by(lab: &Lab, daemon: &str, show: &str, managed: &str) -> Result<()> {
     wait_state(managed)?;
     fix(&system, "network managers", daemon)?;
     wait_state("unmanaged")?;
-    eventually(TIMEOUT, "the pod has its network", || {
+    eventually("the pod has its network", || {
         pod.call(&system.host, "CHECK")?;
         probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?)
     })
@@ -477,7 +471,7 @@ fn fix_keeps_udev_from_changing_mac_addresses() {
         let configure = |setting: &str| {
             let file = format!(r"[Match]\nOriginalName=*\n[Link]\nMACAddress=02:11:11:11:11:11\n{setting}\n");
             system.run(&format!("printf '{file}' > /etc/systemd/network/10-all.link"))?;
-            eventually(TIMEOUT, "udev runs", || system.run("udevadm control --reload"))
+            eventually("udev runs", || system.run("udevadm control --reload"))
         };
         let check_new_pod = || {
             let pod = system.host.pod("pod")?;
@@ -507,13 +501,13 @@ fn doctor_finds_a_wrong_clock_from_both_sides() {
         )?;
         let settings = "FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_NO_CACHE=1";
         wrong.spawn(&format!("{settings} {LAUNCH} --nickname=wrong {}", right.address()))?;
-        eventually(TIMEOUT, "both nodes find the difference", || {
+        eventually("both nodes find the difference", || {
             advice(&right, "clock", "s behind wrong")?;
             advice(&wrong, "clock", &format!("s ahead of {}", right.name()))
         })?;
         // This replaces NTP, which would set the machine's clock.
         wrong.run("echo +0 > /etc/new; mv /etc/new /etc/faketimerc")?;
-        eventually(TIMEOUT, "the clocks agree", || {
+        eventually("the clocks agree", || {
             let shown = right.examine()?.stdout;
             ensure!(shown.contains("it agrees with wrong"), "{shown}");
             ensure_mended(&wrong, "clock")

@@ -8,9 +8,9 @@ use serde_json::Value;
 use weave_netns::lab::{GATEWAY, OUTSIDE};
 use weave_netns::probe::{self, PORT, Server};
 use weave_netns::system::System;
+use weave_netns::wait::within;
 use weave_netns::{AgentOptions, Host, Lab, Pod, dns, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Shorter than the 30 s after which the agent probes without a reason.
 const CURE_TIMEOUT: Duration = Duration::from_secs(15);
 const IPV6: &str = "--ipv6-prefix=auto";
@@ -35,7 +35,7 @@ fn doctor(node: &System) -> Result<[String; 2]> {
 
 /// Waits until the status has one warning for each of the `words`, and no others. Returns the warnings.
 fn wait_warnings(host: &Host, words: &[&str]) -> Result<String> {
-    eventually(CURE_TIMEOUT, &format!("{} warns of {words:?}", host.name()), || {
+    within(CURE_TIMEOUT, &format!("{} warns of {words:?}", host.name()), || {
         let warnings: Vec<String> = serde_json::from_value(host.status(&[])?["node"]["warnings"].take())?;
         let text = warnings.join("\n");
         ensure!(warnings.len() == words.len() && words.iter().all(|word| text.contains(word)), "{text}");
@@ -59,14 +59,14 @@ impl Mesh {
         a.host.launch(&AgentOptions::default().flags(flags))?;
         a.host.wait_ready()?;
         b.host.launch(&AgentOptions::with_peers(&[&a.host]).flags(flags))?;
-        eventually(TIMEOUT, "the node with open ports points to the other", || {
+        eventually("the node with open ports points to the other", || {
             let [_, remedy] = doctor(&b)?;
             ensure!(commands(&remedy) == ["weave doctor"], "{remedy}");
             Ok(())
         })?;
         follow(&a, &doctor(&a)?[1])?;
-        eventually(TIMEOUT, "the second node joins", || b.host.wait_ready())?;
-        eventually(TIMEOUT, "the doctor is content", || {
+        eventually("the second node joins", || b.host.wait_ready())?;
+        eventually("the doctor is content", || {
             let found = [doctor(&a)?, doctor(&b)?];
             ensure!(found.iter().all(|[severity, _]| severity == "ok"), "{found:?}");
             Ok(())
@@ -83,7 +83,7 @@ impl Mesh {
         host.ns()?.nft(&format!(
             "table ip ports {{ chain published {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {service}; }}; }}"
         ))?;
-        eventually(TIMEOUT, "the port answers", || {
+        eventually("the port answers", || {
             probe::ask_tcp(lab.underlay(), (host.address(), 30080).into()).map(drop)
         })
     }
@@ -96,14 +96,12 @@ impl Mesh {
             wait_warnings(host, &[])?;
             let _servers = (far.serve()?, far.serve_ipv6()?, Server::start(&*host.ns()?, "node", PORT)?);
             for server in [far.service(), far.ipv6_service()?, SocketAddr::new(OUTSIDE.parse()?, PORT)] {
-                eventually(CURE_TIMEOUT, "the pod connects", || probe::ask_tcp(pod.ns(), server))?;
+                within(CURE_TIMEOUT, "the pod connects", || probe::ask_tcp(pod.ns(), server))?;
             }
             let node: IpAddr = serde_json::from_value(host.status(&[])?["node"]["address"].take())?;
             let name = format!("on-{}.weave.local", host.name());
             host.weave(&["dns-add", pod.container(), "-h", &name])?;
-            eventually(CURE_TIMEOUT, "the name resolves", || {
-                dns::Client::new(pod.ns(), node)?.resolve(&name)
-            })?;
+            within(CURE_TIMEOUT, "the name resolves", || dns::Client::new(pod.ns(), node)?.resolve(&name))?;
             for server in [node, IpAddr::from([169, 254, 67, 83])] {
                 ensure!(dns::resolve_by_tcp(pod.ns(), server, &name)? == pod.address());
             }
@@ -112,7 +110,7 @@ impl Mesh {
                 "the node is open to pods"
             );
         }
-        eventually(TIMEOUT, "the check passes", || {
+        eventually("the check passes", || {
             let output = self.b.host.weave(&["check"])?;
             let mut warnings = output.lines().filter(|row| row.starts_with("warning"));
             let is_well = warnings.all(|row| row.contains("(--open-to-anyone)"));
@@ -142,14 +140,14 @@ fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
                 "echo '<zone><interface name=\"eth0\"/><forward/></zone>' > /etc/firewalld/zones/{zone}.xml"
             ))?;
             node.spawn("nice -n -5 firewalld --nofork")?;
-            eventually(TIMEOUT, "firewalld runs", || node.run("firewall-cmd --state").map(drop))
+            eventually("firewalld runs", || node.run("firewall-cmd --state").map(drop))
         })?;
         let (a, b) = (&mesh.a, &mesh.b);
         ensure!(a.host.try_weave(&["check"])?.code == Some(1));
         follow(a, &wait_warnings(&a.host, &["forwarded packets", "forwarded IPv6 packets", "DNS"])?)?;
         wait_warnings(&a.host, &[])?;
         // The manual's commands are for IPv4.
-        follow(b, &eventually(TIMEOUT, "only b fails", || failed_check(&a.host, "b"))?)?;
+        follow(b, &eventually("only b fails", || failed_check(&a.host, "b"))?)?;
         // The last command was a reload, after which firewalld has only its saved rules.
         mesh.ensure_healthy(lab)?;
         mesh.ensure_only_published_ports_are_open(lab)?;
@@ -163,8 +161,8 @@ fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
         )?;
         let (_server, [one, other]) = (mesh.pods[1].serve()?, &mesh.pods);
         ensure!(probe::ask_tcp(one.ns(), other.service()).is_err());
-        follow(b, &eventually(TIMEOUT, "only b fails", || failed_check(&a.host, "b"))?)?;
-        eventually(TIMEOUT, "the pod connects", || probe::ask_tcp(one.ns(), other.service()).map(drop))
+        follow(b, &eventually("only b fails", || failed_check(&a.host, "b"))?)?;
+        eventually("the pod connects", || probe::ask_tcp(one.ns(), other.service()).map(drop))
     });
 }
 
@@ -195,17 +193,17 @@ fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
         let wrapper = vec!["env".to_owned(), setting.to_owned()];
         a.host.launch(&AgentOptions { wrapper, ..AgentOptions::default().flag(IPV6) })?;
         a.host.wait_ready()?;
-        eventually(TIMEOUT, "the check passes", || a.host.weave(&["check"]))?;
+        eventually("the check passes", || a.host.weave(&["check"]))?;
         wait_warnings(&a.host, &[])?;
         ensure!(ask(OUTSIDE).is_err(), "the rule does not hold");
         ask(GATEWAY)?;
         for server in [one.service(), one.ipv6_service()?] {
-            eventually(TIMEOUT, "the pod connects", || probe::ask_tcp(other.ns(), server))?;
+            eventually("the pod connects", || probe::ask_tcp(other.ns(), server))?;
         }
 
         // This rule leaves out the packets from other nodes.
         a.run("ufw route delete allow from 10.32.0.0/12; ufw route allow in on weave")?;
-        follow(a, &eventually(TIMEOUT, "only a fails", || failed_check(&mesh.b.host, "a"))?)?;
+        follow(a, &eventually("only a fails", || failed_check(&mesh.b.host, "a"))?)?;
         probe::ask_tcp(other.ns(), one.service()).map(drop)
     });
 }

@@ -1,12 +1,9 @@
 //! Who reads the flow logs and the agents' logs of a locked mesh.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::{Host, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const ADVICE: &str = "`weave set flow-readers=shop` on hub";
 
 #[test]
@@ -17,7 +14,7 @@ fn only_readers_get_the_logs_of_other_nodes() {
         let (ledger, till) = (hub.pod("ledger")?, shop.pod("till")?);
         let _servers = (ledger.serve()?, till.serve()?);
         for (from, to) in [(&ledger, &till), (&till, &ledger)] {
-            eventually(TIMEOUT, "the pods communicate", || probe::ask_tcp(from.ns(), to.service()))?;
+            eventually("the pods communicate", || probe::ask_tcp(from.ns(), to.service()))?;
         }
         check_reads_all(&hub, "shop")?;
 
@@ -50,7 +47,7 @@ fn check_reads_all(reader: &Host, other: &str) -> Result<()> {
 
 /// Waits until `weave flows` shows exactly one flow from each of these pods, and has this exit status.
 fn wait_flows(host: &Host, sources: &[&str], status: i32) -> Result<()> {
-    eventually(TIMEOUT, "the node shows the flows that it may read", || {
+    eventually("the node shows the flows that it may read", || {
         let shown = host.try_weave(&["flows", "--json", "--port", &probe::PORT.to_string()])?;
         let flows: Vec<Value> = shown.stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
         let names = flows

@@ -9,18 +9,17 @@ use weave_netns::lab::run_in_lab;
 use weave_netns::pair::{Pair, PathKind};
 use weave_netns::probe::{Flow, Server};
 use weave_netns::program::Version;
-use weave_netns::wait::eventually;
+use weave_netns::wait::{deadline, eventually};
 use weave_netns::{Host, Lab};
 
 const INTERVAL: Duration = Duration::from_millis(10);
-const TIMEOUT: Duration = Duration::from_secs(45);
 
 fn pair(lab: &Lab) -> Result<Pair> {
     Pair::with_flags(lab, PathKind::Sleeve, 1500, &["--handover"])
 }
 
 fn wait_serving(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the successor serves the node", || host.probe_startup())
+    eventually("the successor serves the node", || host.probe_startup())
 }
 
 fn ensure_ends_with(host: &Host, cause: &str) -> Result<()> {
@@ -60,7 +59,7 @@ fn connection_outlasts_handovers_and_a_killed_successor() {
         let pair = pair(lab)?;
         let host = &pair.hosts[0];
         let unencrypted = Capture::start(&*host.ns()?, UPLINK, "udp port 6784 or net 10.32.0.0/12")?;
-        let stream = Flow::tcp_with_timeout(pair.one.ns(), pair.other.service(), INTERVAL, TIMEOUT)?;
+        let stream = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         let old = host.launch_successor(&[])?.context("no agent ran")?;
         wait_serving(host)?;
         host.kill_agent()?;
@@ -118,7 +117,7 @@ fn long_successor_that_reaches_no_node_gives_the_node_back() {
         let began = std::time::Instant::now();
         while host.is_running()? {
             ensure!(host.probe_startup().is_err(), "the probe passes");
-            ensure!(began.elapsed() < TIMEOUT, "the successor stays");
+            ensure!(began.elapsed() < deadline(), "the successor stays");
         }
         ensure_ends_with(host, "because it reaches no other node")?;
         pair.wait_reachable("the old agent returns")

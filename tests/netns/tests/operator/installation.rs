@@ -1,12 +1,9 @@
 //! What every way to install weave must achieve: pods of two nodes communicate, although their firewalls drop forwarded
 //! packets.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
 use weave_netns::{cni, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// A node with its own mounts.
@@ -36,7 +33,7 @@ pub(crate) fn ensure_pods_communicate(nodes: [&impl Shell; 2], plugins: &str) ->
     }
     for (node, address) in nodes.into_iter().zip(addresses.iter().rev()) {
         let ping = format!("ip netns exec pod ping -c 1 -W 1 {address}");
-        eventually(TIMEOUT, "the pods reach each other", || node.run(&ping))?;
+        eventually("the pods reach each other", || node.run(&ping))?;
         node.run("iptables -S FORWARD | grep -x -- '-P FORWARD DROP'").context("the policy has changed")?;
     }
     nodes

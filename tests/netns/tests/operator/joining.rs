@@ -1,12 +1,9 @@
 //! Nodes join a mesh with a token, and cannot join without it.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weave_netns::{AgentOptions, Host, command, eventually, probe, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 fn universe(host: &Host) -> Result<String> {
     Ok(host.status(&["ipam"])?["universe"].to_string())
@@ -21,7 +18,7 @@ fn nodes_join_one_mesh_by_token_in_any_order() {
         first.launch(&AgentOptions::secured())?;
         first.wait_ready()?;
         let token = first.token()?;
-        eventually(TIMEOUT, "the first start logs the command for other nodes", || {
+        eventually("the first start logs the command for other nodes", || {
             ensure!(first.log().contains(&format!("weave launch --token {token}\n")), "{}", first.log());
             Ok(())
         })?;
@@ -31,7 +28,7 @@ fn nodes_join_one_mesh_by_token_in_any_order() {
         // The second node starts while the first is down.
         first.stop_agent()?;
         early.launch(&AgentOptions::joining(&token))?;
-        eventually(TIMEOUT, "the second node dials the first", || {
+        eventually("the second node dials the first", || {
             let connections = early.status(&["connections"])?.to_string();
             ensure!(connections.contains(&first.address().to_string()), "{connections}");
             Ok(())
@@ -71,7 +68,7 @@ fn nodes_join_one_mesh_by_token_in_any_order() {
             ensure!(universe(host)? == universe(&first)?, "{} is in another universe", host.name());
         }
         let (one, other) = (early.pod("one")?, last.pod("other")?);
-        eventually(TIMEOUT, "pods connect", || probe::ping(one.ns(), other.address()))
+        eventually("pods connect", || probe::ping(one.ns(), other.address()))
     });
 }
 

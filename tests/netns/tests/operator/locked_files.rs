@@ -1,16 +1,13 @@
 //! The files of a locked mesh: a lost or misplaced one is reported, and never opens the mesh.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::program::Version::{Oldest, Today};
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 fn wait_status(host: &Host, text: &str) -> Result<()> {
-    eventually(TIMEOUT, "the status has the text", || {
+    eventually("the status has the text", || {
         let status = host.try_weave(&["status"])?.output();
         ensure!(status.contains(text), "{text:?} is not in {status}");
         Ok(())
@@ -63,7 +60,7 @@ fn admin_key_is_on_one_node_and_in_no_report() {
         wait_status(&first, "No problems")?;
 
         second.weave(&take_over)?;
-        eventually(TIMEOUT, "the former admin node deletes its key", || {
+        eventually("the former admin node deletes its key", || {
             ensure!(!file.exists(), "the file exists");
             Ok(())
         })?;

@@ -19,8 +19,6 @@ use serde_json::{Value, json};
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::{AgentOptions, Host, Pod, eventually};
 
-/// An agent repeats a failed dial after at most 38 s.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a test waits for a datagram.
 const OBSERVATION: Duration = Duration::from_millis(200);
 
@@ -39,7 +37,7 @@ impl Node {
 
     /// Waits until the pods exchange datagrams in both directions.
     fn wait_reaches(&self, other: &Self) -> Result<()> {
-        eventually(TIMEOUT, "the pods communicate", || {
+        eventually("the pods communicate", || {
             ensure!(self.delivers_to(other)?, "{} does not reach {}", self.pod.name(), other.pod.name());
             ensure!(other.delivers_to(self)?, "{} does not reach {}", other.pod.name(), self.pod.name());
             Ok(())
@@ -71,8 +69,8 @@ impl Node {
 
     /// Opens a TCP connection that stays in use until [`ensure_lasted`].
     fn connect(&self, other: &Self) -> Result<Flow> {
-        eventually(TIMEOUT, "the pods connect", || {
-            Flow::tcp_with_timeout(self.pod.ns(), other.pod.service(), Duration::from_millis(100), TIMEOUT)
+        eventually("the pods connect", || {
+            Flow::tcp(self.pod.ns(), other.pod.service(), Duration::from_millis(100))
         })
     }
 }
@@ -84,14 +82,14 @@ fn ensure_lasted(connection: Flow) -> Result<()> {
 
 /// Waits until the member list of `host` has exactly the nodes with these host names.
 fn wait_members(host: &Host, expected: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} knows the members", host.name()), || {
+    eventually(&format!("{} knows the members", host.name()), || {
         ensure_nicknames(&host.status(&[])?["membership"]["members"], expected)
     })
 }
 
 /// Waits until exactly the nodes with these host names own addresses.
 fn wait_owners(host: &Host, expected: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} knows the owners", host.name()), || {
+    eventually(&format!("{} knows the owners", host.name()), || {
         ensure_nicknames(&host.status(&["ipam"])?["shares"], expected)
     })
 }
@@ -104,7 +102,7 @@ fn ensure_nicknames(list: &Value, expected: &[&str]) -> Result<()> {
 }
 
 fn wait_no_problems(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} has no problems", host.name()), || {
+    eventually(&format!("{} has no problems", host.name()), || {
         let problems = &host.status(&[])?["problems"];
         ensure!(*problems == json!([]), "{problems}");
         Ok(())
@@ -113,7 +111,7 @@ fn wait_no_problems(host: &Host) -> Result<()> {
 
 /// Waits until the output of a command contains `text`, whatever its exit code.
 fn wait_output(host: &Host, arguments: &[&str], text: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("{arguments:?} on {} prints {text:?}", host.name()), || {
+    eventually(&format!("{arguments:?} on {} prints {text:?}", host.name()), || {
         let output = host.try_weave(arguments)?.output();
         ensure!(output.contains(text), "{output}");
         Ok(())
@@ -133,8 +131,8 @@ fn change_without(host: &Host, absent: &Host, arguments: &[&str]) -> Result<Stri
 
 /// Lets a revoked node dial an address, and waits until the agent there has refused it.
 fn wait_refused_at(revoked: &Host, address: Ipv4Addr) -> Result<()> {
-    eventually(TIMEOUT, "the agent dials", || revoked.weave(&["connect", &address.to_string()]))?;
-    eventually(TIMEOUT, &format!("{address} refuses {}", revoked.name()), || {
+    eventually("the agent dials", || revoked.weave(&["connect", &address.to_string()]))?;
+    eventually(&format!("{address} refuses {}", revoked.name()), || {
         let shown = revoked.try_weave(&["status", "connections"])?.stdout;
         let is_refusal = |line: &str| line.contains(&format!("{address}:")) && line.contains("revoked");
         ensure!(shown.lines().any(is_refusal), "{shown}");

@@ -8,7 +8,6 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::probe::{self, Flow};
 use weave_netns::{AgentOptions, Host, Pair, Pod, command, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const SECRET_FILE: &str = "cluster-secret";
 
 /// Replaces the secret as the note says.
@@ -30,7 +29,7 @@ fn follow(note: &str, hosts: &[&Host]) -> Result<()> {
             }
             std::fs::write(&file, lines.join("\n"))?;
         }
-        eventually(TIMEOUT, step, || {
+        eventually(step, || {
             ensure!(hosts.iter().all(|host| host.log().matches(logged).count() > done), "not logged");
             Ok(())
         })?;
@@ -40,7 +39,7 @@ fn follow(note: &str, hosts: &[&Host]) -> Result<()> {
 
 /// Waits until the status names exactly these nodes as locked out.
 fn wait_locked_out(host: &Host, names: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, "the status names the nodes that are locked out", || {
+    eventually("the status names the nodes that are locked out", || {
         let status = host.try_weave(&["status"])?.stdout;
         let line = status.lines().find(|line| line.contains("has locked out")).unwrap_or_default();
         let named = line.split("which").next().unwrap_or_default();
@@ -72,11 +71,11 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         let pair = Pair::from_hosts(vec![a.clone(), b.clone()])?;
         let pods = [removed.pod("removed-pod")?, stolen.pod("stolen-pod")?, late.pod("late-pod")?];
         for (host, pod) in [&removed, &stolen, &late].into_iter().zip(&pods) {
-            host.wait_path_alive(&a, "fastdp", TIMEOUT)?;
-            eventually(TIMEOUT, "a member reaches the pod", || probe::ping(pod.ns(), pair.one.ip()))?;
+            host.wait_path_alive(&a, "fastdp")?;
+            eventually("a member reaches the pod", || probe::ping(pod.ns(), pair.one.ip()))?;
         }
         removed.stop_agent()?;
-        let note = eventually(TIMEOUT, "the peer is removed", || {
+        let note = eventually("the peer is removed", || {
             let finished = a.try_weave(&["rmpeer", "removed"])?;
             ensure!(finished.success(), "{}", finished.output());
             Ok(finished.stderr)
@@ -88,7 +87,7 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         removed.relaunch()?;
         wait_locked_out(&a, &["stolen", "late"])?;
         for pod in &pods {
-            eventually(TIMEOUT, "the path is closed", || ensure_nothing_arrives(pod, &pair.one))?;
+            eventually("the path is closed", || ensure_nothing_arrives(pod, &pair.one))?;
         }
 
         // A restart opens no path, and closes none to a peer that is only stopped.
@@ -105,9 +104,9 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         b.relaunch()?;
         std::fs::copy(a.data_dir().join(SECRET_FILE), late.data_dir().join(SECRET_FILE))?;
         late.launch(&AgentOptions::secured())?;
-        a.wait_path_alive(&late, "fastdp", TIMEOUT)?;
-        eventually(TIMEOUT, "the node is back", || probe::ping(pods[2].ns(), pair.one.ip()))?;
-        eventually(TIMEOUT, "the peer is removed", || a.weave(&["rmpeer", "stolen"]))?;
+        a.wait_path_alive(&late, "fastdp")?;
+        eventually("the node is back", || probe::ping(pods[2].ns(), pair.one.ip()))?;
+        eventually("the peer is removed", || a.weave(&["rmpeer", "stolen"]))?;
         wait_locked_out(&a, &[])?;
         ensure_nothing_arrives(&pods[1], &pair.one)
     });

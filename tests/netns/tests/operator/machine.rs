@@ -4,14 +4,12 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::{Host, Lab, command, eventually};
 
 use crate::installation::{self, Shell};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// Gives a process the host name `$0`, and its own directories for the commands. `ip netns exec` has unshared the mounts.
 const NEW_MACHINE: &str = "set -e; hostname $0; mount -t tmpfs none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc; \
     for dir in /opt /var/lib /usr/local; do mount -t tmpfs none $dir; done; mkdir /usr/local/bin; touch /run/ready; exec sleep 1000";
@@ -32,7 +30,7 @@ impl Machine {
             keeper.args([NEW_MACHINE, name]).stdin(Stdio::null()).spawn().context("starting a machine")?;
         let log = host.folder().join("readme.log");
         let machine = Self { host: Arc::clone(&host), log, processes: vec![keeper] };
-        eventually(TIMEOUT, "the machine is ready", || machine.run("test -e /run/ready"))?;
+        eventually("the machine is ready", || machine.run("test -e /run/ready"))?;
         machine.run(&format!("cp {} {} .", host.agent_program().display(), host.shim_program().display()))?;
         installation::prepare(&machine)?;
         Ok(machine)

@@ -1,12 +1,8 @@
 //! The settings on which a mesh must agree: a new node inherits them, and the status names those that are lost or differ.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the agent, or starts it again, with only these flags.
 fn start(host: &Host, flags: &[&str]) -> Result<()> {
@@ -23,7 +19,7 @@ fn warnings(host: &Host) -> Result<Vec<String>> {
 
 /// Waits for a warning with this text. Returns the options that it advises.
 fn wait_advice(host: &Host, text: &str) -> Result<Vec<String>> {
-    eventually(TIMEOUT, &format!("{} warns of {text:?}", host.name()), || {
+    eventually(&format!("{} warns of {text:?}", host.name()), || {
         let all = warnings(host)?;
         let warning = all.iter().find(|it| it.contains(text)).with_context(|| format!("{all:#?}"))?;
         Ok(warning.split('`').skip(1).step_by(2).map(str::to_owned).collect())
@@ -31,7 +27,7 @@ fn wait_advice(host: &Host, text: &str) -> Result<Vec<String>> {
 }
 
 fn wait_no_warning(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} has no warning", host.name()), || {
+    eventually(&format!("{} has no warning", host.name()), || {
         let all = warnings(host)?;
         ensure!(all.is_empty(), "{all:#?}");
         Ok(())
@@ -48,7 +44,7 @@ fn shown_settings(host: &Host) -> Result<String> {
 }
 
 fn wait_settings(host: &Host, expected: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} has {expected}", host.name()), || {
+    eventually(&format!("{} has {expected}", host.name()), || {
         let shown = shown_settings(host)?;
         ensure!(shown == expected, "it has {shown}");
         Ok(())
@@ -96,7 +92,7 @@ fn check_each_way_to_join(release: Version) {
             wait_settings(host, INHERITED)?;
         }
         let (one, other) = (pasted.pod("one")?, by_file.pod("other")?);
-        eventually(TIMEOUT, "pods connect", || probe::ping(one.ns(), other.address()))?;
+        eventually("pods connect", || probe::ping(one.ns(), other.address()))?;
         lab.hosts().iter().try_for_each(|host| wait_no_warning(host))?;
 
         let own = ["--encrypt=false", "--multicast=false", "--ipv6-prefix=off", "--dns-domain=weave.local"];
@@ -206,7 +202,7 @@ fn nodes_that_differ_are_named_on_both_sides() {
         ];
         ensure!(a.weave(&["status"])?.contains("travel encrypted, but not those between b and c)"));
         crate::ui::open(&a)?.wait_text("#trouble", &["between b and c can travel unencrypted"])?;
-        let checked = eventually(TIMEOUT, "the check passes", || a.weave(&["check"]))?;
+        let checked = eventually("the check passes", || a.weave(&["check"]))?;
         ensure!(checked.contains("warning b and c") && !checked.contains("All is well"), "{checked}");
         ensure!(b.weave(&["token"])?.contains("--encrypt"), "a new node would not encrypt");
 

@@ -1,16 +1,12 @@
 //! `weave nodes`.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Waits until `host` describes `other` as expected, and returns that description.
 fn wait_node(host: &Host, other: &Host, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
-    eventually(TIMEOUT, "the list has the node", || {
+    eventually("the list has the node", || {
         let nodes: Vec<Value> = serde_json::from_str(&host.weave(&["nodes", "--json"])?)?;
         let node = nodes.into_iter().find(|node| node["name"] == other.name()).context("it is missing")?;
         ensure!(is_expected(&node), "{node}");
@@ -36,7 +32,7 @@ fn list_shows_a_relay_and_remembers_an_offline_node() {
         b.stop_agent()?;
         let offline = wait_node(a, b, |node| node["online"] == false && node["last_seen"].is_u64())?;
         ensure!(offline["addresses"] == online["addresses"] && offline["path"].is_null(), "{offline}");
-        eventually(TIMEOUT, "the time is saved", || {
+        eventually("the time is saved", || {
             let saved = std::fs::read_to_string(a.data_dir().join("last-seen.json"))?;
             ensure!(saved.contains(&offline["last_seen"].to_string()), "{saved}");
             Ok(())

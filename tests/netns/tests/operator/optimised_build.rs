@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
@@ -23,8 +22,6 @@ const FIXED_CHAINS: [&str; 5] = ["forward", "input", "deny_egress", "deny_ingres
 /// The namespace that the lab names in CNI_ARGS.
 const NAMESPACE: &str = "lab";
 const SUPPRESSIONS: &str = concat!("--suppressions=", env!("CARGO_MANIFEST_DIR"), "/valgrind.supp");
-/// Long enough for an agent under valgrind on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Two nodes with encryption. The first has a firewall that drops forwarded packets, and a server with policies.
 struct Scene {
@@ -57,9 +54,9 @@ impl Scene {
         options.flags.extend(kubernetes_flags(host, "https://127.0.0.1:6443")?);
         options.wrapper = wrapper.iter().map(|word| (*word).to_owned()).collect();
         host.launch(&options)?;
-        eventually(TIMEOUT, "the agent is ready", || host.weave(&["status"]))?;
-        eventually(TIMEOUT, "a pod is attached", || host.pod("guest"))?.detach(host)?;
-        eventually(TIMEOUT, "the agent enforces the policies", || {
+        eventually("the agent is ready", || host.weave(&["status"]))?;
+        eventually("a pod is attached", || host.pod("guest"))?.detach(host)?;
+        eventually("the agent enforces the policies", || {
             let rules = host.ns()?.run("nft list map inet weave_policy ingress")?;
             ensure!(rules.contains(&server.address().to_string()), "{rules}");
             Ok(())
@@ -169,10 +166,10 @@ fn long_timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
             &Scene::new(lab, &["valgrind", "--fair-sched=yes", SUPPRESSIONS])?;
         let host = &hosts[0];
         let _serves = server.serve()?;
-        eventually(TIMEOUT, "the friend connects", || probe::ask_tcp(friend.ns(), server.service()))?;
+        eventually("the friend connects", || probe::ask_tcp(friend.ns(), server.service()))?;
         ensure!(probe::ask_tcp(stranger.ns(), server.service()).is_err(), "the stranger connects");
         for (from, result) in [(friend, "TCP 7000"), (stranger, "drops the packet by the network policies")] {
-            eventually(TIMEOUT, "the trace reaches the server's node", || {
+            eventually("the trace reaches the server's node", || {
                 let ends = [from.address().to_string(), server.service().to_string()];
                 let output = host.try_weave(&["trace", &ends[0], &ends[1]])?.output();
                 ensure!(output.contains(result), "{output}");

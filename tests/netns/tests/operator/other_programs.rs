@@ -2,14 +2,11 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_netns::api_server::ApiServer;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn launch(api: &ApiServer, host: &Host, flags: &[&str]) -> Result<()> {
     let options = AgentOptions { flags: api.add_node(host)?, ..AgentOptions::default() };
@@ -47,7 +44,7 @@ fn status_names_a_kube_proxy_that_breaks_policies() {
         api.put("networkpolicies", json!({ "metadata": metadata, "spec": { "podSelector": {} } }));
         let proxy = listen(&host, 10249)?;
         launch(&api, &host, &[])?;
-        eventually(TIMEOUT, "the status warns", || {
+        eventually("the status warns", || {
             respond(&proxy, "/configz", r#"{"iptables": {"masqueradeAll": true}}"#)?;
             ensure_shown(&host, "status", "remove masqueradeAll")
         })
@@ -62,14 +59,14 @@ fn migration_waits_while_flannel_routes_without_a_tunnel() {
         let node = host.ns()?;
         node.ip(&format!("route add 10.244.1.0/24 via {}", other.address()))?;
         launch(&api, &host, &["--migrate-from=flannel"])?;
-        eventually(TIMEOUT, "the route is named", || {
+        eventually("the route is named", || {
             ensure_shown(&host, "status", "Flannel routes 10.244.1.0/24")?;
             ensure_shown(&host, "migrate", "Wait: Flannel routes 10.244.1.0/24")
         })?;
         ensure!(host.try_weave(&["migrate", "switch", "a"])?.code == Some(1), "the switch is not refused");
         node.ip("link add flannel-wg up type bridge")?;
         node.ip("route replace 10.244.1.0/24 dev flannel-wg")?;
-        eventually(TIMEOUT, "only the encryption is named", || {
+        eventually("only the encryption is named", || {
             ensure_shown(&host, "migrate", "Next, switch a")?;
             ensure_shown(&host, "migrate", "but weave does not")
         })
@@ -85,7 +82,7 @@ fn migration_warns_until_weave_encrypts_as_weave_net_does() {
         let serve = || respond(&router, "/status", "        Service: router\n     Encryption: enabled\n");
         let flags = ["--migrate-from=weave-net=10.48.0.0/12", "--second-names", "--encrypt"];
         launch(&api, &host, &flags[..2])?;
-        eventually(TIMEOUT, "the status warns", || {
+        eventually("the status warns", || {
             serve().and_then(|()| ensure_shown(&host, "status", "but weave does not"))
         })?;
         host.stop_agent()?;

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
 use weave_netns::capture::Capture;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
-use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, VM_TIMEOUT, Vm};
+use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, Vm};
+use weave_netns::wait::deadline;
 use weave_netns::{Lab, eventually, run_in_lab};
 
 /// The file that the server sends. Both machines have it.
@@ -99,14 +100,14 @@ impl Nodes<'_> {
         self.two.run(&format!(
             "{IP} netns exec server socat -b 700 -t 5 TCP-LISTEN:7,fork,nodelay PIPE > /dev/null 2>&1 &"
         ))?;
-        eventually(VM_TIMEOUT, "the server answers", || self.echo(&server))?;
+        eventually("the server answers", || self.echo(&server))?;
         Ok(server)
     }
 
     /// Compares the bytes of streams in both directions, without and with encryption.
     fn check_nics(&self, server: &str, are_faulty: [bool; 2]) -> Result<()> {
         let check_streams = |method: &str| {
-            eventually(VM_TIMEOUT, &format!("{method} is selected"), || {
+            eventually(&format!("{method} is selected"), || {
                 for vm in [&self.one, &self.two] {
                     let path = &status(vm)?["router"]["peers"][1]["method"];
                     ensure!(path["name"] == method && path["round_trip_us"].is_number(), "{path}");
@@ -140,7 +141,7 @@ impl Nodes<'_> {
             weave launch --secret-file=/secret --machine-id={name} --nickname={name} --kubernetes --node-name={name} \
                 --api-server={url} --service-account={ACCOUNT} {options} > /dev/console 2>&1 &"
         ))?;
-        eventually(VM_TIMEOUT, "the agent is ready", || vm.run("weave status").map(drop))
+        eventually("the agent is ready", || vm.run("weave status").map(drop))
     }
 
     /// Creates a pod, and returns its address.
@@ -184,7 +185,7 @@ impl Nodes<'_> {
     fn wait_shortcut(&self, server: &str, counters: &[&str]) -> Result<()> {
         const MIN_PACKETS: u64 = 100;
         let caches = || -> Result<[Value; 2]> { Ok([flow_cache(&self.one)?, flow_cache(&self.two)?]) };
-        let before = eventually(VM_TIMEOUT, "all earlier flows are counted", || {
+        let before = eventually("all earlier flows are counted", || {
             let shown = caches()?;
             ensure!(shown.iter().all(|cache| cache["flows"] == 0), "{shown:?}");
             Ok(shown)
@@ -203,14 +204,14 @@ impl Nodes<'_> {
                 return Ok(());
             }
             ensure!(
-                start.elapsed() < VM_TIMEOUT,
+                start.elapsed() < deadline(),
                 "few packets take the shortcut: {before:?}, then {after:?}"
             );
         }
     }
 
     fn wait_obstacle(&self, server: &str, reason: &str) -> Result<()> {
-        eventually(VM_TIMEOUT, &format!("a flow is cached, and the status says `{reason}`"), || {
+        eventually(&format!("a flow is cached, and the status says `{reason}`"), || {
             self.echo(server)?;
             let shown = flow_cache(&self.one)?;
             ensure!(shown["shortcut"]["reason"] == reason, "{shown}");
@@ -256,7 +257,7 @@ impl Nodes<'_> {
             self.wait_obstacle(server, &format!("the uplink {uplink} is a device of type {kind}"))?;
         }
         self.run_on_both(&format!("for name in bond6 vlan6 vlan5; do {IP} link delete $name; done"))?;
-        eventually(VM_TIMEOUT, "the card carries the packets again", || self.echo(server))
+        eventually("the card carries the packets again", || self.echo(server))
     }
 
     /// Checks that IPsec ends the shortcut.
@@ -286,22 +287,18 @@ impl Nodes<'_> {
         {
             self.lab.add_rules("ports", block)?;
             let cached_before = self.cached_packets()?;
-            eventually(
-                VM_TIMEOUT,
-                &format!("{method} carries TCP and SCTP, and the flow cache works"),
-                || {
-                    self.fetch("TCP", server)?;
-                    self.fetch("SCTP", server)?;
-                    let peers = status(&self.one)?["router"]["peers"].clone();
-                    ensure!(peers[1]["method"]["name"] == method, "{peers}");
-                    ensure!(
-                        self.cached_packets()? > cached_before,
-                        "{}",
-                        status(&self.two)?["node"]["flow_cache"]
-                    );
-                    Ok(())
-                },
-            )?;
+            eventually(&format!("{method} carries TCP and SCTP, and the flow cache works"), || {
+                self.fetch("TCP", server)?;
+                self.fetch("SCTP", server)?;
+                let peers = status(&self.one)?["router"]["peers"].clone();
+                ensure!(peers[1]["method"]["name"] == method, "{peers}");
+                ensure!(
+                    self.cached_packets()? > cached_before,
+                    "{}",
+                    status(&self.two)?["node"]["flow_cache"]
+                );
+                Ok(())
+            })?;
         }
         self.lab.remove_rules("ports")
     }
@@ -342,7 +339,7 @@ impl Nodes<'_> {
             "metadata": { "namespace": "lab", "name": "only-sctp" },
             "spec": { "podSelector": { "matchLabels": { "app": "server" } }, "policyTypes": ["Ingress"], "ingress": [rule] },
         }));
-        eventually(VM_TIMEOUT, "the policy denies TCP and allows SCTP", || {
+        eventually("the policy denies TCP and allows SCTP", || {
             self.fetch("SCTP", server)?;
             ensure!(self.fetch("TCP", server).is_err(), "TCP passes");
             self.fetch("SCTP", server)

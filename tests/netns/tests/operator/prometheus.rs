@@ -9,10 +9,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::prometheus::Prometheus;
+use weave_netns::wait::within;
 use weave_netns::{Host, Pod, cni, command, eventually, probe, run_in_lab};
 
-/// The agents read their counters every 10 seconds.
-const TIMEOUT: Duration = Duration::from_secs(30);
 const ALERT_DELAY: Duration = Duration::from_secs(1);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 /// Metrics that have no samples here, because the mesh has no network policies, outside machines or problems.
@@ -65,12 +64,11 @@ fn packets_and_drops_are_counted_for_their_peer() {
             &format!("ip saddr {0} udp dport 6784 drop\nip daddr {0} udp dport 6784 drop", c.address()),
         )?;
         let prometheus = Prometheus::start(lab, &[a, b, c], ALERT_DELAY)?;
-        let expect =
-            |expression: &str| eventually(TIMEOUT, "the value", || expect_series(&prometheus, expression));
+        let expect = |expression: &str| eventually("the value", || expect_series(&prometheus, expression));
         let (server, clients) = (a.pod("server")?, [b.pod("client")?, c.pod("client")?]);
         for (host, method) in [(b, "fastdp"), (c, "sleeve")] {
-            host.wait_path_alive(a, method, TIMEOUT)?;
-            a.wait_path_alive(host, method, TIMEOUT)?;
+            host.wait_path_alive(a, method)?;
+            a.wait_path_alive(host, method)?;
         }
         expect("weave_peer_reachable{instance='a', nickname='c', method='sleeve'}")?;
         let cases = [(b, 3, "vxlan", "forged_source"), (c, 5, "tunnel", "foreign source")];
@@ -99,7 +97,7 @@ fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -
     fs::write(&obstacle, "")?;
     let start = |name: &str| Pod::attach_with(host, host.bare_pod(name)?, name, ";WEAVE_LABELS=app=web");
     let mut number = 0;
-    eventually(TIMEOUT, "the alert fires", || {
+    eventually("the alert fires", || {
         number += 1;
         ensure!(start(&format!("refused{number}")).is_err(), "a pod has started");
         expect_series(prometheus, "ALERTS{alertstate='firing', alertname='WeaveNotReady', instance='a'}")
@@ -134,7 +132,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.flag("--metrics-addr=0.0.0.0:6782"))?;
         let prometheus = Prometheus::start(lab, &[&hosts[0], &hosts[1]], ALERT_DELAY)?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
-        eventually(TIMEOUT, "the pods connect", || probe::ping(one.ns(), other.address()))?;
+        eventually("the pods connect", || probe::ping(one.ns(), other.address()))?;
 
         // The graph of drops by peer needs a dropped packet.
         send_with_foreign_source(&hosts[1], one.address())?;
@@ -152,11 +150,11 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
         let metrics = metrics_of_alerts(&alerts);
         ensure!(metrics.len() > 5, "the alerts use only these metrics: {metrics:?}");
         expressions.extend(metrics.into_iter().map(str::to_owned));
-        eventually(TIMEOUT, "all expressions return series", || {
+        eventually("all expressions return series", || {
             expressions.iter().try_for_each(|expression| expect_series(&prometheus, expression))
         })?;
         // A single scrape that takes longer than its interval raises an alert until the next one.
-        eventually(Duration::from_secs(5), "a healthy mesh has no alerts", || {
+        within(Duration::from_secs(5), "a healthy mesh has no alerts", || {
             let pending = prometheus.query("ALERTS")?;
             ensure!(pending.is_empty(), "{pending:?}");
             Ok(())
@@ -169,7 +167,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
             "ALERTS{alertstate='firing', alertname='WeavePeerUnreachable', nickname='b'}",
             "ALERTS{alertstate='firing', alertname='WeaveAgentAbsent', instance='b'}",
         ] {
-            eventually(TIMEOUT, "the alert fires", || expect_series(&prometheus, alert))?;
+            eventually("the alert fires", || expect_series(&prometheus, alert))?;
         }
         Ok(())
     });

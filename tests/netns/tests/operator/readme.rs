@@ -2,8 +2,6 @@
 //!
 //! `make test-install` runs this test again, with the programs of `cargo install`.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::{eventually, run_in_lab};
 
@@ -14,7 +12,6 @@ pub(crate) const README: &str = include_str!("../../../../README.md");
 const INSTALL: &str = include_str!("../../../../docs/start/install.md");
 /// Where the README's commands install the CNI plugin.
 pub(crate) const PLUGINS: &str = "/opt/cni/bin";
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The command of the README that follows the installation.
 const CHECK: &str = "weave check";
 
@@ -41,10 +38,10 @@ pub(crate) fn follow(machines: &mut [Machine], page: &str) -> Result<()> {
             machines[0].launch(line)?;
         } else if line == "weave invite" {
             for _ in 1..machines.len() {
-                invitations.push(eventually(TIMEOUT, line, || machines[0].run(line))?);
+                invitations.push(eventually(line, || machines[0].run(line))?);
             }
         } else if line.starts_with("weave admin backup") {
-            eventually(TIMEOUT, line, || machines[0].run(line))?;
+            eventually(line, || machines[0].run(line))?;
         } else if line.starts_with("weave launch --token ") {
             for machine in &mut machines[1..] {
                 let invitation: String = invitations.pop().context("the node has no invitation")?;
@@ -53,7 +50,7 @@ pub(crate) fn follow(machines: &mut [Machine], page: &str) -> Result<()> {
         } else {
             for machine in &*machines {
                 // The agents need a moment to start and to connect.
-                eventually(TIMEOUT, line, || machine.run(line))?;
+                eventually(line, || machine.run(line))?;
             }
         }
         if line == CHECK {

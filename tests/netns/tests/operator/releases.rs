@@ -14,7 +14,6 @@ use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
 use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of flows.
 const INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,12 +53,12 @@ impl Mesh {
     fn wait_working(&self, method: &str) -> Result<()> {
         for (host, (from, _)) in self.hosts.iter().zip(&self.pods) {
             for other in others(&self.hosts, host) {
-                host.wait_path_alive(other, method, TIMEOUT)?;
+                host.wait_path_alive(other, method)?;
             }
             for (to, _) in &self.pods {
-                eventually(TIMEOUT, "the pods connect", || probe::reach(from.ns(), to.service(), to.name()))?;
+                eventually("the pods connect", || probe::reach(from.ns(), to.service(), to.name()))?;
             }
-            eventually(TIMEOUT, "the rings are equal", || {
+            eventually("the rings are equal", || {
                 let [own, first] = [host.status(&["ipam"])?, self.hosts[0].status(&["ipam"])?];
                 ensure!(own["entries"] == first["entries"], "{own}\n{first}");
                 Ok(())
@@ -95,7 +94,7 @@ fn serving_pod(host: &Host) -> Result<(Pod, Server)> {
 
 /// Waits until no peer owns more than twice as much as another. Until then, a new peer asks for more, which changes the ring.
 fn wait_balanced(host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the shares are balanced", || {
+    eventually("the shares are balanced", || {
         let ipam = host.status(&["ipam"])?;
         let shares =
             || ipam["shares"].as_array().into_iter().flatten().filter_map(|it| it["addresses"].as_u64());
@@ -136,8 +135,8 @@ fn check_mixed_mesh(release: Version) {
         mesh.wait_working("fastdp")?;
         // Each version sends its queries to the other.
         for host in &mesh.hosts[..2] {
-            eventually(TIMEOUT, "the check passes", || host.weave(&["check"]))?;
-            eventually(TIMEOUT, "all nodes send their flow logs", || {
+            eventually("the check passes", || host.weave(&["check"]))?;
+            eventually("all nodes send their flow logs", || {
                 let flows = host.try_weave(&["flows"])?;
                 let has_all = mesh.pods.iter().all(|(pod, _)| flows.stdout.contains(pod.name()));
                 // Only today's version warns, and only about 0.2.0.
@@ -150,7 +149,7 @@ fn check_mixed_mesh(release: Version) {
                 Ok(())
             })?;
         }
-        eventually(TIMEOUT, "the list of nodes has the versions of both", || {
+        eventually("the list of nodes has the versions of both", || {
             let nodes: Vec<Value> = serde_json::from_str(&mesh.hosts[1].weave(&["nodes", "--json"])?)?;
             for host in &mesh.hosts {
                 let version = host.status(&[])?["version"].take();
@@ -166,12 +165,10 @@ fn check_mixed_mesh(release: Version) {
             mesh.pods.pop();
             let host = mesh.hosts.remove(lost);
             host.power_off()?;
-            eventually(TIMEOUT, "the peer is removed", || {
-                mesh.hosts[requester].weave(&["rmpeer", host.name()])
-            })?;
+            eventually("the peer is removed", || mesh.hosts[requester].weave(&["rmpeer", host.name()]))?;
             mesh.wait_working("fastdp")?;
         }
-        eventually(TIMEOUT, "the flow log names the removed nodes", || {
+        eventually("the flow log names the removed nodes", || {
             let flows = mesh.hosts[1].try_weave(&["flows"])?;
             ensure!(flows.stderr.contains("lost the flows of"), "{flows:?}");
             Ok(())
@@ -255,8 +252,7 @@ fn check_large_mesh(release: Version) {
         let pods: Vec<_> = hosts.iter().step_by(4).map(|host| serving_pod(host)).collect::<Result<_>>()?;
         let connect = |step: usize| {
             pods.iter().zip(pods.iter().cycle().skip(step)).try_for_each(|((from, _), (to, _))| {
-                eventually(TIMEOUT, "the pods connect", || probe::reach(from.ns(), to.service(), to.name()))
-                    .map(drop)
+                eventually("the pods connect", || probe::reach(from.ns(), to.service(), to.name())).map(drop)
             })
         };
         connect(1)?;
@@ -349,7 +345,7 @@ fn check_plugin_and_agent(release: Version) {
             pod.call(host, "CHECK")?;
             first.call(host, "CHECK")?;
             pod.detach(host)?;
-            host.wait_allocations(&before, TIMEOUT)?;
+            host.wait_allocations(&before)?;
         }
         Ok(())
     });
@@ -381,7 +377,7 @@ fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
         mesh.wait_working("fastdp")?;
 
         // The third owner of that mesh has no store here.
-        eventually(TIMEOUT, "the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
+        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
         mesh.wait_working("fastdp")
     });
 }

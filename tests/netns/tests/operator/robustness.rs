@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::ns::Netns;
 use weave_netns::probe;
 use weave_netns::rng::SeededRng;
+use weave_netns::wait::deadline;
 use weave_netns::{Host, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the agent's memory afterwards. An idle agent uses less, also without compiler optimizations.
 const MAX_MEMORY_KIB: u64 = 64 * 1024;
@@ -25,7 +25,7 @@ fn garbage_on_every_socket_changes_nothing() {
         let external = lab.host("external")?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
         let _server = other.serve()?;
-        eventually(TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         let mut rng = SeededRng::from_settings(lab.settings(), 3);
         let (target, node) = (&hosts[0], hosts[0].ns()?);
         for port in [6783, 6784, 6785] {
@@ -63,7 +63,7 @@ fn http_ports_are_local_and_read_only() {
             let request = format!(
                 "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             );
-            let response = http(&node, 6784, request.as_bytes(), TIMEOUT)?;
+            let response = http(&node, 6784, request.as_bytes(), deadline())?;
             let code = response.split_whitespace().nth(1).unwrap_or_default();
             ensure!(code == "404" || code == "405", "{request:?} returned {code}");
         }
@@ -71,7 +71,7 @@ fn http_ports_are_local_and_read_only() {
             &node,
             6784,
             b"GET /status HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n",
-            TIMEOUT,
+            deadline(),
         )?;
         ensure!(page.contains("200 OK"), "GET /status returned {page}");
         Ok(())
@@ -82,7 +82,7 @@ fn still_works(host: &Host, one: &weave_netns::Pod, other: &weave_netns::Pod) ->
     probe::reach(one.ns(), other.service(), "other")?;
     host.status(&[])?;
     let new = host.pod("new")?;
-    eventually(TIMEOUT, "a new pod has a network", || probe::reach(new.ns(), other.service(), "other"))?;
+    eventually("a new pod has a network", || probe::reach(new.ns(), other.service(), "other"))?;
     new.detach(host)
 }
 

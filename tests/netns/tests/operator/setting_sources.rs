@@ -1,7 +1,6 @@
 //! Where a node's settings come from, when a protection ends, and the check before an agent gives up settings that work.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -10,7 +9,6 @@ use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use crate::shared_settings::wait_warnings;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const OPEN: &str = "hosts in the node's network can reach all containers";
 
 fn setting(asker: &Host, node: &str, name: &str) -> Result<Value> {
@@ -42,7 +40,7 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
         }
         ensure_says(&admin, &["settings"], "weave invite --temporary")?;
         ensure_says(&admin, &["settings", "--all"], "WEAVE_FORWARD_ACCEPT=VALUE")?;
-        eventually(TIMEOUT, "the gateway forwards", || ask_through(&door))?;
+        eventually("the gateway forwards", || ask_through(&door))?;
         ensure!(ask_through(&admin).is_err(), "another node is open");
         admin.ensure_fails(&["set", "no-gateway="], "needs no-gateway=true")?;
         admin.weave(&["set", "gateways="])?;
@@ -66,7 +64,7 @@ fn sources_are_shown_and_an_undo_reaches_a_node_invited_meanwhile() {
         let shop = lab.host("shop")?;
         shop.join(&admin.invite(&[])?, &["--no-gateway=false"])?;
         wait_warnings(&shop, &["--no-gateway=false has no effect"])?;
-        let shown = eventually(TIMEOUT, "the shop answers", || setting(&admin, "shop", "no-gateway"))?;
+        let shown = eventually("the shop answers", || setting(&admin, "shop", "no-gateway"))?;
         ensure!(shown["source"] == "mesh" && shown["overruled"][0]["source"] == "option", "{shown}");
         ensure_says(&shop, &["settings"], "weave set multicast=VALUE")?;
         ensure!(!shop.weave(&["settings", "--json"])?.contains("weave-invite-"), "the token is shown");
@@ -92,7 +90,7 @@ fn agent_that_could_not_start_again_keeps_its_settings() {
         shop.pod("pod")?;
 
         fs::copy(admin.data_dir().join("cluster-secret"), secret)?;
-        eventually(TIMEOUT, "the shop follows", || shop.weave(&["status", "multicast"]))?;
+        eventually("the shop follows", || shop.weave(&["status", "multicast"]))?;
         wait_warnings(&shop, &[])
     });
 }
@@ -155,7 +153,7 @@ fn address_of_a_revoked_node_in_an_invitation_is_no_problem() {
         old.power_off()?;
         let shop = lab.host("shop")?;
         shop.join(&token, &[])?;
-        eventually(TIMEOUT, "the dial has failed without a problem", || {
+        eventually("the dial has failed without a problem", || {
             let status = shop.status(&[])?;
             ensure!(
                 status["router"]["connections"].to_string().contains(r#""unanswered":true"#),

@@ -7,8 +7,6 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::probe::{Flow, ask_tcp};
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 const OVERRULED: [&str; 3] = [
     "--encrypt=false has no effect",
     "--multicast=false has no effect",
@@ -31,7 +29,7 @@ spec: {podSelector: {}, ingress: [{}]}
 
 /// Waits until the warnings of a node have exactly these texts.
 pub(crate) fn wait_warnings(host: &Host, texts: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} warns of {texts:?}", host.name()), || {
+    eventually(&format!("{} warns of {texts:?}", host.name()), || {
         let all: Vec<String> = serde_json::from_value(host.status(&[])?["warnings"].take())?;
         ensure!(all.len() == texts.len() && texts.iter().all(|text| all.concat().contains(text)), "{all:#?}");
         Ok(())
@@ -75,8 +73,8 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
 
         let (client, server) = (admin.pod("client")?, old.pod("server")?);
         let _server = server.serve()?;
-        eventually(TIMEOUT, "pods connect", || ask_tcp(client.ns(), server.service()))?;
-        let flow = Flow::tcp_with_timeout(client.ns(), server.service(), Duration::from_millis(50), TIMEOUT)?;
+        eventually("pods connect", || ask_tcp(client.ns(), server.service()))?;
+        let flow = Flow::tcp(client.ns(), server.service(), Duration::from_millis(50))?;
         admin.weave(&["set", "multicast=yes", "mtu=1300"])?;
         old.weave(&["status", "multicast"])?;
         flow.wait_echoes(5)?;
@@ -91,7 +89,7 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         admin.stop_agent()?;
         fs::remove_file(absent.run_dir().join("cni.sock"))?;
         absent.launch(&AgentOptions::secured())?;
-        eventually(TIMEOUT, "the agent listens", || Ok(fs::metadata(absent.run_dir().join("cni.sock"))?))?;
+        eventually("the agent listens", || Ok(fs::metadata(absent.run_dir().join("cni.sock"))?))?;
         let (first, second) = (absent.pod("first")?, absent.pod("second")?);
         let _first = first.serve()?;
         ensure!(first.ns().mtu("eth0")? == 1300, "the pod has the old MTU");
@@ -110,14 +108,14 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         wait_warnings(&absent, &[])?;
         absent.stop_agent()?;
         absent.launch(&AgentOptions::secured().flag("--no-policies"))?;
-        eventually(TIMEOUT, "the policies end", || ask_tcp(second.ns(), first.service()).map(drop))
+        eventually("the policies end", || ask_tcp(second.ns(), first.service()).map(drop))
     });
 }
 
 /// Attaches pods as soon as a joining agent listens, and checks that they have the mesh's settings and policies.
 fn check_new_node(admin: &Host, new: &Host) -> Result<()> {
     new.launch(&AgentOptions::joining(&admin.invite(&[])?))?;
-    eventually(TIMEOUT, "the agent listens", || Ok(fs::metadata(new.run_dir().join("cni.sock"))?))?;
+    eventually("the agent listens", || Ok(fs::metadata(new.run_dir().join("cni.sock"))?))?;
     let (server, client) = (new.pod("new-server")?, new.pod("new-client")?);
     let _server = server.serve()?;
     ensure!(server.ns().mtu("eth0")? == 1300, "the pod lacks the mesh's MTU");
@@ -156,7 +154,7 @@ fn check_policies(admin: &Host, client: &Pod, server: &Pod) -> Result<()> {
         .ensure_fails(&["policy", "apply", &folder(admin, &["", ALLOW])?, "--yes"], "no manifest any more")?;
     // Only the removal of a file breaks the flow.
     let path = folder(admin, &[DENY])?;
-    eventually(TIMEOUT, "the trial finds the flow", || {
+    eventually("the trial finds the flow", || {
         ask_tcp(client.ns(), server.service())?;
         admin.ensure_fails(&["policy", "apply", &path, "--dry-run"], "NetworkPolicy lab/deny (ingress)")
     })?;
@@ -172,7 +170,7 @@ fn check_policies(admin: &Host, client: &Pod, server: &Pod) -> Result<()> {
 
 /// Without multicast, an agent must delete its device for that. The kernel refuses if the loopback device has that name.
 fn check_failed_start(admin: &Host, host: &Host) -> Result<()> {
-    eventually(TIMEOUT, "the name is taken", || {
+    eventually("the name is taken", || {
         host.ns()?.ip_batch("link del weave-mc\nlink property add dev lo altname weave-mc\n")
     })?;
     admin.wait_connected(&[host])?;

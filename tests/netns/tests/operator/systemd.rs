@@ -7,7 +7,6 @@ mod rpm;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::rc::Rc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::disk::Disk;
@@ -17,7 +16,6 @@ use weave_netns::{Host, Lab, cgroup, command, run_in_lab};
 
 use crate::installation::{self, Shell};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/package/build.sh");
 
 /// Enters the control group $1, and runs the script $2 with the arguments $3 and $4 in new namespaces.
@@ -104,7 +102,7 @@ impl SystemdNode {
         command.arg(host.folder().join("disk")).env("SYSTEM", system);
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         let node = Self { unshare: host.ns()?.start(command)?, group, disk };
-        eventually(TIMEOUT, "systemd runs", || node.run("systemctl is-active multi-user.target"))?;
+        eventually("systemd runs", || node.run("systemctl is-active multi-user.target"))?;
         // The fields are the hierarchy, its controllers and the group.
         let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", node.unshare.id()))?;
         let shared = groups.lines().find(|line| !line.contains("::") && !line.contains(&node.group));
@@ -132,7 +130,7 @@ impl Drop for SystemdNode {
         let _ = self.unshare.kill();
         let _ = self.unshare.wait();
         let group = &self.group;
-        let _ = eventually(TIMEOUT, "the control group is empty", || {
+        let _ = eventually("the control group is empty", || {
             cgroup::starting_with(group).iter().try_for_each(|group| Ok(cgroup::remove(group)?))
         });
     }
@@ -170,7 +168,7 @@ fn install_and_start(node: &SystemdNode) -> Result<()> {
     node.run("test ! -e /etc/cni").context("a network is configured before the agent runs")?;
     node.run("test $(stat -c %a /etc/weave/weave.env) = 600").context("others can read the token")?;
     node.run("systemctl enable --now weave")?;
-    eventually(TIMEOUT, "the agent is ready", || node.ensure_ready())?;
+    eventually("the agent is ready", || node.ensure_ready())?;
     let refused = node.run(
         "echo IPALLOC_RANGE=junk >> /etc/weave/weave.env; weave doctor 2>&1 || true; sed -i /=junk/d /etc/weave/weave.env",
     )?;
@@ -185,20 +183,20 @@ fn install_and_start(node: &SystemdNode) -> Result<()> {
 fn kill_repeatedly(node: &SystemdNode) -> Result<()> {
     for restarts in 1..=6 {
         node.run("kill -9 $(pidof weave)")?;
-        eventually(TIMEOUT, "systemd restarts the agent", || {
+        eventually("systemd restarts the agent", || {
             let property = node.run("systemctl show weave -p NRestarts")?;
             ensure!(property.trim() == format!("NRestarts={restarts}"), "{property}");
             node.run("systemctl is-active weave")
         })?;
     }
-    eventually(TIMEOUT, "the last agent is ready", || node.ensure_ready())
+    eventually("the last agent is ready", || node.ensure_ready())
 }
 
 fn update(node: &SystemdNode, command: &str, plugins: &str) -> Result<()> {
     let before = agent_and_bridge(node)?;
     node.run(&format!("echo '#edited' >> /etc/weave/weave.env; echo old > {plugins}/weave-net"))?;
     let output = node.run(&format!("{command} 2>&1"))?;
-    eventually(TIMEOUT, "the new agent is ready", || node.ensure_ready())?;
+    eventually("the new agent is ready", || node.ensure_ready())?;
     let after = agent_and_bridge(node)?;
     ensure!(
         before.0 != after.0 && before.1 == after.1,
@@ -226,7 +224,7 @@ fn remove_in_chroot(node: &SystemdNode) -> Result<()> {
 fn purge_admin_node(node: &SystemdNode) -> Result<()> {
     node.run("dpkg -i /packages/0.0.2.deb && echo WEAVE_LOCKED=true >> /etc/weave/weave.env && systemctl start weave")?;
     node.run("weave prime && weave reset --force && ! systemctl is-active weave && systemctl start weave")?;
-    eventually(TIMEOUT, "the mesh is locked", || node.run("test -e /var/lib/weave/locked"))?;
+    eventually("the mesh is locked", || node.run("test -e /var/lib/weave/locked"))?;
     let output = node.run("dpkg --purge weave 2>&1")?;
     ensure!(output.contains("weave admin take-over") && output.contains("weave revoke"), "{output}");
     node.run("rm /var/lib/weave/admin-key && rmdir /var/lib/weave").map(drop)
@@ -247,9 +245,9 @@ fn replace_manual_installation(node: &SystemdNode) -> Result<()> {
          sed s,/usr/bin,/usr/local/bin, /run/manual/usr/lib/systemd/system/weave.service > /etc/systemd/system/weave.service && \
          systemctl enable --now weave",
     )?;
-    eventually(TIMEOUT, "the manual installation is ready", || node.ensure_ready())?;
+    eventually("the manual installation is ready", || node.ensure_ready())?;
     node.run("dpkg -i /packages/0.0.2.deb > /run/advice 2>&1; sed -n 's/^  //p' /run/advice | sh -e")?;
-    eventually(TIMEOUT, "the package's agent is ready", || node.ensure_ready())?;
+    eventually("the package's agent is ready", || node.ensure_ready())?;
     node.run("systemctl is-enabled weave && test $(readlink /proc/$(pidof weave)/exe) = /usr/bin/weave")
         .with_context(|| node.run("cat /run/advice").unwrap_or_default())
         .map(drop)
@@ -271,7 +269,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
         ensure!(has_network()?, "the network ends with the agent");
         node.run("test -S /run/weave/cni.sock").context("the folder of the sockets is gone")?;
         node.run("systemctl start weave")?;
-        eventually(TIMEOUT, "the agent is ready again", || node.ensure_ready())?;
+        eventually("the agent is ready again", || node.ensure_ready())?;
         update_with_a_wrong_value(&node)?;
         update(&node, "dpkg -i /packages/0.0.2.deb", "/usr/lib/cni")?;
         remove_in_chroot(&node)?;
@@ -311,7 +309,7 @@ fn debian_package_connects_pods_of_two_nodes_beside_a_firewall() {
         other.run(&format!(
             "echo WEAVE_TOKEN={token} >> /etc/weave/weave.env && systemctl enable --now weave"
         ))?;
-        eventually(TIMEOUT, "the other agent is ready", || other.ensure_ready())?;
+        eventually("the other agent is ready", || other.ensure_ready())?;
         // The agents restart in place, within the limits of their unit.
         first.run("weave set multicast=true")?;
         other.run("weave status multicast && systemctl show weave | grep -x NRestarts=0")?;

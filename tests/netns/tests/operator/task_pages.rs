@@ -25,7 +25,6 @@ const POLICIES: &str = include_str!("../../../../docs/tasks/container-policies.m
 const RECOVER: &str = include_str!("../../../../docs/tasks/recover.md");
 const REMOVE_NODE: &str = include_str!("../../../../docs/tasks/remove-node.md");
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// A datagram counts as lost after this time.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const PAYLOAD: &str = "text-of-a-container";
@@ -59,7 +58,7 @@ fn follow(nodes: &mut [Machine], page: &str, heading: &str) -> Result<()> {
         } else if command == "weave launch" {
             node.launch(command)?;
         } else if is_query(command) {
-            printed = eventually(TIMEOUT, line, || run_step(node, command, comment))?;
+            printed = eventually(line, || run_step(node, command, comment))?;
         } else {
             printed = run_step(node, command, comment)?;
         }
@@ -123,7 +122,7 @@ impl<'a> Datagram<'a> {
     }
 
     fn wait_delivered(self) -> Result<()> {
-        eventually(TIMEOUT, "a datagram arrives", || {
+        eventually("a datagram arrives", || {
             ensure!(self.send()?, "{} does not reach {}", self.from.name(), self.destination);
             Ok(())
         })
@@ -131,7 +130,7 @@ impl<'a> Datagram<'a> {
 
     /// Waits until this datagram is lost although `allowed` arrives, so that the restart of an agent does not count.
     fn wait_dropped(self, allowed: Self) -> Result<()> {
-        eventually(TIMEOUT, "a datagram is dropped", || {
+        eventually("a datagram is dropped", || {
             ensure!(allowed.send()?, "the allowed datagram is lost");
             ensure!(!self.send()?, "{} reaches {}", self.from.name(), self.destination);
             Ok(())
@@ -147,7 +146,7 @@ fn is_readable(nodes: &[Machine], datagram: Datagram<'_>) -> Result<bool> {
     let capture = Capture::contents(&receiver, UPLINK, "udp")?;
     let has_captured = |text: &str| capture.lines().iter().any(|line| line.contains(text));
     datagram.wait_delivered()?;
-    eventually(TIMEOUT, "the capture has a later packet", || {
+    eventually("the capture has a later packet", || {
         probe::send_udp(&sender, (nodes[1].host.address(), 9), END.as_bytes())?;
         ensure!(has_captured(END), "it is missing");
         Ok(())
@@ -156,7 +155,7 @@ fn is_readable(nodes: &[Machine], datagram: Datagram<'_>) -> Result<bool> {
 }
 
 fn wait_offline(survivor: &Machine, name: &str) -> Result<()> {
-    eventually(TIMEOUT, "the lost node is offline", || {
+    eventually("the lost node is offline", || {
         let listed = survivor.run("weave nodes")?;
         ensure!(listed.lines().any(|line| line.starts_with(name) && line.contains("offline")), "{listed}");
         Ok(())
@@ -174,7 +173,7 @@ fn steps_switch_encryption_off_and_on() {
         ensure!(!is_readable(&nodes, datagram)?, "the README's mesh is not encrypted");
 
         follow(&mut nodes, ENCRYPTION, "Switch it off")?;
-        eventually(TIMEOUT, "encryption ends", || {
+        eventually("encryption ends", || {
             ensure!(is_readable(&nodes, datagram)?, "the datagram is encrypted");
             Ok(())
         })?;
@@ -284,7 +283,7 @@ fn steps_replace_a_lost_admin_node() {
         follow(&mut nodes, LOCKED_MESH, "Back up the key")?;
         fs::copy(nodes[0].path(BACKUP), nodes[1].path(BACKUP))?;
         // Until the two have a link of their own, they depend on node1.
-        eventually(TIMEOUT, "node2 has a link with node3", || {
+        eventually("node2 has a link with node3", || {
             nodes[1].run("weave status connections | grep 'established.*(node3)'")
         })?;
         nodes[0].switch_off();

@@ -9,8 +9,6 @@ use weave_netns::rules::{Service, kube_proxy};
 use weave_netns::wait::throughout;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Runs `weave trace`. Checks the exit status, and that a line of the output has all these words.
 fn trace(host: &Host, from: &str, to: &str, code: i32, words: &[&str]) -> Result<String> {
     let finished = host.try_weave(&["trace", from, to])?;
@@ -34,7 +32,7 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let [a, b, c] = [&hosts[0], &hosts[1], &hosts[2]];
-        a.wait_path_alive(b, "fastdp", TIMEOUT)?;
+        a.wait_path_alive(b, "fastdp")?;
         let (_web, near, far) = (a.pod("web")?, a.pod("near")?, b.pod("far")?);
         let _servers = [near.serve()?, far.serve()?];
         let port = |address: &dyn std::fmt::Display| format!("{address}:{PORT}");
@@ -53,7 +51,7 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
         trace(a, &far.container()[..12], "lab/web", 0, &["ok", "answer", "ping"])?;
         trace(a, "b", "c", 0, &["ok", "path", "b -> c"])?;
         trace(a, "a", &port(&"lab/far"), 0, &["ok", "answer", "TCP 7000"])?;
-        eventually(TIMEOUT, "no device is left", || {
+        eventually("no device is left", || {
             let left = a.links()?;
             ensure!(left == links, "{links:?}\n{left:?}");
             Ok(())

@@ -6,16 +6,14 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::tutorial::{self, Step, is_same_output};
+use weave_netns::wait::deadline;
 use weave_netns::{Lab, eventually, run_in_lab};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tutorial.sh");
-/// How long one step may take on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The line that the shell prints after each step.
 const END_OF_STEP: &str = "end of the step";
 
@@ -29,7 +27,7 @@ impl Shell {
     /// Runs the script. The lab's underlay stands for the reader's machine.
     fn open(lab: &Lab) -> Result<Self> {
         let (terminal, other_end) = UnixStream::pair()?;
-        terminal.set_read_timeout(Some(TIMEOUT))?;
+        terminal.set_read_timeout(Some(deadline()))?;
         let other_end = OwnedFd::from(other_end);
         let mut script = command::words(SCRIPT, [&lab.settings().binaries]);
         script.stdin(other_end.try_clone()?).stdout(other_end.try_clone()?).stderr(other_end);
@@ -72,13 +70,13 @@ fn commands_of_the_tutorial_print_what_it_shows() {
             if step.output.is_empty() {
                 shell.check(step)?;
             } else {
-                eventually(TIMEOUT, "a step prints what the page shows", || shell.check(step))?;
+                eventually("a step prints what the page shows", || shell.check(step))?;
             }
         }
         ensure!(own_network()? == before, "the tutorial has changed the machine's own network");
 
         shell.terminal.get_mut().write_all(last.commands.as_bytes())?;
-        let status = eventually(TIMEOUT, "the last step ends the shell", || {
+        let status = eventually("the last step ends the shell", || {
             shell.process.0.try_wait()?.context("it still runs")
         })?;
         ensure!(status.success(), "the shell has ended with {status}");

@@ -3,15 +3,12 @@
 mod map;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::browser::Browser;
 use weave_netns::pair::PASSWORD;
 use weave_netns::{Host, eventually, probe, run_in_lab};
 
-/// How long the agents may take to select a path on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 const ORIGIN: &str = "http://127.0.0.1:6784/";
 
 /// Passes each report through the function `changeReport` before the page receives it.
@@ -45,7 +42,7 @@ fn page_follows_three_real_agents() {
         let owners = [0, 0, 1, 1, 1, 1, 1, 1, 2, 2, 2].into_iter().enumerate();
         let pods: Vec<_> =
             owners.map(|(pod, host)| hosts[host].pod(&format!("pod{pod}"))).collect::<Result<_>>()?;
-        eventually(TIMEOUT, "a pod of node3 reaches node1", || probe::ping(pods[8].ns(), pods[0].address()))?;
+        eventually("a pod of node3 reaches node1", || probe::ping(pods[8].ns(), pods[0].address()))?;
         hosts[2].ns()?.nft(
             "table inet block { chain input { type filter hook input priority -10; udp dport 6784 drop; }; }",
         )?;
@@ -144,7 +141,7 @@ fn long_page_of_5000_peers_draws_those_in_trouble_and_finds_the_others() {
 
 /// Opens the first node's page, and gives it reports with so many peers.
 fn open_enlarged(hosts: &[Arc<Host>], peers: usize) -> Result<Browser> {
-    hosts[0].wait_path_alive(&hosts[1], "sleeve", TIMEOUT)?;
+    hosts[0].wait_path_alive(&hosts[1], "sleeve")?;
     let mut page = open(&hosts[0])?;
     page.evaluate(&format!("{{ const PEERS = {peers};\n{} }}", include_str!("ui/enlarge.js")))?;
     page.evaluate(INTERCEPT)?;

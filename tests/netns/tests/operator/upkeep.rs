@@ -6,8 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::disk::Disk;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-
 /// An unused address of the underlay. Connections to it time out.
 const UNUSED: &str = "172.30.0.250";
 
@@ -22,9 +20,8 @@ fn timed_agent_stops_within_a_second_and_closes_its_store() {
         let mut options = AgentOptions::founder(2, &[&other]);
         options.peers.push(UNUSED.to_owned());
         one.launch(&options)?;
-        let starting = |one: &Host| {
-            eventually(TIMEOUT, "the agent responds", || one.weave(&["status", "peers"]).map(drop))
-        };
+        let starting =
+            |one: &Host| eventually("the agent responds", || one.weave(&["status", "peers"]).map(drop));
         let states: [(&str, &dyn Fn() -> Result<()>); 3] = [
             ("connected", &|| one.wait_connected(&[&other])),
             ("starting", &|| starting(&one)),
@@ -46,7 +43,7 @@ fn timed_agent_stops_within_a_second_and_closes_its_store() {
 
 /// Waits until `weave status` shows this text.
 fn wait_status(host: &Host, text: &str) -> Result<()> {
-    eventually(TIMEOUT, text, || {
+    eventually(text, || {
         let status = host.weave(&["status"])?;
         ensure!(status.contains(text), "{status}");
         Ok(())
@@ -66,7 +63,7 @@ fn full_disk_prevents_only_new_pods() {
         one.wait_ready()?;
         other.wait_ready()?;
         let (pod, there) = (one.pod("pod")?, other.pod("there")?);
-        let check = || eventually(TIMEOUT, "the pods connect", || probe::ping(pod.ns(), there.address()));
+        let check = || eventually("the pods connect", || probe::ping(pod.ns(), there.address()));
         check()?;
         disk.fill();
         let error = (0..20).find_map(|number| one.pod(&format!("refused{number}")).err());
@@ -80,7 +77,7 @@ fn full_disk_prevents_only_new_pods() {
         check()?;
         disk.free()?;
         one.wait_ready()?;
-        eventually(TIMEOUT, "a new pod starts", || one.pod("new").map(drop))
+        eventually("a new pod starts", || one.pod("new").map(drop))
     });
 }
 
@@ -96,7 +93,7 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
         one.wait_ready()?;
         other.wait_ready()?;
         let (pod, there) = (one.pod("pod")?, other.pod("there")?);
-        let check = || eventually(TIMEOUT, "the pods connect", || probe::ping(pod.ns(), there.address()));
+        let check = || eventually("the pods connect", || probe::ping(pod.ns(), there.address()));
         check()?;
         one.stop_agent()?;
         disk.fail()?;
@@ -107,7 +104,7 @@ fn agent_starts_on_a_read_only_disk_with_its_state() {
         ensure!(format!("{error:#}").contains("Read-only file system"), "{error:#}");
         disk.remount("rw")?;
         one.wait_ready()?;
-        eventually(TIMEOUT, "a new pod starts", || one.pod("new").map(drop))?;
+        eventually("a new pod starts", || one.pod("new").map(drop))?;
         one.stop_agent()?;
         one.relaunch()?;
         one.wait_ready()?;
@@ -137,7 +134,7 @@ fn status_names_damaged_files_and_reset_removes_all_files() {
         host.launch(&AgentOptions::founder(1, &[]).flag(&format!("--policy-dir={}", policies.display())))?;
         host.wait_ready()?;
         FILES.iter().try_for_each(|name| wait_status(&host, name))?;
-        eventually(TIMEOUT, "the damaged files are replaced", || {
+        eventually("the damaged files are replaced", || {
             for name in FILES {
                 ensure!(
                     std::fs::read(host.data_dir().join(name)).unwrap_or_default() != b"damaged",
@@ -161,8 +158,8 @@ fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
         let output = hosts[1].reset()?;
         let advice =
             output.split('`').find_map(|part| part.strip_prefix("weave ")).context(output.clone())?;
-        eventually(3 * TIMEOUT, "the advice works", || hosts[0].weave(&Vec::from_iter(advice.split(' '))))?;
-        eventually(TIMEOUT, "one peer owns all addresses", || {
+        eventually("the advice works", || hosts[0].weave(&Vec::from_iter(advice.split(' '))))?;
+        eventually("one peer owns all addresses", || {
             let owners = hosts[0].weave(&["status", "ipam"])?;
             ensure!(owners.contains("100.0%"), "{owners}");
             Ok(())
@@ -190,7 +187,7 @@ fn route_that_overlaps_the_range_is_reported_while_it_exists() {
         node.ip("route add 10.40.0.0/16 dev vpn0")?;
         wait_status(&one, "10.40.0.0/16 on device vpn0 takes packets for pods")?;
         node.ip("link del vpn0")?;
-        eventually(TIMEOUT, "the routes are gone from the status", || {
+        eventually("the routes are gone from the status", || {
             let status = one.weave(&["status"])?;
             ensure!(!status.contains("vpn0"), "{status}");
             Ok(())

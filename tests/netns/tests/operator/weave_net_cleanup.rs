@@ -4,16 +4,12 @@
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::agent::SHIPPED_CAPABILITIES;
 use weave_netns::fingerprint::difference;
 use weave_netns::wait::eventually;
 use weave_netns::{AgentOptions, Host, command, run_in_lab};
-
-/// Includes the time until an agent retries to create its devices.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Rules of other programs, which must stay. Some mention the bridge or resemble Weave Net's.
 const OTHER_RULES: &str = "*filter\n:KUBE-FORWARD -\n:WEAVER -\n-A FORWARD -j KUBE-FORWARD\n-A INPUT -i weave -j WEAVER\n\
@@ -174,7 +170,7 @@ fn agent_that_started_over_leftovers_works_after_their_removal() {
         );
         one.wait_ready()?;
         let (left, right) = (one.pod("left")?, two.pod("right")?);
-        eventually(TIMEOUT, "pods connect through the tunnel", || {
+        eventually("pods connect through the tunnel", || {
             left.ns().run(&format!("ping -c1 -W1 {}", right.address()))?;
             let methods = one.status(&["connections"])?.to_string();
             ensure!(methods.contains("fastdp"), "{methods}");
@@ -199,7 +195,7 @@ fn nothing_changes_while_weave_net_runs() {
             host.launch(
                 &AgentOptions::founder(1, &[]).flag("--port=7783").capabilities(&SHIPPED_CAPABILITIES),
             )?;
-            eventually(TIMEOUT, "the agent refuses to start", || {
+            eventually("the agent refuses to start", || {
                 ensure!(!host.is_running()? && host.log().contains(reason), "{}", host.log());
                 Ok(())
             })?;
@@ -233,7 +229,7 @@ fn agent_replaces_the_bridge_and_names_the_pods_that_stayed() {
         let installed = host.weave(&["setup-cni", &data, &bin, &conf])?;
         ensure!(installed.contains("updated ") && !installed.contains("by hand"), "{installed}");
         let wait_warning = |is_expected: bool| {
-            eventually(TIMEOUT, "the status knows the old pods", || {
+            eventually("the status knows the old pods", || {
                 let status = host.try_weave(&["status", "--json"])?.stdout;
                 let is_shown = status.contains("Weave Net attached have no network (1 on this node)");
                 ensure!(status.contains("warnings") && is_shown == is_expected, "{status}");

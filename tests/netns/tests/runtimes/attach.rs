@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
@@ -12,8 +11,6 @@ use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{Server, ping, reach};
 use weave_netns::{Docker, Host, eventually, run_in_lab};
-
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a command that prints an address.
 fn address(host: &Host, arguments: &[&str]) -> Result<Ipv4Addr> {
@@ -45,11 +42,9 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         let process = ChildGuard(b.ns()?.start(command::line("unshare --net sleep 60"))?);
         let pid = process.0.id().to_string();
         // Until `unshare` has created the namespace, the process is in that of the node.
-        let far = eventually(TIMEOUT, "the process is attached", || address(b, &["attach", &pid]))?;
+        let far = eventually("the process is attached", || address(b, &["attach", &pid]))?;
         let other = Netns::at(&Path::new("/proc").join(&pid).join("ns/net"), "process")?;
-        eventually(TIMEOUT, "the namespaces connect", || {
-            ping(&named, far).and_then(|()| ping(&other, near))
-        })?;
+        eventually("the namespaces connect", || ping(&named, far).and_then(|()| ping(&other, near)))?;
 
         let row = a.weave(&["ps", name])?;
         ensure!(row.contains(&format!("{near}/12 {name}")) && a.weave(&["ps", &path])? == row, "{row}");
@@ -70,7 +65,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         ensure!(address(a, &["detach", name])? == near, "another address was detached");
         expect_error(a, &["detach", name], 1, "has not attached")?;
         ensure!(!named.has_link("ethwe")?, "the interface is left");
-        a.wait_allocations(&BTreeMap::new(), TIMEOUT).context("a container that ended keeps its address")?;
+        a.wait_allocations(&BTreeMap::new()).context("a container that ended keeps its address")?;
 
         // A process keeps the first namespace with this name.
         let first = address(a, &["attach", name])?;
@@ -99,7 +94,7 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
         let weave = format!("{} --run-dir={}", host.agent_program().display(), host.run_dir().display());
         let attach = || Ok::<Ipv4Addr, anyhow::Error>(run(&format!("{weave} attach web"))?.trim().parse()?);
         let web = attach()?;
-        eventually(TIMEOUT, "the container is reached", || ping(far.ns(), web))?;
+        eventually("the container is reached", || ping(far.ns(), web))?;
         for address in [&far.address().to_string(), OUTSIDE] {
             run(&format!("docker exec web ping -c1 -W5 {address}"))?;
         }
@@ -112,9 +107,9 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
         run(&format!("{weave} attach 10.44.3.9 web"))?;
         run("docker restart --time 0 web")?;
         let web = attach()?;
-        eventually(TIMEOUT, "the restarted container is reached", || ping(far.ns(), web))?;
+        eventually("the restarted container is reached", || ping(far.ns(), web))?;
         run("docker rm --force web")?;
-        host.wait_allocations(&BTreeMap::new(), TIMEOUT)
+        host.wait_allocations(&BTreeMap::new())
     });
 }
 
@@ -130,7 +125,7 @@ fn fixed_address_follows_a_container_to_every_node() {
             let (server, rival) = (host.bare_pod("server")?, next.bare_pod("rival")?);
             let fixed = address(host, &["attach", notation, server.name()])?;
             ensure!(fixed.to_string() == FIXED, "{fixed}");
-            eventually(TIMEOUT, "the address is reached", || ping(client.ns(), fixed))?;
+            eventually("the address is reached", || ping(client.ns(), fixed))?;
             expect_error(next, &["attach", FIXED, rival.name()], 1, "keeps it, usually for a container")?;
             ensure!(!rival.has_link("ethwe")?, "the refused container has an interface");
             expect_error(host, &["detach", "10.44.3.8", server.name()], 1, "not 10.44.3.8")?;
@@ -159,7 +154,7 @@ fn container_keeps_its_network_while_addresses_come_and_go() {
         web.sysctl("net.ipv4.conf.all.rp_filter", "1")?;
         let _server = Server::start(far.ns(), "far", 8000)?;
         let expect_addresses = |addresses: &[&str]| {
-            eventually(TIMEOUT, "all addresses are reached, and the oldest is the source", || {
+            eventually("all addresses are reached, and the oldest is the source", || {
                 addresses.iter().try_for_each(|address| ping(far.ns(), address.parse::<Ipv4Addr>()?))?;
                 let source = reach(&web, (far.address(), 8000).into(), "far")?.client.ip();
                 ensure!(source.to_string() == addresses[0], "{source}");
@@ -182,7 +177,7 @@ fn container_keeps_its_network_while_addresses_come_and_go() {
         expect_addresses(&[two, three])?;
         host.weave(&["detach", web.name()])?;
         ensure!(!web.ip("rule")?.contains("10."), "a routing rule is left");
-        host.wait_allocations(&BTreeMap::new(), TIMEOUT)
+        host.wait_allocations(&BTreeMap::new())
     });
 }
 
@@ -206,7 +201,7 @@ fn extra_address_of_a_node_survives_a_reboot_and_moves() {
         a.relaunch()?;
         a.wait_connected(&[b])?;
         let own = address(a, &["hide", "net:default"])?;
-        eventually(TIMEOUT, "the extra address is reached", || ping(client.ns(), extra))?;
+        eventually("the extra address is reached", || ping(client.ns(), extra))?;
         for command in ["status", "ps"] {
             ensure!(a.weave(&[command])?.contains(EXTRA), "`weave {command}` does not show the address");
         }
@@ -229,7 +224,7 @@ fn containers_reach_the_node_unless_it_is_hidden() {
         let (near, far) = (a.pod("near")?, b.pod("far")?);
         let node = a.ns()?;
         let exposed = address(a, &["expose"])?;
-        eventually(TIMEOUT, "a pod and the node connect", || {
+        eventually("a pod and the node connect", || {
             ping(far.ns(), exposed).and_then(|()| ping(&node, far.address()))
         })?;
         let outside = lab.underlay();

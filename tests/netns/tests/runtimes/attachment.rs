@@ -14,9 +14,9 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::fingerprint::difference;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow};
+use weave_netns::wait::within;
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// How late the agent's status may show a change.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of pods on a full Kubernetes node.
@@ -77,7 +77,7 @@ fn pod_is_connected_after_add_while_others_come_and_go() {
         let far = hosts[1].pod("far")?;
         let steady = hosts[0].pod("steady")?;
         let _servers = [far.serve()?, steady.serve()?];
-        eventually(TIMEOUT, "the mesh is up", || probe::reach(steady.ns(), far.service(), "far"))?;
+        eventually("the mesh is up", || probe::reach(steady.ns(), far.service(), "far"))?;
         let flow = Flow::udp(far.ns(), steady.service(), Duration::from_millis(10))?;
         let (node, hosts) = (hosts[0].ns()?, &hosts);
         let attach_and_detach = &|thread: usize| -> Result<()> {
@@ -118,7 +118,7 @@ fn long_timed_only_pod_of_a_busy_node_replies_after_add() {
                 // Only one echo request: a second one would hide the loss of the first.
                 lost.extend(probe::ping(&node, pod.address()).err().map(|_| turn));
                 pod.detach(&host)?;
-                eventually(TIMEOUT, "the bridge has no carrier", || {
+                eventually("the bridge has no carrier", || {
                     let bridge = node.ip("link show dev weave")?;
                     ensure!(bridge.contains("NO-CARRIER"), "{bridge}");
                     Ok(())
@@ -195,7 +195,7 @@ fn deleted_data_directory_causes_a_warning_and_refuses_pods() {
         let host = lab.single_node()?;
         let (pod, namespace) = (host.pod("pod")?, host.bare_pod("late")?);
         std::fs::remove_dir_all(host.data_dir()).context("deleting the data directory")?;
-        eventually(TIMEOUT, "the status contains a warning", || {
+        eventually("the status contains a warning", || {
             let warnings = host.status(&[])?["warnings"].to_string();
             ensure!(warnings.contains("was deleted or replaced"), "{warnings}");
             Ok(())
@@ -237,10 +237,8 @@ fn pod_with_several_networks_replies_through_the_requested_one() {
             lab.underlay().ip(&format!("route add {address}/32 via {}", hosts[0].address()))?;
             for client in [far.ns(), &node, lab.underlay()] {
                 // By TCP, because a UDP server may reply from another of its addresses.
-                eventually(TIMEOUT, "the pod replies", || {
-                    probe::ask_tcp(client, (*address, probe::PORT).into())
-                })
-                .with_context(|| format!("{} to {interface}", client.name()))?;
+                eventually("the pod replies", || probe::ask_tcp(client, (*address, probe::PORT).into()))
+                    .with_context(|| format!("{} to {interface}", client.name()))?;
             }
             call("CHECK", interface, conf)?;
         }
@@ -269,7 +267,7 @@ fn shim_supports_all_cni_versions() {
         let namespace = host.bare_pod("future")?;
         let error = shim(&host, "ADD", &namespace, &cni::weave_conf("9.0.0", &host)).fail(&node)?;
         ensure!(error["code"] == 1, "the error for an unknown version is {error}");
-        host.wait_allocations(&BTreeMap::new(), STATUS_TIMEOUT)
+        host.wait_allocations(&BTreeMap::new())
     });
 }
 
@@ -320,13 +318,13 @@ fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
 fn failed_add_leaves_no_device_and_no_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
-        let before = host.wait_unchanged(TIMEOUT)?;
+        let before = host.wait_unchanged()?;
         let namespace = host.bare_pod("taken")?;
         namespace.ip(&format!("link add {INTERFACE} type veth peer name peer0"))?;
         let conf = cni::weave_conf("1.0.0", &host);
         shim(&host, "ADD", &namespace, &conf).fail(&*host.ns()?)?;
-        host.wait_allocations(&BTreeMap::new(), STATUS_TIMEOUT)?;
-        host.wait_fingerprint(&before, TIMEOUT)
+        host.wait_allocations(&BTreeMap::new())?;
+        host.wait_fingerprint(&before)
     });
 }
 
@@ -346,7 +344,7 @@ fn host_port_of_the_portmap_plugin_reaches_the_pod() {
         });
         let mut call = Call::new(&lab.settings().plugins.join("portmap"), "ADD", pod.ns(), &conf);
         call.succeed(&node)?;
-        let answer = eventually(TIMEOUT, "the host port replies", || {
+        let answer = eventually("the host port replies", || {
             probe::ask_tcp(lab.underlay(), (host.address(), 8081).into())
         })?;
         ensure!(answer.server == "pod", "{answer:?}");
@@ -393,7 +391,7 @@ fn start_strace(pid: u32, output: &Path) -> Result<ChildGuard> {
         command::words("strace", ["-f", "-q", "-s", "2048", "-e", calls, "-p", &pid.to_string()]);
     command.arg("-o").arg(output).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let tracer = ChildGuard(command.spawn().context("starting strace")?);
-    eventually(TIMEOUT, "strace is attached", || {
+    eventually("strace is attached", || {
         // strace attaches to one thread after the other.
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             let status = std::fs::read_to_string(thread?.path().join("status"))?;
@@ -407,7 +405,7 @@ fn start_strace(pid: u32, output: &Path) -> Result<ChildGuard> {
 
 /// Waits until the pod's address is free.
 fn wait_freed(host: &Host, pod: &Pod) -> Result<()> {
-    eventually(STATUS_TIMEOUT, &format!("the address of {} is free", pod.container()), || {
+    within(STATUS_TIMEOUT, &format!("the address of {} is free", pod.container()), || {
         let left = host.allocations()?;
         ensure!(!left.contains_key(pod.container()), "{left:?}");
         Ok(())

@@ -7,14 +7,12 @@ mod podman;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::{Docker, Host, Lab, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(40);
 /// The answer if a name is unknown, or its server is out of reach.
 const NOBODY: &str = "";
 
@@ -68,7 +66,7 @@ fn ask(layout: Layout, questions: &[Question<'_>], exec: impl Fn(&[&str]) -> Res
         format!("for name in {names}; do echo \"$name=$(nc -w 2 $name 80 2>/dev/null)\" & done; wait");
     let expected: BTreeSet<_> =
         questions.iter().map(|(name, servers)| format!("{name}={}", servers[layout as usize])).collect();
-    eventually(TIMEOUT, &format!("the answers are those of {layout:?}"), || {
+    eventually(&format!("the answers are those of {layout:?}"), || {
         let found: BTreeSet<_> = exec(&["sh", "-c", &script])?.lines().map(str::to_owned).collect();
         ensure!(found == expected, "{:?} instead of {:?}", &found - &expected, &expected - &found);
         Ok(())

@@ -17,7 +17,6 @@ use weave_netns::tutorial::is_same_output;
 use weave_netns::{Docker, Host, Lab, eventually, run_in_lab};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/examples/compose");
-const TIMEOUT: Duration = Duration::from_secs(60);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
 const VISIT_INTERVAL: Duration = Duration::from_millis(20);
 /// With ten faults and two projects, this makes 1,000 connections that reach a database.
@@ -95,7 +94,7 @@ fn follow(heading: &str, nodes: &[Node; 2]) -> Result<()> {
             node.run(command)?;
             continue;
         }
-        eventually(TIMEOUT, command, || {
+        eventually(command, || {
             // `weave policy why` fails if the connection is denied.
             let printed = match command.strip_prefix("weave ") {
                 Some(arguments) => node.host.try_weave(&Vec::from_iter(arguments.split(' ')))?.output(),
@@ -145,7 +144,7 @@ impl Visitor {
 /// Waits until each counter has grown by `more`.
 fn wait_visits(counters: &[&AtomicUsize], more: usize) -> Result<()> {
     let goals: Vec<_> = counters.iter().map(|it| it.load(Ordering::Relaxed) + more).collect();
-    eventually(TIMEOUT, "the visitors go on", || {
+    eventually("the visitors go on", || {
         let is_reached = counters.iter().zip(&goals).all(|(it, goal)| it.load(Ordering::Relaxed) >= *goal);
         ensure!(is_reached, "{counters:?} of {goals:?} visits");
         Ok(())
@@ -196,7 +195,7 @@ fn visit_during_faults([node1, node2]: &[Node; 2]) -> Result<()> {
 
 fn close_database(nodes: &[Node; 2]) -> Result<()> {
     follow("## Close the shop's database", nodes)?;
-    eventually(TIMEOUT, "the policies of node1 are in force", || {
+    eventually("the policies of node1 are in force", || {
         ensure!(nodes[0].compose("blog", INTRUSION).is_err(), "the blog reaches db.shop");
         Ok(())
     })
@@ -205,7 +204,7 @@ fn close_database(nodes: &[Node; 2]) -> Result<()> {
 fn open_database(nodes: &[Node; 2]) -> Result<()> {
     nodes[0].run("rm /etc/weave/policies/shop.yaml")?;
     nodes[0].run("weave policy apply /etc/weave/policies --allow-empty --yes")?;
-    eventually(TIMEOUT, "no policy is in force", || {
+    eventually("no policy is in force", || {
         nodes[0].compose("blog", INTRUSION)?;
         nodes[1].compose("shop", REVERSE_INTRUSION)
     })
@@ -245,13 +244,13 @@ fn two_copies_of_the_example_never_reach_each_other() {
 
         nodes[0].compose("blog", INTRUSION)?;
         close_database(&nodes)?;
-        eventually(TIMEOUT, "the policies of node2 are in force", || {
+        eventually("the policies of node2 are in force", || {
             ensure!(nodes[1].compose("shop", REVERSE_INTRUSION).is_err(), "the shop reaches db.blog");
             Ok(())
         })?;
         follow("## Start the shop", &nodes)?;
         for node in &nodes {
-            eventually(TIMEOUT, "there are no problems", || node.run("weave status --strict"))?;
+            eventually("there are no problems", || node.run("weave status --strict"))?;
         }
         two_days::check_second_day(&nodes, &suggested)
     });

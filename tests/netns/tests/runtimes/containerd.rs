@@ -14,8 +14,6 @@ use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
 use crate::cri::{Containerd, Sandbox, SandboxSpec};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-
 /// A node with an agent and containerd, and its links before the first pod.
 struct Node {
     runtime: Containerd,
@@ -50,13 +48,13 @@ impl Node {
     /// Waits until the agent has allocated exactly the addresses that containerd reports for these sandboxes.
     fn wait_addresses(&self, sandboxes: &[&Sandbox]) -> Result<()> {
         let address = |sandbox: &&Sandbox| (sandbox.id().to_owned(), sandbox.address().to_string());
-        self.host.wait_allocations(&sandboxes.iter().map(address).collect(), TIMEOUT)
+        self.host.wait_allocations(&sandboxes.iter().map(address).collect())
     }
 
     /// Waits until no pod has an address, a link or a namespace.
     fn wait_empty(&self) -> Result<()> {
-        self.host.wait_allocations(&BTreeMap::new(), TIMEOUT)?;
-        eventually(TIMEOUT, "all devices of pods are removed", || self.ensure_no_devices())
+        self.host.wait_allocations(&BTreeMap::new())?;
+        eventually("all devices of pods are removed", || self.ensure_no_devices())
     }
 
     fn ensure_no_devices(&self) -> Result<()> {
@@ -100,7 +98,7 @@ fn sandboxes_on_two_nodes_are_connected_and_removed_completely() {
         one.wait_addresses(&[&left])?;
         two.wait_addresses(&[&right])?;
         let (_left, _right) = (left.serve()?, right.serve()?);
-        eventually(TIMEOUT, "the pods reach each other", || {
+        eventually("the pods reach each other", || {
             probe::reach(left.ns(), right.service(), "right")?;
             probe::reach(right.ns(), left.service(), "left")
         })?;
@@ -130,7 +128,7 @@ fn host_ports_and_bandwidth_limits_work() {
         let port = (one.host.address(), 8080).into();
         let (near, far) = (one.host.ns()?, two.host.ns()?);
         for from in [&*far, client.ns(), lab.underlay(), web.ns(), &*near] {
-            let answer = eventually(TIMEOUT, "the host port replies", || probe::ask_tcp(from, port))?;
+            let answer = eventually("the host port replies", || probe::ask_tcp(from, port))?;
             ensure!(answer.server == "web", "{} was answered by {}", from.name(), answer.server);
         }
         let limits = near.run("tc qdisc show")?;
@@ -250,7 +248,7 @@ fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
     const THREADS: usize = 8;
     run_in_lab(|lab| {
         let node = Node::single(lab)?;
-        let before = node.host.wait_unchanged(TIMEOUT)?;
+        let before = node.host.wait_unchanged()?;
         let restart_agent = || {
             pause(Duration::from_millis(150));
             node.host.kill_agent()?;
@@ -260,7 +258,7 @@ fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
             // A kubelet repeats requests that fail while the agent is down.
             let create = |number| {
                 let spec = SandboxSpec::new(&format!("pod{round}-{number}"));
-                eventually(TIMEOUT, "the sandbox is created", || node.runtime.run(&spec))
+                eventually("the sandbox is created", || node.runtime.run(&spec))
             };
             let sandboxes = in_parallel(THREADS, 0..PODS, create, restart_agent)?;
             node.wait_addresses(&sandboxes.iter().collect::<Vec<_>>())?;
@@ -268,7 +266,7 @@ fn long_two_hundred_sandboxes_leave_nothing_although_agents_are_killed() {
             in_parallel(THREADS, sandboxes.iter(), remove, restart_agent)?;
             node.wait_empty().with_context(|| format!("round {round}"))?;
         }
-        node.host.wait_fingerprint(&before, TIMEOUT)
+        node.host.wait_fingerprint(&before)
     });
 }
 

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::Value;
@@ -21,9 +20,6 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{PORT, Server};
 use weave_netns::userland::Userland;
 use weave_netns::wait::eventually;
-
-/// How long containerd may take to start, or to find a new network.
-const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running containerd. It ends when dropped, with all sandboxes.
 #[derive(Debug)]
@@ -81,7 +77,7 @@ impl Containerd {
         command.arg("--config").arg(&config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let daemon = ChildGuard(command.spawn().context("starting containerd")?);
         let runtime = Self { _daemon: daemon, socket: Socket::new(&socket), userland };
-        eventually(READY_TIMEOUT, "containerd replies", || runtime.network_ready().map(drop))?;
+        eventually("containerd replies", || runtime.network_ready().map(drop))?;
         let address = socket.display().to_string();
         let archive = image.display().to_string();
         let load = ["-a", &address, "-n", "k8s.io", "images", "import", "--snapshotter", "native", &archive];
@@ -96,7 +92,7 @@ impl Containerd {
 
     /// Waits until containerd can attach pods.
     pub(crate) fn wait_network_ready(&self) -> Result<()> {
-        eventually(READY_TIMEOUT, "the runtime's network is ready", || {
+        eventually("the runtime's network is ready", || {
             self.network_ready()?.map_err(|reason| anyhow!(reason))
         })
     }

@@ -11,12 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::ns::Netns;
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, within};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
-/// The names of a node that is gone last 10 s after its last sign.
-const NODE_TIMEOUT: Duration = Duration::from_secs(45);
 const NOTHING: [&str; 0] = [];
 
 /// A client, and the address of the server that it asks.
@@ -27,7 +24,7 @@ pub(crate) struct Client<'a> {
 
 impl<'a> Client<'a> {
     pub(crate) fn new(ns: &'a Netns, host: &Host) -> Result<Self> {
-        let arguments = eventually(TIMEOUT, "the DNS server listens", || host.weave(&["dns-args"]))?;
+        let arguments = eventually("the DNS server listens", || host.weave(&["dns-args"]))?;
         let server = arguments.split(' ').find_map(|it| it.strip_prefix("--dns=")).context("no --dns")?;
         Ok(Self { ns, server: server.to_owned() })
     }
@@ -44,7 +41,7 @@ impl<'a> Client<'a> {
 
     pub(crate) fn wait(&self, query: &str, expected: &[impl Display]) -> Result<()> {
         let expected = expected.iter().map(ToString::to_string).collect();
-        eventually(TIMEOUT, &format!("{query} is {expected:?}"), || self.check(query, &expected))
+        eventually(&format!("{query} is {expected:?}"), || self.check(query, &expected))
     }
 
     fn ensure_shows(&self, query: &str, text: &str) -> Result<()> {
@@ -55,7 +52,7 @@ impl<'a> Client<'a> {
 }
 
 pub(crate) fn wait_warning(host: &Host, text: &str, is_expected: bool) -> Result<()> {
-    eventually(TIMEOUT, &format!("the status has {text:?}: {is_expected}"), || {
+    eventually(&format!("the status has {text:?}: {is_expected}"), || {
         let status = host.try_weave(&["status"])?.output();
         ensure!(
             status.split_whitespace().collect::<Vec<_>>().join(" ").contains(text) == is_expected,
@@ -107,7 +104,7 @@ fn container_has_its_name_on_all_nodes_until_it_or_its_node_is_gone() {
             client.check("web.weave.local", &expected)
         })?;
         c.power_off()?;
-        eventually(NODE_TIMEOUT, "the name is gone", || client.ensure_shows("web.weave.local", "NXDOMAIN"))
+        eventually("the name is gone", || client.ensure_shows("web.weave.local", "NXDOMAIN"))
     });
 }
 
@@ -143,7 +140,7 @@ fn namespace_keeps_its_name_while_its_container_and_node_are_gone() {
         b.stop_agent()?;
         a.stop_agent()?;
         a.relaunch()?;
-        let first_answer = eventually(TIMEOUT, "the server answers", || web.dig("db"))?;
+        let first_answer = eventually("the server answers", || web.dig("db"))?;
         ensure!(first_answer.contains("NXDOMAIN"), "{first_answer}");
         web.wait("db.blog", &[&of_blog])
     });
@@ -283,7 +280,7 @@ fn busy_container_uses_only_its_share_and_is_named() {
         let dead = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x04dead\0\0\x01\0\x01";
         let flood = || (0..1000).try_for_each(|_| socket.send_to(dead, &server).map(drop));
         with_mock_resolvers(&host, || {
-            eventually(TIMEOUT, "the container has its own socket, and the status names it", || {
+            eventually("the container has its own socket, and the status names it", || {
                 flood()?;
                 let (sockets, status) =
                     (host.ns()?.run("ss -Huan")?, host.try_weave(&["status", "--json"])?.output());
@@ -371,7 +368,7 @@ fn timed_name_is_known_on_other_nodes_within_a_second() {
         for name in ["one", "two", "three"] {
             let pod = hosts[1].pod(name)?;
             let (query, expected) = (format!("{name}.weave.local"), [pod.address().to_string()].into());
-            eventually(Duration::from_secs(1), "the name is known", || client.check(&query, &expected))?;
+            within(Duration::from_secs(1), "the name is known", || client.check(&query, &expected))?;
             pods.push(pod);
         }
         Ok(())

@@ -11,13 +11,13 @@ use weave_netns::containerd::IMAGE;
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::ping;
+use weave_netns::wait::{deadline, within};
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, run_in_lab};
 
 use crate::dns::Client;
 
 use crate::printed_names::Database;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
 const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
 
@@ -53,7 +53,7 @@ impl Scene {
 
     /// Waits until the other node's pod finds a container by this name, and reaches it.
     fn wait_found(&self, name: &str, container: &str) -> Result<IpAddr> {
-        let address = eventually(TIMEOUT, "the container runs", || self.address(container, "IPAddress"))?;
+        let address = eventually("the container runs", || self.address(container, "IPAddress"))?;
         Client::new(self.far.ns(), &self.other)?.wait(&format!("{name}.weave.local"), &[address])?;
         ping(self.far.ns(), address).map(|()| address)
     }
@@ -96,7 +96,7 @@ impl Scene {
             self.docker
                 .run(&format!("{RUN} {options} --entrypoint ping {IMAGE} -c1 -W5 {}", self.far.ip()))?;
         }
-        eventually(TIMEOUT, "the other node has logged both", || {
+        eventually("the other node has logged both", || {
             let flows = self.other.weave(&["flows"])?;
             ensure!(flows.contains("batch/job1") && flows.contains("batch/job2"), "{flows}");
             Ok(())
@@ -115,7 +115,7 @@ impl Scene {
         // Some hosts save their firewall in this way.
         self.host.bare_pod("saved")?.nft(&self.host.ns()?.run("nft list table inet weave")?)?;
         self.docker.run("docker network disconnect another db")?;
-        eventually(TIMEOUT, "the address is not translated", || {
+        eventually("the address is not translated", || {
             ensure!(!self.host.ns()?.run("nft list map inet weave translations")?.contains("elements"));
             Ok(())
         })
@@ -128,10 +128,10 @@ impl Scene {
     }
 
     fn wait_empty(&self) -> Result<()> {
-        self.host.wait_allocations(&BTreeMap::new(), TIMEOUT)?;
+        self.host.wait_allocations(&BTreeMap::new())?;
         let (links, names) = (self.host.links()?, self.host.weave(&["status", "dns"])?);
         ensure!(!links.iter().any(|it| it.starts_with("vethwe")), "{links:?}");
-        eventually(TIMEOUT, "only the pod has a name", || {
+        eventually("only the pod has a name", || {
             ensure!(self.host.weave(&["status", "dns"])?.lines().all(|it| it.starts_with("far ")), "{names}");
             Ok(())
         })
@@ -149,7 +149,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
         // Docker does this if it starts before the agent.
         docker.run("iptables -P FORWARD DROP")?;
-        eventually(TIMEOUT, "the agent has opened the firewall", || {
+        eventually("the agent has opened the firewall", || {
             ensure!(docker.run("iptables -S FORWARD")?.contains("weave-forward-accept"));
             Ok(())
         })?;
@@ -188,7 +188,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         for (from, server) in
             [(lab.underlay(), format!("{}:8080", scene.host.address())), (far.ns(), web.to_string())]
         {
-            eventually(TIMEOUT, "the server answers", || {
+            eventually("the server answers", || {
                 from.run(&format!("curl -fs --noproxy * -m 2 http://{server}/hostname"))
             })?;
         }
@@ -255,7 +255,7 @@ fn long_container_without_its_interface_is_named_until_it_restarts() {
     run_in_lab(|lab| {
         let Scene { docker, host, other, .. } = &Scene::new(lab, &[])?;
         let wait_named = |is_expected: bool| {
-            eventually(TIMEOUT, "the nodes' problems are as expected", || {
+            eventually("the nodes' problems are as expected", || {
                 let shown = other.try_weave(&["nodes"])?.output() + &host.try_weave(&["status"])?.stdout;
                 ensure!(shown.contains("their interface of weave: till;") == is_expected, "{shown}");
                 Ok(())
@@ -337,7 +337,7 @@ fn container_with_another_default_route_sends_multicast_and_broadcast() {
         member.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?;
         far.ns().sysctl("net.ipv4.icmp_echo_ignore_broadcasts", "0")?;
         for target in [group, Ipv4Addr::BROADCAST] {
-            eventually(TIMEOUT, &format!("the other node's pod replies for {target}"), || {
+            eventually(&format!("the other node's pod replies for {target}"), || {
                 let replies = docker.run(&format!("docker exec web ping -c1 -W1 {target}"))?;
                 ensure!(replies.contains(&format!("from {}:", far.address())), "{replies}");
                 Ok(())
@@ -391,7 +391,7 @@ fn timed_container_is_found_within_a_second_of_its_start() {
         scene.docker.run(&format!("{CREATE} --subnet 10.32.0.0/12 net"))?;
         scene.docker.run(&format!("{RUN} -d --network net --name web --ip 10.44.3.9 {IMAGE}"))?;
         let expected = ["10.44.3.9".to_owned()].into();
-        eventually(Duration::from_secs(1), "the name is known", || client.check("web.weave.local", &expected))
+        within(Duration::from_secs(1), "the name is known", || client.check("web.weave.local", &expected))
     });
 }
 
@@ -444,7 +444,7 @@ fn published_port_of_an_isolated_container_is_reported() {
             let metadata = json!({"name": "db", "namespace": "default"});
             let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
             std::fs::write(policies.join("db.json"), policy.to_string())?;
-            eventually(TIMEOUT, "the status follows the policy", || {
+            eventually("the status follows the policy", || {
                 let warnings = scene.host.status(&[])?["warnings"].to_string();
                 ensure!(
                     warnings.contains("ingress policies of containers: default/db") == is_reported,
@@ -459,7 +459,7 @@ fn published_port_of_an_isolated_container_is_reported() {
         let via = format!("--via={}", scene.host.status(&[])?["name"].as_str().unwrap_or_default());
         scene.host.weave(&["policy", "why", &via, "--forwarded", "203.0.113.7", "default/db:80"])?;
         let published = std::net::SocketAddr::from((scene.host.address(), 8080));
-        lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, TIMEOUT).map(drop))??;
+        lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, deadline()).map(drop))??;
 
         scene.docker.run(&format!("{RUN} --detach --network weave --name client {IMAGE}"))?;
         let traced = scene.host.try_weave(&["trace", "client", "db:80"])?;

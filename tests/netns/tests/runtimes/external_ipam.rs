@@ -12,7 +12,6 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, PORT, Server};
 use weave_netns::{Host, eventually, run_in_lab};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// Debian's folder of the standard plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 
@@ -85,7 +84,7 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
             Server::start_at(lab.underlay(), "outside", outside)?,
         ];
         let reach = |from: &Netns, to: SocketAddr, name: &str| {
-            eventually(TIMEOUT, "the server replies", || probe::reach(from, to, name))
+            eventually("the server replies", || probe::reach(from, to, name))
                 .with_context(|| format!("{} to {name}", from.name()))
         };
         for (from, address) in [(near.ns(), near.address()), (&other.namespace, other.address)] {
@@ -108,8 +107,8 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
         ensure!(forged.is_err(), "a packet with a forged source address passed");
 
         // Only fastdp works without an agent.
-        hosts[0].wait_path_alive(&hosts[1], "fastdp", TIMEOUT)?;
-        hosts[1].wait_path_alive(&hosts[0], "fastdp", TIMEOUT)?;
+        hosts[0].wait_path_alive(&hosts[1], "fastdp")?;
+        hosts[1].wait_path_alive(&hosts[0], "fastdp")?;
         let flow = Flow::udp(&pod.namespace, far.service(), Duration::from_millis(5))?;
         hosts[0].kill_agent()?;
         hosts[0].relaunch()?;

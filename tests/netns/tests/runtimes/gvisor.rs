@@ -21,9 +21,7 @@ fn pod_of_gvisor_exchanges_a_file_with_a_pod_of_another_node() {
         let hosts = lab.mesh(&["a", "b"])?;
         let (pod, server) = (hosts[0].pod("sandboxed")?, hosts[1].pod("server")?);
         let _server = server.serve()?;
-        eventually(std::time::Duration::from_secs(15), "the nodes have a path", || {
-            probe::reach(pod.ns(), server.service(), "server")
-        })?;
+        eventually("the nodes have a path", || probe::reach(pod.ns(), server.service(), "server"))?;
 
         // The server sends a line with the client's address, and then echoes the file.
         let exchange = format!(

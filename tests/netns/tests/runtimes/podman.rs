@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::cni::NETWORK;
@@ -14,7 +13,6 @@ use weave_netns::{Host, Podman, eventually, run_in_lab};
 
 use crate::dns::Client;
 
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// An address that the operator chooses.
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
 
@@ -76,7 +74,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     let (left, right) = (podmans[0].address("left")?, podmans[1].address("right")?);
     ensure!((left, right) == (before, CHOSEN), "{left} and {right} instead of {before} and {CHOSEN}");
     wait_addresses(one, &[(&id, left)])?;
-    eventually(TIMEOUT, "containers reach each other", || {
+    eventually("containers reach each other", || {
         podmans[0].exec("left", &["ping", "-c1", "-W1", &right.to_string()])?;
         podmans[1].exec("right", &["ping", "-c1", "-W1", &left.to_string()])
     })?;
@@ -88,7 +86,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     Client::new(&namespace, one)?.wait("right.weave.local", &[right])?;
     // The network has named the DNS server, and the container has no options for it.
     podmans[0].exec("left", &["ping", "-c1", "-W5", "right"])?;
-    let response = eventually(TIMEOUT, "the published port responds", || {
+    let response = eventually("the published port responds", || {
         probe::ask_tcp(&*two.ns()?, (one.address(), 8080).into())
     })?;
     ensure!(response.server == "left", "{response:?}");
@@ -96,7 +94,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     // A container without any network of podman.
     podmans[1].container("other", "none", &[])?;
     let other = podmans[1].weave(two, &["attach", "other"])?;
-    eventually(TIMEOUT, "the attached container is reached", || {
+    eventually("the attached container is reached", || {
         podmans[0].exec("left", &["ping", "-c1", "-W1", &other])
     })?;
     ensure!(podmans[1].weave(two, &["detach", "other"])? == other, "another address was detached");
@@ -107,7 +105,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
         wait_addresses(host, &[])?;
     }
     ensure!(one.links()? == links, "links are left: {:?}", one.links()?);
-    eventually(TIMEOUT, "the flow log names the removed containers", || {
+    eventually("the flow log names the removed containers", || {
         let flows = one.weave(&["flows", "--from=right", "--to=left"])?;
         ensure!(flows.contains(&format!("TCP {}", probe::PORT)), "{}", one.weave(&["flows"])?);
         Ok(())
@@ -118,7 +116,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
 fn wait_addresses(host: &Host, expected: &[(&String, Ipv4Addr)]) -> Result<()> {
     let expected: BTreeMap<_, _> =
         expected.iter().map(|(id, address)| ((*id).clone(), address.to_string())).collect();
-    eventually(TIMEOUT, "weave and podman report the same addresses", || {
+    eventually("weave and podman report the same addresses", || {
         let allocations = host.allocations()?;
         ensure!(allocations == expected, "weave: {allocations:?}, podman: {expected:?}");
         Ok(())

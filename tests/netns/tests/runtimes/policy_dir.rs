@@ -23,7 +23,6 @@ use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, Podman, eventually, run_
 use crate::dns::wait_warning;
 use crate::printed_names::{Database, check_name_wins_over_id, check_unclear_names};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The address with which the page stands for a DNS server of the host.
 const EXAMPLE_RESOLVER: &str = "192.0.2.53";
 /// An address of the network with which the page stands for the public addresses of nodes.
@@ -118,7 +117,7 @@ fn two_nodes(lab: &Lab, files: &[(&str, &str)]) -> Result<[Arc<Host>; 2]> {
 }
 
 fn wait_allowed(from: &Netns, to: SocketAddr) -> Result<()> {
-    eventually(TIMEOUT, "the connection is allowed", || ask_tcp(from, to)).map(drop)
+    eventually("the connection is allowed", || ask_tcp(from, to)).map(drop)
 }
 
 fn ensure_denied(from: &Netns, to: SocketAddr) -> Result<()> {
@@ -127,7 +126,7 @@ fn ensure_denied(from: &Netns, to: SocketAddr) -> Result<()> {
 }
 
 fn wait_denied(from: &Netns, to: SocketAddr) -> Result<()> {
-    eventually(TIMEOUT, "the connection is denied", || ensure_denied(from, to))
+    eventually("the connection is denied", || ensure_denied(from, to))
 }
 
 /// A container of Compose in which a server listens.
@@ -158,13 +157,13 @@ fn compose_up(host: &Host, docker: &Docker, project: &str, service: &str, settin
 /// Resolves a name as a program in a container of Docker does. Returns the address of its server.
 fn resolve(container: &Netns, name: &str) -> Result<SocketAddr> {
     let ask = || Client::new(container, DOCKER_RESOLVER.into())?.resolve(name);
-    Ok((eventually(TIMEOUT, "the name resolves", ask)?, HTTPS_PORT).into())
+    Ok((eventually("the name resolves", ask)?, HTTPS_PORT).into())
 }
 
 /// Checks that the sandbox reaches a new address of an allowed domain, but no other domain, and no address that it has not
 /// resolved. `number` selects the addresses. Returns the allowed one.
 fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
-    let allowed = eventually(TIMEOUT, "the sandbox reaches an allowed domain", || {
+    let allowed = eventually("the sandbox reaches an allowed domain", || {
         let server = resolve(sandbox, &format!("{number}.crates.io"))?;
         ask_tcp(sandbox, server).map(|_| server)
     })?;
@@ -178,7 +177,7 @@ fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
 fn check_cluster_policy(host: &Host, sandbox: &Netns, allowed_before: SocketAddr) -> Result<()> {
     let (node, start) = (host.ns()?, Instant::now());
     write_policy(host, "other-domains.yaml", OTHER_DOMAINS)?;
-    eventually(TIMEOUT, "the kernel has the rules", || {
+    eventually("the kernel has the rules", || {
         ensure!(node.run("nft list table inet weave_policy")?.contains(IPV4_HOSTS));
         Ok(())
     })?;
@@ -194,7 +193,7 @@ fn start_sandbox_with_names(host: &Host, docker: &Docker) -> Result<Service> {
     let servers = format!("dns: [{}, {OUTSIDE}]", agent.context("no DNS server")?);
     let sandbox = compose_up(host, docker, "test", "job", &format!("{servers}, {IN_SANDBOX}"))?;
     check_confined(&sandbox.ns, 40)?;
-    eventually(TIMEOUT, "the name of a container resolves", || {
+    eventually("the name of a container resolves", || {
         let found = Client::new(&sandbox.ns, DOCKER_RESOLVER.into())?.resolve("test-job-1.weave.local")?;
         ensure!(found == sandbox.address.ip(), "{found}");
         Ok(())
@@ -301,13 +300,13 @@ fn check_missing_labels(a: &Host, b: &Host, server: SocketAddr) -> Result<()> {
     let gone = b.pod("gone")?;
     let address = gone.address().to_string();
     gone.detach(b)?;
-    eventually(TIMEOUT, "the address has no labels", || {
+    eventually("the address has no labels", || {
         let answer = format!("{:?}", why(&address));
         ensure!(answer.contains("no labels are known for the other end"), "{answer}");
         Ok(())
     })?;
     b.weave(&["expose", &address])?;
-    eventually(TIMEOUT, "an extra address counts as its node", || why(&address))?;
+    eventually("an extra address counts as its node", || why(&address))?;
 
     a.signal(Signal::STOP)?;
     let new = Pod::attach_with(b, b.bare_pod("new")?, "new", ";WEAVE_LABELS=role=client")?;
@@ -429,7 +428,7 @@ fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
         host.stop_agent()?;
         host.launch(&options(&host, 1, &[]).flag(&format!("--policy-resolvers={OUTSIDE}")))?;
         host.wait_ready()?;
-        eventually(TIMEOUT, "the sandbox reaches an allowed domain", fetch)?;
+        eventually("the sandbox reaches an allowed domain", fetch)?;
 
         let (first, second) = manifests.split_at(manifests.find("---").context("one document")?);
         let mut slow = fs::File::create(folder(&host).join("sandbox.yaml"))?;

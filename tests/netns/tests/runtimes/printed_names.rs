@@ -1,12 +1,9 @@
 //! Collects the names that commands print for a container of Docker, and gives each to all other commands.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::{Docker, Host, eventually};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The only container of a mesh that is called `db`.
 pub(crate) struct Database<'a> {
@@ -57,7 +54,7 @@ impl Database<'_> {
     fn printed_names(&self, row: &str) -> Result<BTreeSet<String>> {
         let Self { home, client, .. } = *self;
         let mut printed = run(home, "status dns")? + &run(home, &format!("trace {client} db"))?;
-        printed += &eventually(TIMEOUT, "the log has the container", || {
+        printed += &eventually("the log has the container", || {
             let flows = run(home, "flows")?;
             ensure!(flows.contains("/db "), "{flows}");
             Ok(flows)
@@ -85,7 +82,7 @@ impl Database<'_> {
         ensure!(refusal.contains("it has no interface ethwe"), "{refusal}");
         for (command, is_listed) in [("dns-add", true), ("dns-remove", false)] {
             docker.run(&format!("{weave} {command} {name} -h further"))?;
-            eventually(TIMEOUT, "the name has changed", || {
+            eventually("the name has changed", || {
                 ensure!(run(home, "status dns")?.contains("further ") == is_listed, "{command} {name}");
                 Ok(())
             })?;

@@ -6,7 +6,7 @@ mod matrix;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use weave_netns::lab::{Lab, error_chain};
@@ -19,8 +19,6 @@ const NODES: usize = 3;
 const PODS: [&str; 2] = ["red", "blue"];
 /// The lab's name with `KEEP=1`.
 const KEPT_LAB: &str = "wvdemo";
-/// How long new nodes may take to select `fastdp`, also on a busy machine.
-const FASTDP_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     match run() {
@@ -120,7 +118,7 @@ fn attach_pods_of(host: &Arc<Host>) -> Result<Vec<ServingPod>> {
 fn wait_for_fastdp(hosts: &[Arc<Host>]) -> Result<()> {
     for host in hosts {
         for other in hosts.iter().filter(|other| other.name() != host.name()) {
-            host.wait_path_alive(other, "fastdp", FASTDP_TIMEOUT)?;
+            host.wait_path_alive(other, "fastdp")?;
         }
     }
     Ok(())

@@ -1,14 +1,10 @@
 //! The matrix of connections between all pods.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Result, bail};
 use weave_netns::probe::{self, Server};
 use weave_netns::{Host, Pod, eventually};
-
-/// How long the pods may take to reach each other.
-const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A pod with a server.
 pub(crate) struct ServingPod {
@@ -66,7 +62,7 @@ impl ServingPod {
 /// Waits until every pod reaches every other, and prints the matrix.
 pub(crate) fn wait_connected(pods: &[ServingPod]) -> Result<()> {
     let mut shown = String::new();
-    let result = eventually(TIMEOUT, "every pod reaches every other", || {
+    let result = eventually("every pod reaches every other", || {
         let (text, gaps) = matrix(pods);
         shown = text;
         if gaps > 0 {

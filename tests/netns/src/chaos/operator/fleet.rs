@@ -17,9 +17,6 @@ use crate::site::{Nat, Site};
 use crate::wait::pause;
 use crate::{AgentOptions, Host, Lab, eventually};
 
-/// How long a check may wait. A dead link, the next dial and the end of a warning can each take a minute.
-const TIMEOUT: Duration = Duration::from_secs(180);
-
 pub(super) struct Node {
     pub(super) host: Arc<Host>,
     /// `None` if the node has a public address.
@@ -250,7 +247,7 @@ pub(super) fn next_site(first: usize, fits: impl Fn(usize) -> bool) -> Option<us
 /// Calls `attempt` until it succeeds. An attempt starts several programs, so the pauses grow to seconds.
 pub(super) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
-    eventually(TIMEOUT, what, || {
+    eventually(what, || {
         pause((start.elapsed() / 2).min(Duration::from_secs(4)));
         attempt()
     })

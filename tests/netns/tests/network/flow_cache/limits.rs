@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use serde_json::json;
 use weave_netns::cni::{self, Call};
+use weave_netns::wait::deadline;
 
 use super::*;
 
@@ -47,10 +48,10 @@ fn timed_too_many_busy_flows_lose_no_packet_and_are_reported() {
         let pair = pair(lab)?;
         let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
         let receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
-        receiver.set_read_timeout(Some(TIMEOUT))?;
+        receiver.set_read_timeout(Some(deadline()))?;
         let open = || (0..FLOWS).map(|_| UdpSocket::bind("0.0.0.0:0")).collect::<Result<Vec<_>, _>>();
-        // If a packet is lost, the receiver waits for TIMEOUT, and no further attempt follows.
-        eventually(TIMEOUT, "the status names the limit", || {
+        // If a packet is lost, the receiver waits for the whole deadline, and no further attempt follows.
+        eventually("the status names the limit", || {
             for sender in pair.one.ns().enter(open)??.iter().cycle().take(100 * FLOWS) {
                 sender.send_to(&[0], to).and_then(|_| receiver.recv(&mut [0]))?;
             }

@@ -8,6 +8,7 @@ use serde_json::json;
 use weave_netns::api_server::ApiServer;
 use weave_netns::probe::Server;
 use weave_netns::rng::SeededRng;
+use weave_netns::wait::within;
 use weave_policy::{ClusterState, Connection, Policy, Protocol, evaluate};
 
 use super::*;
@@ -147,11 +148,11 @@ fn long_cached_flows_agree_with_the_evaluator_after_random_changes(family: Famil
                 0 => cluster.replace_pod(below(PODS), &format!("later{round}"), colours[0])?,
                 kind => cluster.restrict(kind > 1, colours)?,
             }
-            eventually(CHANGE_TIMEOUT, &format!("round {round} is in force"), || cluster.check_flows())?;
+            within(CHANGE_TIMEOUT, &format!("round {round} is in force"), || cluster.check_flows())?;
         }
         let echoes: u64 = cluster.flows.values().map(Flow::echoes).sum();
         cluster.end_flows(|_| true);
-        eventually(TIMEOUT, "the nodes have cached these flows", || {
+        eventually("the nodes have cached these flows", || {
             for host in &cluster.hosts {
                 let cache = cache_status(host)?;
                 ensure!(cache["packets"].as_u64() > Some(echoes / 4), "{cache} with {echoes} echoes");
@@ -179,7 +180,7 @@ fn pod_that_gets_the_address_of_a_cached_flow_has_its_own_policy() {
         let counters = cluster.pods[&1].0.ns().run("nstat -as UdpNoPorts")?;
         ensure!(!counters.contains("UdpNoPorts"), "{counters}");
         cluster.restrict(true, ["blue", "red"])?;
-        eventually(TIMEOUT, "the flows reach the new pod", || cluster.check_flows())
+        eventually("the flows reach the new pod", || cluster.check_flows())
     });
 }
 
@@ -195,7 +196,7 @@ fn timed_forbidden_connection_ends_within_a_second() {
             let colours = |peer| if is_ingress { ["green", peer] } else { ["red", peer] };
             cluster.restrict(is_ingress, colours(if is_ingress { "red" } else { "green" }))?;
             let (client, server) = (cluster.pods[&0].0.ns(), cluster.pods[&1].0.service());
-            let flow = eventually(TIMEOUT, "the pods connect", || Flow::tcp(client, server, INTERVAL))?;
+            let flow = eventually("the pods connect", || Flow::tcp(client, server, INTERVAL))?;
             cluster.hosts.iter().try_for_each(|host| wait_cached(host, &flow))?;
             cluster.restrict(is_ingress, colours("blue"))?;
             pause(Duration::from_secs(1));

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, NetSlice, PacketBuilder, SlicedPacket};
 use etherparse::{Ipv4Extensions, Ipv6Extensions, TcpHeader, TransportSlice};
 use weave_netns::rng::SeededRng;
+use weave_netns::wait::deadline;
 
 use super::*;
 
@@ -142,7 +143,7 @@ impl Ends {
         }
         let (receiver, mut buffer) = (&self.ends[1 - packet.sender], [0; 2048]);
         loop {
-            let frame = receiver.link.receive(TIMEOUT, &mut buffer)?;
+            let frame = receiver.link.receive(deadline(), &mut buffer)?;
             let frame = frame.with_context(|| format!("port {} has lost {packet:?}", connection.port))?;
             if frame.starts_with(&receiver.mac)
                 && let Some(arrived) = comparable(frame, connection.port)?
@@ -250,7 +251,7 @@ fn only_the_next_sequence_number_ends_a_cached_connection() {
         let cases = || ENDINGS.into_iter().zip([CLIENT, SERVER].into_iter().cycle()).zip(5000..MARKED_PORT);
         for (((packets, _), sender), port) in cases() {
             let mut connection = ends.connect(port, Some([rng.next() as u32, rng.next() as u32]))?;
-            eventually(TIMEOUT, "both nodes cache both flows", || {
+            eventually("both nodes cache both flows", || {
                 let before = ordinary_on_both(&pair)?;
                 for end in [CLIENT, SERVER].repeat(SAMPLE as usize) {
                     ends.exchange(&mut connection, &Packet { data: vec![0; 1000], ..Packet::new(end, ACK) })?;

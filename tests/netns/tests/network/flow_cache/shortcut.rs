@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use weave_netns::HostOptions;
 use weave_netns::host::wire;
+use weave_netns::wait::{deadline, within};
 
 use super::*;
 
@@ -55,7 +56,7 @@ fn set_offloads(pair: &Pair, offloads: &str) -> Result<()> {
 /// Waits until so many VXLAN packets per echo pass a node's firewall. That is 1 for each direction without the shortcut.
 fn wait_outer_per_echo(host: &Host, flow: &Flow, expected: u8) -> Result<()> {
     let what = format!("{expected} packets per echo pass the firewall of {}", host.name());
-    eventually(TIMEOUT, &what, || {
+    eventually(&what, || {
         let before_reset = flow.echoes();
         host.ns()?.run("nft reset counters")?;
         let after_reset = flow.echoes();
@@ -76,7 +77,7 @@ fn wait_outer_per_echo(host: &Host, flow: &Flow, expected: u8) -> Result<()> {
 }
 
 fn wait_shown(host: &Host, text: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("the status says `{text}`"), || {
+    eventually(&format!("the status says `{text}`"), || {
         let shown = host.weave(&["status"])?;
         ensure!(shown.lines().any(|line| line.contains("Shortcut: ") && line.contains(text)), "{shown}");
         Ok(())
@@ -92,7 +93,7 @@ fn sockets(pair: &Pair) -> Result<(UdpSocket, UdpSocket)> {
     let sender = bind(&pair.one)??;
     let receiver = bind(&pair.other)??;
     sender.connect(receiver.local_addr()?)?;
-    receiver.set_read_timeout(Some(TIMEOUT))?;
+    receiver.set_read_timeout(Some(deadline()))?;
     Ok((sender, receiver))
 }
 
@@ -147,11 +148,11 @@ fn captures_are_equal_with_and_without_the_shortcut(family: Family) {
             );
             Ok([captured_frames(&on_cable, &[OUTER_IP, INNER_IP])?, captured_frames(&in_pod, &[OUTER_IP])?])
         };
-        let with = eventually(TIMEOUT, "both nodes take the shortcut", || capture(0..=SAMPLE / 4))?;
+        let with = eventually("both nodes take the shortcut", || capture(0..=SAMPLE / 4))?;
         for host in &pair.hosts {
             host.ns()?.run(&format!("tc qdisc add dev {UPLINK} clsact"))?;
         }
-        let without = eventually(TIMEOUT, "no node takes the shortcut", || capture(SAMPLE..=u64::MAX))?;
+        let without = eventually("no node takes the shortcut", || capture(SAMPLE..=u64::MAX))?;
         ensure!(
             with == without && with.iter().all(|frames| frames.len() == 4 * 3),
             "{with:x?}\n{without:x?}"
@@ -164,7 +165,7 @@ fn captures_are_equal_with_and_without_the_shortcut(family: Family) {
 fn wait_short_connections_take_it(pair: &Pair) -> Result<()> {
     /// The handshake, a greeting and a FIN.
     const MIN_PACKETS: u64 = 5;
-    eventually(TIMEOUT, "short connections take the shortcut", || {
+    eventually("short connections take the shortcut", || {
         for host in &pair.hosts {
             host.ns()?.run("nft reset counters")?;
         }
@@ -221,11 +222,11 @@ fn outer_ports_of_flows(pair: &Pair) -> Result<BTreeSet<u16>> {
     const PACKETS_PER_FLOW: u64 = 6;
     let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
     let receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
-    receiver.set_read_timeout(Some(TIMEOUT))?;
+    receiver.set_read_timeout(Some(deadline()))?;
     let on_cable = RawLink::listen(&*pair.hosts[1].ns()?, UPLINK)?;
     let port_at = |frame: &[u8], at: usize| u16::from_be_bytes([frame[at], frame[at + 1]]);
 
-    let ports_by_flow = eventually(TIMEOUT, "the flows take the shortcut", || {
+    let ports_by_flow = eventually("the flows take the shortcut", || {
         let mut ports_by_flow = BTreeMap::<u16, BTreeSet<u16>>::new();
         let before = counter(&pair.hosts[0], "output")?;
         for _ in 0..SAMPLE {
@@ -324,7 +325,7 @@ fn forged_and_damaged_packets_of_a_cached_flow_reach_no_pod() {
         let cable = RawLink::open(&*a.ns()?, UPLINK)?;
         let in_pod = RawLink::listen(pair.other.ns(), "eth0")?;
         for (fault, wrong) in wrong {
-            eventually(TIMEOUT, &format!("the flow takes the shortcut next to a wrong {fault}"), || {
+            eventually(&format!("the flow takes the shortcut next to a wrong {fault}"), || {
                 let before = counter(b, "input")?;
                 for number in 0..SAMPLE {
                     if number % 10 == 5 {
@@ -514,7 +515,7 @@ fn long_revoked_peer_loses_its_shortcut() {
         // Without its agent, the node never learns of its revocation, and goes on sending.
         lost.stop_agent()?;
         admin.weave(&["revoke", "--yes", "--no-wait", "lost"])?;
-        eventually(Duration::from_secs(5), "no packet reaches the pod", || {
+        within(Duration::from_secs(5), "no packet reaches the pod", || {
             let in_pod = RawLink::listen(pair.other.ns(), "eth0")?;
             ensure!(
                 in_pod.receive(Duration::from_millis(500), &mut [0; 2000])?.is_none(),

@@ -12,9 +12,10 @@ use weave_netns::dns::{self, Client, IPV4_HOSTS, Resolver, confine};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::send_udp;
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
-use super::{Flows, IPV6, TIMEOUT, Traffic, wait_flows};
+use super::{Flows, IPV6, Traffic, wait_flows};
 
 /// The address of the Service kube-dns, at which node-local DNS answers.
 const NODE_DNS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 10));
@@ -68,7 +69,7 @@ impl Scene {
             host.launch(&options.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u").flag(IPV6))?;
             host.wait_ready()?;
         }
-        a.wait_path_alive(&b, "fastdp", TIMEOUT).and_then(|()| b.wait_path_alive(&a, "fastdp", TIMEOUT))?;
+        a.wait_path_alive(&b, "fastdp").and_then(|()| b.wait_path_alive(&a, "fastdp"))?;
         let (web, db) = (api.start_pod(&a, "web")?, api.start_pod(&b, "db")?);
         Ok(Self { api, a, b, web, db, traffic: Traffic::default() })
     }
@@ -111,7 +112,7 @@ impl Scene {
         let _resolver = Resolver::start(&node, NODE_DNS)?;
         for name in ["confined", "confined2"] {
             let job = self.api.start_pod(&self.a, name)?;
-            eventually(TIMEOUT, "the agent reads the job's answers", || {
+            eventually("the agent reads the job's answers", || {
                 ensure!(
                     node.run("nft list set inet weave_policy lookups")?.contains(&format!("{} .", job.ip()))
                 );
@@ -162,7 +163,9 @@ impl Scene {
         let (mut server, _) = listener.accept()?;
         self.traffic.made.insert("Pod:web Pod:db TCP 6000".to_owned(), 1);
         self.traffic.udp(self.web.ns(), address.into(), "Pod:web Pod:db")?;
-        udp_server.set_read_timeout(Some(TIMEOUT)).and_then(|()| client.set_read_timeout(Some(TIMEOUT)))?;
+        udp_server
+            .set_read_timeout(Some(deadline()))
+            .and_then(|()| client.set_read_timeout(Some(deadline())))?;
         let (_, udp_client) = udp_server.recv_from(&mut [0]).and_then(|_| udp_server.recv_from(&mut [0]))?;
 
         flush_conntrack(&self.a).and_then(|()| flush_conntrack(&self.b))?;
@@ -205,7 +208,7 @@ impl Scene {
 }
 
 pub(super) fn wait_gap(host: &Host, reason: &str) -> Result<()> {
-    eventually(TIMEOUT, "the answer names the gap", || {
+    eventually("the answer names the gap", || {
         let warnings = host.try_weave(&["flows"])?.stderr;
         ensure!(warnings.contains(reason), "{warnings}");
         Ok(())

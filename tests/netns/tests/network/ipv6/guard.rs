@@ -23,7 +23,7 @@ fn send_from(namespace: &Netns, source: Ipv6Addr, to: IpAddr) -> Result<()> {
 
 /// Waits until the node has dropped packets for a reason.
 pub(super) fn wait_drops(host: &Host, table: &str, reason: &str, packets: u32) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} counts {packets} as {reason}", host.name()), || {
+    eventually(&format!("{} counts {packets} as {reason}", host.name()), || {
         let counter = host.ns()?.run(&format!("nft list counter {table} weave {reason}"))?;
         ensure!(counter.contains(&format!("packets {packets} ")), "{counter}");
         Ok(())
@@ -33,7 +33,7 @@ pub(super) fn wait_drops(host: &Host, table: &str, reason: &str, packets: u32) -
 /// Sends a valid datagram, and checks that it is the only one that has arrived.
 fn ensure_only_valid_arrives(capture: Capture, from: &Pod, to: IpAddr) -> Result<()> {
     probe::send_udp(from.ns(), (to, TEST_PORT), b"valid")?;
-    capture.wait(TIMEOUT)?;
+    capture.wait()?;
     let lines = capture.finish()?;
     // The length of the frame. tcpdump omits that of the payload if it knows a protocol for the random source port.
     ensure!(lines.len() == 1 && lines[0].contains("length 67:"), "{lines:#?}");
@@ -69,7 +69,7 @@ fn pod_sends_only_from_its_address_and_is_no_router() {
         // A container of Docker probes its gateway like this. That is no forged address.
         link.send(&icmpv6_frame(macs, "fe80::9".parse()?, gateway_twin(host)?, &about(135)))?;
         link.send(&icmpv6_frame(macs, own, gateway, &about(135)))?;
-        capture.wait(TIMEOUT)?;
+        capture.wait()?;
         let lines = capture.finish()?;
         ensure!(
             lines.len() == 1 && lines[0].contains(&format!("{own} > fe80::1: ICMP6, neighbor sol")),
@@ -167,7 +167,7 @@ fn pod_sends_errors_only_about_packets_to_itself() {
         link.send(&icmpv6_frame(macs, own, to, &too_big(own)))?;
         let is_lowered =
             |to| other.ns().ip(&format!("route get {to}")).map(|route| route.contains("mtu 1280"));
-        eventually(TIMEOUT, "a true error arrives", || {
+        eventually("a true error arrives", || {
             ensure!(is_lowered(own)?, "the MTU is unchanged");
             Ok(())
         })?;
@@ -204,7 +204,7 @@ fn status_names_pods_that_announce_a_virtual_address() {
         advertise(&quiet, "fe80::9".parse()?)?;
         arp(&one, virtual4)?;
         advertise(&two, twin(virtual4))?;
-        eventually(TIMEOUT, "the status names both", || {
+        eventually("the status names both", || {
             let problems = host.status(&[])?["problems"].to_string();
             let is_named =
                 |pod: &Pod, ip: IpAddr| problems.contains(&format!("at {} announced {ip}", pod.address()));

@@ -51,7 +51,7 @@ fn advertise(lab: &Lab, host: &Host) -> Result<()> {
     let (link, node) = (RawLink::open(lab.underlay(), BRIDGE)?, host.ns()?);
     let macs = ([0x33, 0x33, 0, 0, 0, 1], lab.underlay().mac(BRIDGE)?);
     let frame = icmpv6_frame(macs, "fe80::fe".parse()?, "ff02::1".parse()?, &router_advertisement());
-    eventually(TIMEOUT, "the node accepts the router", || {
+    eventually("the node accepts the router", || {
         link.send(&frame)?;
         ensure!(node.ip("-6 route show default")?.contains("proto ra"), "no default route");
         Ok(())
@@ -82,7 +82,7 @@ fn node_keeps_its_router_and_masquerades_pods() {
         let address = twin(pod.address()).to_string();
         ensure!(tracked(address.clone())?, "no connection is tracked");
         pod.detach(&host)?;
-        eventually(TIMEOUT, "the pod's connections are deleted", || {
+        eventually("the pod's connections are deleted", || {
             ensure!(!tracked(address.clone())?, "they are still tracked");
             Ok(())
         })?;
@@ -159,7 +159,7 @@ fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
             "nft flush set inet weave sources6",
         ] {
             node.run(change)?;
-            eventually(TIMEOUT, &format!("`{change}` is undone"), || {
+            eventually(&format!("`{change}` is undone"), || {
                 ensure!(own_objects()? == before, "the objects differ");
                 probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip())
             })?;
@@ -225,7 +225,7 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
 
         disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "0")?;
         wait_warning(&disabled, &[])?;
-        eventually(TIMEOUT, "the node has IPv6", || {
+        eventually("the node has IPv6", || {
             ensure!(disabled.status(&[])?["node"]["ipv6_range"] == RANGE, "no range in the status");
             Ok(())
         })?;
@@ -247,7 +247,7 @@ fn ip6tables_that_drops_forwarded_packets_is_opened_or_named() {
         }
         node.nft("table ip6 other { chain passing { type filter hook forward priority 0; policy drop; }; }")?;
         node.ip(&format!("route add fd00:6::/48 dev {UPLINK}"))?;
-        eventually(TIMEOUT, "the doctor names all three faults", || {
+        eventually("the doctor names all three faults", || {
             let shown = a.try_weave(&["doctor"])?.output();
             let texts = [
                 "ip6 other passing (policy drop)",
@@ -299,7 +299,7 @@ fn large_datagrams_pass_a_narrow_path_to_another_network() {
                 (format!("2001:db8:2::{last}"), [1232, 1233, 1402, 1403, 1453, 3001]),
             ] {
                 for size in sizes {
-                    eventually(TIMEOUT, &format!("{size} bytes reach {to}"), || {
+                    eventually(&format!("{size} bytes reach {to}"), || {
                         probe::send_udp(pod.ns(), (to.parse::<IpAddr>()?, PORT), &vec![0; size])?;
                         while server.recv(&mut [0; 4000])? != size {}
                         Ok(())

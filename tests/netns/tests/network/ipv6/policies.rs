@@ -9,7 +9,7 @@ use weave_netns::api_server::ApiServer;
 use weave_netns::cni::{self, Call};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::probe::Server;
-use weave_netns::wait::throughout;
+use weave_netns::wait::{deadline, throughout};
 
 use super::*;
 
@@ -53,7 +53,7 @@ fn has_echo(stream: &mut TcpStream) -> Result<bool> {
 
 /// Waits until each client connects to the server as expected: by IPv4, and by IPv6.
 fn wait_verdicts(server: &Pod, expected: &[(&Pod, [bool; 2])]) -> Result<()> {
-    eventually(TIMEOUT, "the policy is in force", || {
+    eventually("the policy is in force", || {
         for &(client, expected) in expected {
             let found = [connects(client, server.service())?, connects(client, server.ipv6_service()?)?];
             ensure!(found == expected, "{} connects {found:?}, expected {expected:?}", client.name());
@@ -77,7 +77,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
         let (both, none) = ([true; 2], [false; 2]);
         wait_verdicts(&server, &[(&near, both), (&far, both)])?;
         let service = add_service(&a, &server)?;
-        let mut existing = near.ns().enter(|| TcpStream::connect_timeout(&service, TIMEOUT))??;
+        let mut existing = near.ns().enter(|| TcpStream::connect_timeout(&service, deadline()))??;
         ensure!(has_echo(&mut existing)?);
 
         let app = |name: &str| json!([{ "podSelector": { "matchLabels": { "app": name } } }]);
@@ -85,7 +85,7 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
         wait_verdicts(&server, &[(&near, none), (&far, both)])?;
         ensure!(!connects(&near, service)?, "the Service bypasses the policy");
         probe::reach(&*a.ns()?, server.ipv6_service()?, "server")?;
-        eventually(TIMEOUT, "the existing connection is stopped, and the denial is logged", || {
+        eventually("the existing connection is stopped, and the denial is logged", || {
             let log = a.log();
             ensure!(
                 log.contains("stopped existing")
@@ -151,7 +151,7 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         }
         let to = SocketAddr::from((twin(server.address()), PORT));
         let _servers = [server.serve()?, Server::start_at(server.ns(), "server", to)?];
-        eventually(TIMEOUT, "the policy is in force", || {
+        eventually("the policy is in force", || {
             ensure!(!connects(&stranger, server.service())?);
             Ok(())
         })?;
@@ -163,7 +163,7 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         )?;
         host.stop_agent()?;
         host.launch(&options.flag(PREFIX))?;
-        eventually(TIMEOUT, "the node forwards IPv6", || {
+        eventually("the node forwards IPv6", || {
             ensure!(node.ip("-6 route show dev weave")?.contains("fd00:6::"));
             Ok(())
         })?;
@@ -174,7 +174,7 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         ensure!(node.run("nft list table inet weave_policy")?.contains("closed_forward"));
 
         node.run("nft delete table ip offline")?;
-        eventually(Duration::from_secs(60), "the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
+        eventually("the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
         ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
         Ok(())
     });
@@ -190,7 +190,7 @@ fn freeze_guard(host: &Host) -> Result<ChildGuard> {
     nft.stdin(Stdio::piped()).stdout(Stdio::null());
     let mut owner = ChildGuard(node.start(nft)?);
     writeln!(owner.0.stdin.as_mut().context("nft has no input")?, "include {file:?}")?;
-    eventually(TIMEOUT, "nft owns the guard", || node.run("nft list table bridge weave"))?;
+    eventually("nft owns the guard", || node.run("nft list table bridge weave"))?;
     Ok(owner)
 }
 
@@ -212,12 +212,12 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
             Ok(server.recv(&mut [0; 8]).is_ok())
         };
         // The kernel adds the route to a new IPv6 address a moment after the address.
-        eventually(TIMEOUT, "a packet arrives without a policy", || {
+        eventually("a packet arrives without a policy", || {
             ensure!(arrives()?);
             Ok(())
         })?;
         restrict(&api, "pod", "Egress", json!([]));
-        eventually(TIMEOUT, "the policy is in force", || {
+        eventually("the policy is in force", || {
             ensure!(!arrives()?);
             Ok(())
         })?;
@@ -225,7 +225,7 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
         host.stop_agent()?;
         let owner = freeze_guard(&host)?;
         host.launch(&options.flag("--ipv6-prefix=fd00:7::/64"))?;
-        eventually(TIMEOUT, "the policies cover the new prefix", || {
+        eventually("the policies cover the new prefix", || {
             ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::"));
             Ok(())
         })?;
@@ -251,14 +251,14 @@ fn automatic_prefix_is_compared_with_the_services() {
         first.launch(&without)?;
         first.wait_ready()?;
         restart(&first, &without.flag("--ipv6-prefix=auto"))?;
-        eventually(TIMEOUT, "the running node warns", || {
+        eventually("the running node warns", || {
             ensure!(first.status(&[])?["warnings"].to_string().contains(overlap));
             Ok(())
         })?;
         ensure!(first.pod("pod")?.addresses().len() == 1, "a new pod has got an IPv6 address");
 
         second.launch(&options(&api, &second)?.flag("--ipv6-prefix=auto"))?;
-        eventually(TIMEOUT, "the new node waits", || {
+        eventually("the new node waits", || {
             ensure!(second.log().contains(overlap));
             Ok(())
         })?;
@@ -289,7 +289,7 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
         );
         ensure!(pod.ip("-4 addr show dev eth0")?.is_empty() && pod.ip("-4 route")?.is_empty());
         let own = b.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?;
-        eventually(TIMEOUT, "the pod reaches the other node", || probe::ping(&pod, twin(own)))?;
+        eventually("the pod reaches the other node", || probe::ping(&pod, twin(own)))?;
         conf["prevResult"] = result;
         call("CHECK", &conf)?;
         pod.ip("-6 route del default")?;
@@ -331,7 +331,7 @@ fn status_names_the_network_that_closes_a_denial_for_ipv6() {
         wait_warning(&host, &["ClusterNetworkPolicy closed denies 0.0.0.0/0", "::/0"])?;
         deny(&["0.0.0.0/0", "::/0"])?;
         wait_verdicts(&server, &[(&client, [false, false])])?;
-        eventually(TIMEOUT, "the warning ends", || {
+        eventually("the warning ends", || {
             ensure!(!host.weave(&["status"])?.contains("closed denies"));
             Ok(())
         })

@@ -7,9 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
-use super::{
-    Node, TIMEOUT, change_without, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners,
-};
+use super::{Node, change_without, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
 
 const MANUAL: &str = include_str!("../../../../../docs/tasks/locked-mesh.md");
 
@@ -60,7 +58,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
         node1.resume()?;
         wait_output(&node1, &["admin"], "node2")?;
         node1.ensure_fails(&["invite"], "node2")?;
-        eventually_true(TIMEOUT, "node1 deletes its key", || !node1.data_dir().join("admin-key").exists())?;
+        eventually_true("node1 deletes its key", || !node1.data_dir().join("admin-key").exists())?;
         node2.weave(&["set", "flow-readers=all"])?;
         wait_flow_readers(&node3, "all")?;
 
@@ -82,7 +80,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
 }
 
 fn wait_flow_readers(host: &Host, expected: &str) -> Result<()> {
-    eventually(TIMEOUT, "the node has the admin node's change", || {
+    eventually("the node has the admin node's change", || {
         let settings = &host.status(&[])?["membership"]["settings"];
         ensure!(settings["flow-readers"] == expected, "{settings}");
         Ok(())
@@ -128,7 +126,7 @@ fn only_changes_and_joins_need_the_admin_node() {
         ensure!(printed.contains("still lists this node"), "{printed}");
         office.power_on()?;
         office.resume()?;
-        eventually(TIMEOUT, "the waiting node is admitted", || new.weave(&["status"])).map(drop)
+        eventually("the waiting node is admitted", || new.weave(&["status"])).map(drop)
     });
 }
 
@@ -139,7 +137,7 @@ fn removed_member_returns_with_a_new_key() {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
         let former_name = member.status(&[])?["name"].take();
         member.power_off()?;
-        eventually(TIMEOUT, "the peer is removed", || admin.weave(&["rmpeer", "member"]))?;
+        eventually("the peer is removed", || admin.weave(&["rmpeer", "member"]))?;
         member.power_on()?;
         member.launch(&AgentOptions::secured())?;
         wait_owners(&admin, &["admin", "member"])?;

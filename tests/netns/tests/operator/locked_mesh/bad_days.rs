@@ -11,7 +11,7 @@ use weave_netns::site::{Nat, Site};
 use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
-use super::{Node, TIMEOUT, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
+use super::{Node, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
 
 /// Writes a policy that closes a namespace, and returns its path. `padding` is the length of a comment.
 fn policy(host: &Host, namespace: &str, padding: usize) -> Result<String> {
@@ -109,7 +109,7 @@ fn command_on_a_full_disk_changes_nothing() {
         disks[1].fill();
         admin.ensure_fails(&apply, "member: failed")?;
         disks[1].free()?;
-        eventually(TIMEOUT, "the member saves the change", || admin.weave(&apply)).map(drop)
+        eventually("the member saves the change", || admin.weave(&apply)).map(drop)
     });
 }
 
@@ -204,7 +204,7 @@ fn restored_node_changes_only_what_the_operator_names() {
         wait_output(&member, &["token"], "the admin node new")?;
         let values = run_json(&member, "set")?;
         ensure!(values["encrypt"] == "true" && values["flow-readers"] == "all", "{values}");
-        eventually(TIMEOUT, "the loss is accepted", || new.weave(&["admin", "accept"]))?;
+        eventually("the loss is accepted", || new.weave(&["admin", "accept"]))?;
         wait_no_problems(&new)
     });
 }
@@ -239,7 +239,7 @@ fn long_first_backup_brings_back_the_hub_and_its_sites() {
         restore(&hub, &backup)?;
 
         wait_members(&hub, &["hub", "plant", "shop"])?;
-        eventually(TIMEOUT, "the restore is accepted", || hub.weave(&["admin", "accept"]))?;
+        eventually("the restore is accepted", || hub.weave(&["admin", "accept"]))?;
         wait_owners(&hub, &["hub", "plant", "shop"])?;
         wait_no_problems(&hub)?;
         let restored = Node::new(&hub)?;
@@ -317,6 +317,6 @@ fn backup_in_place_of_the_key_works_without_a_restart() {
         admin.resume()?;
         admin.ensure_fails(&["invite"], "lacks the admin key")?;
         fs::copy(backup, key)?;
-        eventually_true(TIMEOUT, "the node invites", || admin.invite(&[]).is_ok())
+        eventually_true("the node invites", || admin.invite(&[]).is_ok())
     });
 }

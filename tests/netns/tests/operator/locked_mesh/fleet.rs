@@ -10,8 +10,8 @@ use weave_netns::site::{Nat, Site};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, eventually, run_in_lab};
 
 use super::{
-    Node, TIMEOUT, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems,
-    wait_owners, wait_refused_at,
+    Node, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners,
+    wait_refused_at,
 };
 
 /// Allows UDP, and the TCP port of the pods' servers.
@@ -55,7 +55,7 @@ fn one_node_invites_configures_and_revokes_a_fleet() {
         let printed = change_without(&hub.host, &home.host, &["revoke", "--yes", "--no-wait", "shop"])?;
         ensure!(printed.split("Not yet").nth(1).is_some_and(|rest| rest.contains("home")), "{printed}");
         for node in [&hub, &plant] {
-            eventually(TIMEOUT, "the shop is cut off", || shop.ensure_cut_off_from(node))?;
+            eventually("the shop is cut off", || shop.ensure_cut_off_from(node))?;
         }
 
         // The home must meet the hub first. Otherwise the shop may learn of its removal there, and replace its key.
@@ -95,7 +95,7 @@ fn apply_policy(admin: &Host, pairs: &[(&Node, &Node)]) -> Result<()> {
     let mut servers = Vec::new();
     for (from, to) in pairs {
         servers.push(Server::start(to.pod.ns(), "closed", CLOSED_PORT)?);
-        eventually(TIMEOUT, "the port is open without a policy", || ask_closed_port(from, to))?;
+        eventually("the port is open without a policy", || ask_closed_port(from, to))?;
     }
     let folder = admin.folder().join("policies");
     std::fs::create_dir(&folder)?;
@@ -104,7 +104,7 @@ fn apply_policy(admin: &Host, pairs: &[(&Node, &Node)]) -> Result<()> {
     ensure!(printed.contains("All 4 nodes have applied"), "{printed}");
     for (from, to) in pairs {
         ensure!(ask_closed_port(from, to).is_err(), "{} does not enforce the policy", to.host.name());
-        eventually(TIMEOUT, "the allowed port is open", || probe::ask_tcp(from.pod.ns(), to.pod.service()))?;
+        eventually("the allowed port is open", || probe::ask_tcp(from.pod.ns(), to.pod.service()))?;
     }
     Ok(())
 }
@@ -115,7 +115,7 @@ fn switch_multicast_on(admin: &Host, pairs: &[(&Node, &Node)]) -> Result<()> {
     for (from, to) in pairs {
         let socket = to.open_socket()?;
         socket.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
-        eventually(TIMEOUT, "multicast arrives", || {
+        eventually("multicast arrives", || {
             ensure!(from.delivers(GROUP, &socket)?, "not from {} at {}", from.pod.name(), to.pod.name());
             Ok(())
         })?;

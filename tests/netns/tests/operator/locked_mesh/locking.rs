@@ -7,7 +7,7 @@ use serde_json::json;
 use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
-use super::{Node, TIMEOUT, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
+use super::{Node, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
 
 fn replace_agent(host: &Host, version: Version) -> Result<()> {
     host.stop_agent()?;
@@ -29,7 +29,7 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
         }
         admin.weave(&["set", "no-gateway=false"])?;
         for Node { pod, .. } in &nodes {
-            eventually(TIMEOUT, "the node is a gateway", || probe::ask_tcp(&outside, pod.service()))?;
+            eventually("the node is a gateway", || probe::ask_tcp(&outside, pod.service()))?;
         }
         Ok(())
     });
@@ -127,7 +127,7 @@ fn check_list_through_update(release: Version) {
         replace_member(&member, Today, &admin)?;
         new.join(&admin.invite(&[])?, &[])?;
         allow_only(&admin, &["TCP"])?;
-        eventually(TIMEOUT, "the policy applies", || client.ensure_cut_off_from(&server))?;
+        eventually("the policy applies", || client.ensure_cut_off_from(&server))?;
 
         // Today's agent signs them, and the release follows.
         replace_member(&admin, Today, &member)?;

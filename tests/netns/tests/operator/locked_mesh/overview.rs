@@ -11,7 +11,7 @@ use weave_netns::probe::ping;
 use weave_netns::wait::pause;
 use weave_netns::{Host, eventually, run_in_lab};
 
-use super::{TIMEOUT, ensure_cannot_join, wait_members, wait_no_problems, wait_output, wait_owners};
+use super::{ensure_cannot_join, wait_members, wait_no_problems, wait_output, wait_owners};
 
 /// Writes a policy that forbids all connections from a namespace. Returns its path.
 fn confinement(admin: &Host, namespace: &str) -> Result<String> {
@@ -91,7 +91,7 @@ fn long_container_with_lost_labels_stays_confined_and_is_named() {
         shop.join(&hub.invite(&[])?, &[])?;
         let policy = confinement(&hub, "lab")?;
         wait_output(&hub, &["policy", "apply", "--dry-run", &policy], "the first policy would isolate")?;
-        eventually(TIMEOUT, "the container has its network", gets_out)?;
+        eventually("the container has its network", gets_out)?;
         let applied = hub.try_weave(&["policy", "apply", "--yes", &policy])?;
         ensure!(applied.success() && applied.stderr.contains(" on shop. For podman"), "{applied:?}");
         ensure!(gets_out().is_err(), "the container has escaped its policy");

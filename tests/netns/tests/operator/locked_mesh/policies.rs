@@ -12,7 +12,7 @@ use weave_netns::probe::{self, PORT, Server};
 use weave_netns::program::Version;
 use weave_netns::{Host, eventually, run_in_lab};
 
-use super::{TIMEOUT, wait_no_problems, wait_output};
+use super::{wait_no_problems, wait_output};
 
 struct Container {
     netns: Netns,
@@ -68,7 +68,7 @@ fn admit(admin: &Host, peers: &[Value]) -> Result<String> {
 
 /// Waits until the agent has recorded what a new policy refers to. On a busy node, that takes up to 10 s.
 fn wait_saved_references(host: &Host, texts: &[&str]) -> Result<()> {
-    eventually(TIMEOUT, &format!("the saved references have {texts:?}"), || {
+    eventually(&format!("the saved references have {texts:?}"), || {
         let saved = std::fs::read_to_string(host.data_dir().join("policy-references.json"))?;
         ensure!(texts.iter().all(|text| saved.contains(text)), "{saved}");
         Ok(())
@@ -80,7 +80,7 @@ fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
 }
 
 fn wait_reaches(from: &Netns, to: SocketAddr) -> Result<()> {
-    eventually(TIMEOUT, &format!("{} reaches {to}", from.name()), || probe::ask_tcp(from, to).map(drop))
+    eventually(&format!("{} reaches {to}", from.name()), || probe::ask_tcp(from, to).map(drop))
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn apply_shows_what_it_opens_and_the_fleet_what_is_isolated() {
             ensure!(!refused.success() && refused.stdout.contains(text), "{refused:?}");
         }
         ensure!(!connects(&web.netns, db.service)?, "a refused policy applies");
-        eventually(TIMEOUT, "the dry run names the denied flow", || {
+        eventually("the dry run names the denied flow", || {
             let tried = apply_object(&hub, &extra_dash, &["--dry-run"])?;
             ensure!(tried.stdout.contains("would allow these denied flows"), "{tried:?}");
             Ok(())

@@ -9,14 +9,13 @@ use weave_netns::probe::{self, Answer, Server};
 use weave_netns::site::{Nat, Site};
 use weave_netns::{Host, eventually, run_in_lab};
 
-use super::{TIMEOUT, wait_output};
+use super::wait_output;
 
 const PAGE: &str = include_str!("../../../../../docs/tasks/recipes.md");
 
 fn wait_answer(from: &Netns, server: &str, name: &str) -> Result<Answer> {
     let address: SocketAddr = server.parse()?;
-    let answer =
-        eventually(TIMEOUT, &format!("{name} answers at {server}"), || probe::ask_tcp(from, address))?;
+    let answer = eventually(&format!("{name} answers at {server}"), || probe::ask_tcp(from, address))?;
     ensure!(answer.server == name, "{} answers at {server}", answer.server);
     Ok(answer)
 }

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
+use weave_netns::wait::within;
 use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{
-    Node, TIMEOUT, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_output, wait_owners,
+    Node, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_output, wait_owners,
     wait_refused_at,
 };
 
@@ -38,7 +39,7 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
         let (nodes, lost) = (hosts.iter().map(Node::new).collect::<Result<Vec<_>>>()?, Node::new(&lost)?);
         let connection = nodes[1].connect(&nodes[2])?;
         for node in &nodes {
-            lost.host.wait_path_alive(&node.host, node.host.name(), TIMEOUT)?;
+            lost.host.wait_path_alive(&node.host, node.host.name())?;
             lost.wait_reaches(node)?;
             ensure!(resolves(&node.host, &lost)?, "{} lacks the pod's name", node.host.name());
         }
@@ -49,7 +50,7 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
         let printed = admin.weave(&["revoke", "--yes", "--no-wait", "lost"])?;
         ensure!(printed.contains("All 4 nodes know"), "{printed}");
         for node in &nodes {
-            eventually(REVOCATION_TIMEOUT.saturating_sub(start.elapsed()), "the node is cut off", || {
+            within(REVOCATION_TIMEOUT.saturating_sub(start.elapsed()), "the node is cut off", || {
                 ensure!(!resolves(&node.host, &lost)?, "{} still has the pod's name", node.host.name());
                 lost.ensure_cut_off_from(node)
             })?;
@@ -80,7 +81,7 @@ fn absent_node_learns_a_revocation_from_an_ordinary_member() {
         lost.join(&invitation, &[])?;
         let (informed, absent, lost) = (Node::new(&informed)?, Node::new(&absent)?, Node::new(&lost)?);
         for node in [&informed, &absent] {
-            lost.host.wait_path_alive(&node.host, "fastdp", TIMEOUT)?;
+            lost.host.wait_path_alive(&node.host, "fastdp")?;
             lost.wait_reaches(node)?;
         }
         // Without its agent, the node never learns of its revocation, and its kernel goes on sending by VXLAN.
@@ -97,7 +98,7 @@ fn absent_node_learns_a_revocation_from_an_ordinary_member() {
 
         absent.host.resume()?;
         wait_members(&absent.host, &remaining)?;
-        eventually(TIMEOUT, "the node is cut off", || lost.ensure_cut_off_from(&absent))?;
+        eventually("the node is cut off", || lost.ensure_cut_off_from(&absent))?;
         lost.host.relaunch()?;
         wait_refused_at(&lost.host, absent.host.address())?;
 

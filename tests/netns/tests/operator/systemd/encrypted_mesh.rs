@@ -45,7 +45,7 @@ fn install(node: &SystemdNode, version: &str) -> Result<()> {
 }
 
 fn wait_ready(node: &SystemdNode) -> Result<()> {
-    eventually(TIMEOUT, "the agent is ready", || node.ensure_ready())
+    eventually("the agent is ready", || node.ensure_ready())
 }
 
 /// Joins with the output of `weave token`.
@@ -66,7 +66,7 @@ fn send_between(nodes: &[SystemdNode], addresses: &[String]) -> Result<()> {
     for node in nodes {
         for address in addresses {
             let ping = format!("ip netns exec blue {PING} {address}");
-            eventually(TIMEOUT, "the containers connect", || node.run(&format!("{ping} -c 1 -W 1")))?;
+            eventually("the containers connect", || node.run(&format!("{ping} -c 1 -W 1")))?;
             node.run(&format!("{ping} -i 0.05 -w 300 &> /dev/null &"))?;
         }
     }
@@ -75,7 +75,7 @@ fn send_between(nodes: &[SystemdNode], addresses: &[String]) -> Result<()> {
 
 /// Returns what `weave status` quotes in its line with this text.
 fn advice(node: &SystemdNode, text: &str) -> Result<Vec<String>> {
-    eventually(TIMEOUT, text, || {
+    eventually(text, || {
         let status = node.run("weave status 2>&1 || true")?;
         let (_, rest) = status.split_once(text).with_context(|| status.clone())?;
         Ok(rest.lines().take(1).flat_map(|it| it.split('`')).skip(1).step_by(2).map(str::to_owned).collect())
@@ -87,14 +87,14 @@ fn follow_advice(node: &SystemdNode) -> Result<()> {
     let is_encrypting = "weave status --strict && weave status | grep 'Encryption: enabled'";
     node.run("systemctl stop weave")?;
     node.run(&advice(node, "is it running?")?.join(" && "))?;
-    eventually(TIMEOUT, "the agent encrypts", || node.run(is_encrypting))?;
+    eventually("the agent encrypts", || node.run(is_encrypting))?;
 
     node.run("systemctl stop weave; sed -i /^WEAVE_ENCRYPT/d /etc/weave/weave.env; weave launch &> /run/terminal &")?;
     let steps = advice(node, "this start lacks --encrypt")?;
     node.run("grep 'lacks --encrypt' /run/terminal && grep 'systemctl enable --now weave' /run/terminal")?;
     node.run(&format!("echo {} >> /etc/weave/weave.env; {}", steps[0], steps[1]))?;
     wait_ready(node)?;
-    eventually(TIMEOUT, "the agent encrypts again", || node.run(is_encrypting)).map(drop)
+    eventually("the agent encrypts again", || node.run(is_encrypting)).map(drop)
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn check_update_and_reboot(release: Version) {
 
         nodes.iter().try_for_each(|node| install(node, TODAY))?;
         for node in &nodes[..2] {
-            eventually(TIMEOUT, "the new agents are connected", || {
+            eventually("the new agents are connected", || {
                 node.run(&format!(
                     "weave version | grep 'agent {TODAY}' && weave status connections | grep established"
                 ))
@@ -144,7 +144,7 @@ fn check_update_and_reboot(release: Version) {
             nodes.insert(index, node);
         }
         send_between(&nodes, &addresses)?;
-        eventually(TIMEOUT, "all paths are encrypted", || {
+        eventually("all paths are encrypted", || {
             let checked = nodes[0].run(readme("weave check")?)?;
             // A node with a token of 0.2.0 warns that it encrypts only because the others require it.
             let warnings = Vec::from_iter(checked.lines().filter(|row| row.starts_with("warning")));

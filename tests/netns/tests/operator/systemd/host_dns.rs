@@ -57,14 +57,14 @@ fn ensure_outside_names(node: &SystemdNode) -> Result<()> {
 }
 
 fn wait_for_names(node: &SystemdNode, event: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("the node finds the mesh's names after {event}"), || {
+    eventually(&format!("the node finds the mesh's names after {event}"), || {
         node.run("weave status --strict && timeout 4 getent hosts db.weave.local | grep 192.0.2.7")
     })?;
     ensure_outside_names(node)
 }
 
 fn wait_for_warning(node: &SystemdNode, text: &str) -> Result<()> {
-    eventually(TIMEOUT, text, || {
+    eventually(text, || {
         let status = node.run("weave status")?;
         ensure!(status.contains(text), "{status}");
         Ok(())
@@ -106,9 +106,9 @@ fn node_finds_names_through_resolv_conf() {
 
         // Without the unit, a crash leaves the entry.
         node.run("weave launch --host-dns &> /dev/null & echo $! > /run/agent")?;
-        eventually(TIMEOUT, "the agent answers", || node.run("getent hosts db.weave.local"))?;
+        eventually("the agent answers", || node.run("getent hosts db.weave.local"))?;
         node.run("kill -9 $(cat /run/agent) && grep 127.0.67.83 /etc/resolv.conf")?;
-        eventually(TIMEOUT, "the agent has ended", || node.run("test ! -e /proc/$(cat /run/agent)"))?;
+        eventually("the agent has ended", || node.run("test ! -e /proc/$(cat /run/agent)"))?;
         ensure_outside_names(&node)?;
         node.run(&format!("weave reset && {FILE_IS_ORIGINAL}")).map(drop)
     });
@@ -144,14 +144,14 @@ fn node_finds_names_through_systemd_resolved() {
         let node = reboot(node, &host, &packages)?;
 
         node.run("sed -i s/HOST_DNS=true/HOST_DNS=false/ /etc/weave/weave.env && systemctl restart weave")?;
-        eventually(TIMEOUT, "the routing domain is removed", || node.run(IS_UNDONE))?;
+        eventually("the routing domain is removed", || node.run(IS_UNDONE))?;
         node.run("weave prime && ip netns add blue && weave attach blue && resolvectl dns weave 10.32.0.1")?;
         wait_for_warning(&node, "`resolvectl revert weave`")?;
         node.run("resolvectl revert weave && echo WEAVE_HOST_DNS=true >> /etc/weave/weave.env && systemctl restart weave")?;
         wait_for_names(&node, "the advice for the loop")?;
 
         node.run("systemctl stop weave && weave reset")?;
-        eventually(TIMEOUT, "the reset removes the routing domain", || node.run(IS_UNDONE))?;
+        eventually("the reset removes the routing domain", || node.run(IS_UNDONE))?;
         ensure_outside_names(&node)
     });
 }

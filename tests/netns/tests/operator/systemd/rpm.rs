@@ -15,7 +15,7 @@ fn rpm_installs_updates_and_removes_the_agent() {
         ensure!(output.contains("systemctl enable --now weave"), "no next step: {output}");
         node.run("! systemctl is-active weave && test $(stat -c %a /etc/weave/weave.env) = 600")?;
         node.run("systemctl enable --now weave")?;
-        eventually(TIMEOUT, "the agent is ready", || node.ensure_ready())?;
+        eventually("the agent is ready", || node.ensure_ready())?;
 
         update(&node, "rpm -U --nodeps /packages/0.0.2.rpm", "/opt/cni/bin")?;
         node.run("systemctl is-enabled weave && rpm --verify --nodeps weave-0.0.2")?;

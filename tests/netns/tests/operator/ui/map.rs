@@ -5,7 +5,7 @@ use weave_netns::browser::Browser;
 use weave_netns::map::{Arrows, map_url};
 use weave_netns::{Host, eventually, probe, run_in_lab};
 
-use super::{INTERCEPT, IS_READABLE, ORIGIN, TIMEOUT, check_layout};
+use super::{INTERCEPT, IS_READABLE, ORIGIN, check_layout};
 
 #[test]
 #[ignore = "needs Chromium: make test-system"]
@@ -14,7 +14,7 @@ fn map_shows_real_flows_and_stays_readable_with_200_workloads() {
         let hosts = lab.mesh_with(&["node1", "node2"], |options| options)?;
         let (web, db) = (hosts[0].pod("web")?, hosts[1].pod("db")?);
         let _server = db.serve()?;
-        eventually(TIMEOUT, "web reaches db", || probe::ask_tcp(web.ns(), db.service()))?;
+        eventually("web reaches db", || probe::ask_tcp(web.ns(), db.service()))?;
 
         let mut page = open_map(&hosts[0])?;
         let port = format!("TCP {}", db.service().port());

@@ -174,7 +174,7 @@ fn compose_file_works_across_nodes_as_on_one_host() {
         shop.check_second_day(admin)?;
         check_disconnect(&shop, admin)?;
         back.run("docker kill shop-api shop-db-1")?;
-        admin.wait_allocations(&[].into(), super::TIMEOUT)?;
+        admin.wait_allocations(&[].into())?;
         Ok(())
     });
 }

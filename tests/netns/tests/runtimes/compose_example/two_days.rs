@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use weave_netns::eventually;
 
-use super::{Node, TIMEOUT};
+use super::Node;
 use crate::dns::wait_warning;
 
 /// The address of the agents' DNS servers.
@@ -23,7 +23,7 @@ fn run_backup(node: &Node, script: &str) -> Result<()> {
 
 /// Waits until the flows that a filter selects contain a text.
 fn wait_flow(node: &Node, filter: &str, text: &str) -> Result<()> {
-    eventually(TIMEOUT, &format!("the log has a flow for {filter}"), || {
+    eventually(&format!("the log has a flow for {filter}"), || {
         let flows = node.run(&format!("weave flows {filter}"))?;
         ensure!(flows.contains(text), "{}", node.run("weave flows --namespace=blog")?);
         Ok(())
@@ -50,7 +50,7 @@ pub(super) fn check_second_day([node1, node2]: &[Node; 2], policies: &str) -> Re
     node2.import_image("busybox")?;
     node1.compose("blog", "up --detach db")?;
     node2.compose("blog", "up --detach --no-deps api")?;
-    eventually(TIMEOUT, "the policies are in force, and the blog counts visits", || {
+    eventually("the policies are in force, and the blog counts visits", || {
         for node in [node1, node2] {
             let listed = node.run("weave status policy")?;
             ensure!(listed.contains("-observed"), "{listed}");

@@ -13,7 +13,7 @@ use weave_netns::probe::{PORT, Server, ping};
 use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Docker, Host, Podman, eventually, run_in_lab};
 
-use super::{TIMEOUT, ensure_denied, options, wait_allowed, write_policy};
+use super::{ensure_denied, options, wait_allowed, write_policy};
 use crate::dns::wait_warning;
 
 const DOCKER_RUN: &str = "docker run --security-opt apparmor=unconfined --entrypoint /bin/busybox";
@@ -28,7 +28,7 @@ spec: {podSelector: {}, policyTypes: [Egress]}
 
 /// Waits until the status has a container with the identity `NAMESPACE WORKLOAD NAME`.
 fn wait_identity(host: &Host, expected: &str) -> Result<()> {
-    eventually(TIMEOUT, "the container has its identity", || {
+    eventually("the container has its identity", || {
         let ipam = host.status(&["ipam"])?;
         let mut identities = ipam["allocations"].as_array().into_iter().flatten().map(|allocation| {
             ["namespace", "workload", "name"]
@@ -94,7 +94,7 @@ pub(super) fn check_pods_of_podman(host: &Host, podman: &Podman) -> Result<()> {
     wait_identity(host, "closed new new")?;
     ensure!(gets_out("first").is_err(), "the member of the pod is not confined");
     wait_identity(host, "open running running")?;
-    eventually(TIMEOUT, "the other pod gets out", || gets_out("late"))?;
+    eventually("the other pod gets out", || gets_out("late"))?;
     wait_warning(
         host,
         "open do not apply to the container second, because it uses the network of closed/new",
@@ -119,7 +119,7 @@ pub(super) fn check_short_job_of_podman(host: &Host, podman: &Podman) -> Result<
     // The requests that wait now fail, and further ones reach podman.
     fs::rename(real, slow)?;
     drop(listener);
-    eventually(TIMEOUT, "the job is logged in its namespace", || {
+    eventually("the job is logged in its namespace", || {
         let flows = host.weave(&["flows"])?;
         ensure!(flows.contains("batch/job"), "{flows}");
         Ok(())
@@ -205,7 +205,7 @@ fn check_identities_after_update(release: Version) {
         let task = attach_like_nomad(&host)?;
         ping(&task, IpAddr::from([127, 0, 0, 1]))?;
         wait_allowed(&task, server)?;
-        eventually(TIMEOUT, "DNS and the flow log know the job", || {
+        eventually("DNS and the flow log know the job", || {
             ensure!(!host.weave(&["dns-lookup", "pay-web-1"])?.trim().is_empty());
             let flows = host.weave(&["flows", "--namespace=shop"])?;
             ensure!(flows.contains("closed/pay-web-1 ") && flows.contains(backup.name()), "{flows}");
@@ -220,10 +220,10 @@ fn check_identities_after_update(release: Version) {
         host.launch(&options(&host, 1, &[]))?;
         host.wait_ready()?;
         wait_identity(&host, "closed pay-web-1 pay-web-1-3e0f5669")?;
-        eventually(TIMEOUT, "the job is confined", || ensure_denied(&task, server))?;
+        eventually("the job is confined", || ensure_denied(&task, server))?;
         let suggested = host.weave(&["policy", "suggest", "shop"])?;
         write_policy(&host, "shop.yaml", &suggested)?;
-        eventually(TIMEOUT, "the suggested policies apply", || ensure_denied(&plain, server))?;
+        eventually("the suggested policies apply", || ensure_denied(&plain, server))?;
         wait_allowed(&backup, server)
     });
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use etherparse::{Icmpv4Type, Ipv4Header, PacketBuilder};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
+use weave_lab::wait::deadline;
 
 use super::lab::*;
 use crate::firewall::DropReason;
@@ -93,7 +94,7 @@ fn errors_about_own_packets_arrive_also_through_services() {
             (&other, "192.168.77.1", 80),
         ] {
             let socket = client.inside(|| UdpSocket::bind((IpAddr::from([0; 4]), 0))).unwrap();
-            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+            socket.set_read_timeout(Some(deadline())).unwrap();
             socket.connect((to, port)).unwrap();
             socket.send(b"?").unwrap();
             assert_eq!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use weave_kernel::names::BRIDGE_MAC;
 use weave_lab::TempNetns;
-pub(crate) use weave_lab::{TIMEOUT, eventually};
+pub(crate) use weave_lab::eventually;
 use weave_os::sync::lock;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_lab::wait::deadline;
 use weave_policy::{
     Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Packet, PodPort, PortRange, Protocol,
     Ruleset,
@@ -217,7 +218,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     assert_eq!(cut(Ruleset::default()), resumed);
     for socket in [&mut client, &mut server] {
         // TCP repeats what was lost.
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(deadline())).unwrap();
         socket.read_exact(&mut byte).unwrap();
     }
     assert_eq!(&byte, b"2");

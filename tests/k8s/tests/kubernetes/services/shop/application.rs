@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::Cluster;
-use weave_k8s::cluster::{CLUSTER_TIMEOUT, container, join};
+use weave_k8s::cluster::{container, join};
 use weave_k8s::control_plane::NEW_NODE;
 use weave_k8s::http_client::HTTP_PORT;
 use weave_k8s::image::TOOLS;
@@ -19,6 +19,7 @@ use weave_k8s::wait::eventually;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Server};
 use weave_netns::rng::SeededRng;
+use weave_netns::wait::deadline;
 
 /// Name, kind, node and port of each workload. `web` has a pod on each node.
 const WORKLOADS: [(&str, &str, Option<&str>, u16); 8] = [
@@ -113,7 +114,7 @@ impl Application {
             "spec": {"selector": {"app": "search"}, "ports": [{"port": 80, "targetPort": 9200}]},
         }));
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string();
-        eventually(CLUSTER_TIMEOUT, "the namespace has an account for pods", || kubectl.apply(&list))?;
+        eventually("the namespace has an account for pods", || kubectl.apply(&list))?;
         Self::attach(cluster)
     }
 
@@ -134,7 +135,7 @@ impl Application {
                 json!({"spec": {"template": {"metadata": {"labels": {"version": "2.0"}}, "spec": spec}}});
             kubectl.run(&["patch", "-n", "shop", workload, "-p", &patch.to_string()])?;
         }
-        eventually(CLUSTER_TIMEOUT, "the new pods have replaced the old ones", || {
+        eventually("the new pods have replaced the old ones", || {
             let pods = kubectl.list(&["pods", "-n", "shop", "-l", "app in (api, db)"])?;
             let nodes: Vec<_> = pods.iter().filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
             ensure!(nodes == moves.map(|(_, node)| node), "they are on {nodes:?}");
@@ -170,7 +171,7 @@ impl Application {
         // The shortest schedule would take a minute. The run is named as the controller does it, by the minutes since 1970.
         let run = format!("backup-{}", (20_800 + day) * 24 * 60);
         kubectl.run(&["create", "job", "-n", "shop", &run, "--from=cronjob/backup"])?;
-        eventually(CLUSTER_TIMEOUT, "the job has succeeded", || {
+        eventually("the job has succeeded", || {
             let job = kubectl.get(&["job", "-n", "shop", &run])?;
             ensure!(job["status"]["succeeded"] == 1, "{}", job["status"]);
             Ok(())
@@ -181,7 +182,7 @@ impl Application {
     /// Waits until the pods and the Service work, and starts a server in each pod.
     fn attach(cluster: &Cluster) -> Result<Self> {
         let kubectl = cluster.kubectl();
-        let pods = eventually(CLUSTER_TIMEOUT, "the pods of the shop are ready", || {
+        let pods = eventually("the pods of the shop are ready", || {
             let mut pods = kubectl.list(&["pods", "-n", "shop"])?;
             pods.retain(|pod| weave_k8s::cluster::condition(pod, "Ready") == Some("True"));
             ensure!(pods.len() == WORKLOADS.len() - 1 + cluster.nodes().len(), "{} are", pods.len());
@@ -208,7 +209,7 @@ impl Application {
         let pod = self.members_named("shop/search")[0].address;
         let find =
             format!("(iptables-save; nft list ruleset) | grep -E '{}(:| [.] ){}'", pod.ip(), pod.port());
-        eventually(CLUSTER_TIMEOUT, "kube-proxy has the Service", || {
+        eventually("kube-proxy has the Service", || {
             cluster.node("node1")?.run("bash", &["-c", &find]).map(drop)
         })
     }
@@ -233,7 +234,7 @@ impl Application {
             for _ in 0..count {
                 let (source, address) = (choose(&sources, random), choose(&addresses, random));
                 if protocol == "TCP" {
-                    source.namespace.enter(|| TcpStream::connect_timeout(&address, CLUSTER_TIMEOUT))??;
+                    source.namespace.enter(|| TcpStream::connect_timeout(&address, deadline()))??;
                 } else {
                     let socket = source.namespace.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
                     socket.send_to(b"?", address)?;
@@ -283,7 +284,7 @@ fn check_pair(
         return Ok(());
     }
     // On a busy machine, an allowed probe can time out.
-    eventually(CLUSTER_TIMEOUT, &name, || {
+    eventually(&name, || {
         ensure!(source.reaches(protocol, destination.address), "it is denied");
         Ok(())
     })?;

@@ -14,7 +14,6 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::Value;
 use weave_k8s::Cluster;
-use weave_k8s::cluster::CLUSTER_TIMEOUT;
 use weave_k8s::control_plane::NEW_NODE;
 use weave_k8s::kubectl::Kubectl;
 use weave_k8s::wait::eventually;
@@ -39,7 +38,7 @@ pub(crate) fn check_policies_from_traffic(lab: &Lab, cluster: &mut Cluster) -> R
     let mut generated = shop.generate_traffic(&mut SeededRng::new(SEED))?;
     shop.run_backup(cluster, 1, "node1", None)?;
     generated.insert("shop/backup shop/db TCP 5432".to_owned(), 1);
-    eventually(CLUSTER_TIMEOUT, "the flow log has exactly the generated connections", || {
+    eventually("the flow log has exactly the generated connections", || {
         let logged = operator.logged_flows()?;
         ensure!(logged == generated, "logged: {logged:#?}, generated: {generated:#?}");
         Ok(())
@@ -60,28 +59,28 @@ pub(crate) fn check_policies_from_traffic(lab: &Lab, cluster: &mut Cluster) -> R
 
     cluster.add_node(lab)?;
     let shop = shop.release_new_version(cluster).with_context(|| cluster.diagnosis())?;
-    eventually(CLUSTER_TIMEOUT, "the same flows pass on the second day", || shop.check_all_pairs(&allowed))?;
+    eventually("the same flows pass on the second day", || shop.check_all_pairs(&allowed))?;
     shop.run_backup(cluster, 2, NEW_NODE, Some("shop/cache"))?;
-    eventually(CLUSTER_TIMEOUT, "the log has the denial under the name of the job", || {
+    eventually("the log has the denial under the name of the job", || {
         let denied = operator.succeed("kubectl weave flows --denied --from shop/backup --to shop/cache")?;
         ensure!(denied.contains("denied by NetworkPolicy shop/backup-observed"), "{denied}");
         Ok(())
     })?;
     // `api` has never asked for a name, but may do so.
-    eventually(CLUSTER_TIMEOUT, "a pod reaches a Service by its name", || {
+    eventually("a pod reaches a Service by its name", || {
         operator.succeed("kubectl exec -n shop deploy/api -- web connect search.shop.svc.cluster.local:80")
     })?;
     let predicted = operator.predict_stricter_policies(&policies)?;
     ensure!(!predicted.is_empty() && predicted.is_subset(&allowed), "predicted: {predicted:?}");
     allowed.retain(|flow| !predicted.contains(flow));
     operator.succeed("kubectl apply --recursive -f 'stricter policies'")?;
-    eventually(CLUSTER_TIMEOUT, "exactly the predicted flows are cut", || shop.check_all_pairs(&allowed))?;
+    eventually("exactly the predicted flows are cut", || shop.check_all_pairs(&allowed))?;
     operator.check_other_commands()
 }
 
 fn wait_for_policies(cluster: &Cluster, count: usize) -> Result<()> {
     cluster.nodes().iter().try_for_each(|node| {
-        eventually(CLUSTER_TIMEOUT, "the agent enforces all policies", || {
+        eventually("the agent enforces all policies", || {
             let known = cluster.weave(node.name(), &["report", "-f", "/node/policies/policies"])?;
             ensure!(known.trim() == count.to_string(), "{} has {known}", node.name());
             Ok(())
@@ -108,7 +107,7 @@ impl Operator {
 
     /// Repeats a step of the tutorial until it prints what the page shows, and has this exit status.
     fn follow(&self, step: &Step, status: i32) -> Result<()> {
-        eventually(CLUSTER_TIMEOUT, "a step prints what the page shows", || {
+        eventually("a step prints what the page shows", || {
             let finished = self.run(step.commands)?;
             ensure!(finished.code == Some(status), "{finished:?}");
             step.check(&finished.output())

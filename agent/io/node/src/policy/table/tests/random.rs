@@ -177,7 +177,7 @@ fn random_changes_have_the_same_result_as_a_new_table() {
     }
     let bind = |host: &Host, address: Ipv4Addr, port| {
         let socket = host.inside(move || UdpSocket::bind((address, port))).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(deadline())).unwrap();
         socket
     };
     let senders: Vec<_> = HOSTS.map(|host| bind(&network.client, [10, 1, 0, host].into(), 4000)).collect();
