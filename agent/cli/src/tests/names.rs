@@ -143,6 +143,7 @@ fn released_fields_of_other_commands_exist() {
     let question = format!("{check} --from shop/web --to shop/db --port 5432");
     for (command, lines) in [
         ("ps", &["ps"][..]),
+        ("ps --all", &["ps --all"]),
         ("token", &["token"]),
         ("connect", &["connect 10.0.0.7"]),
         ("forget", &["forget 10.0.0.7"]),

@@ -139,6 +139,7 @@ async fn released_files_next_to_the_store_are_read_whole() {
     let tested_elsewhere = [
         data_dir::RESOLUTIONS,
         data_dir::FOLDER_POLICIES,
+        data_dir::POLICY_REFERENCES,
         data_dir::PEER_LABELS,
         data_dir::FLOW_LOG,
         data_dir::ADMIN_KEY,
