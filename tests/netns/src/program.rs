@@ -14,6 +14,9 @@ pub enum Version {
     Today,
     /// The last release.
     Released,
+    /// The newest release that ignores the labels of nodes, avoids no faulty offloads, and must be given its pod CIDR. The names of
+    /// its tests start with `long_`.
+    V0_4,
     /// The only release with member lists, but without handover and full backups. The names of its tests start with `long_`.
     V0_3,
     /// The oldest release that today's agents accept. Only `make test-long` builds it, so the names of its tests start with `long_`.
@@ -25,7 +28,8 @@ impl Version {
     pub const fn number(self) -> &'static str {
         match self {
             Self::Today => env!("CARGO_PKG_VERSION"),
-            Self::Released => "0.4.0",
+            Self::Released => "0.5.0",
+            Self::V0_4 => "0.4.0",
             Self::V0_3 => "0.3.0",
             Self::Oldest => "0.2.0",
         }
@@ -36,7 +40,7 @@ impl Version {
 #[derive(Debug)]
 pub(crate) struct Program {
     /// In the order of [`Version`].
-    paths: [PathBuf; 4],
+    paths: [PathBuf; 5],
     chosen: AtomicUsize,
 }
 
@@ -47,6 +51,7 @@ impl Program {
         let paths = [
             settings.binaries.join(name),
             released(Version::Released),
+            released(Version::V0_4),
             released(Version::V0_3),
             released(Version::Oldest),
         ];
@@ -56,7 +61,7 @@ impl Program {
     pub(crate) fn choose(&self, version: Version) -> Result<()> {
         self.chosen.store(version as usize, Ordering::Relaxed);
         let target =
-            if matches!(version, Version::V0_3 | Version::Oldest) { "test-long" } else { "test-system" };
+            if matches!(version, Version::Today | Version::Released) { "test-system" } else { "test-long" };
         ensure!(self.path().is_file(), "{} is missing: run `make {target}`", self.path().display());
         Ok(())
     }

@@ -6,16 +6,16 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use weave_k8s::cluster::{self};
+use weave_k8s::cluster;
 use weave_k8s::kubeadm::KubeadmCluster;
 use weave_k8s::node::pod_namespace;
 use weave_k8s::programs::in_repository;
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version;
 use weave_netns::prometheus::Prometheus;
-use weave_netns::wait::pause;
+use weave_netns::wait::{ensure_at_most, pause};
 use weave_netns::{Host, Lab, run_in_lab};
 
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
@@ -66,7 +66,9 @@ impl Observer<'_> {
         let alerts = BTreeSet::from_iter(fired.iter().filter_map(|it| it["metric"]["alertname"].as_str()));
         let is_expected = match expected {
             Expected::Nothing => report.lost == 0 && alerts.is_empty(),
-            Expected::Pause(limit) => report.longest_gap <= limit && alerts.is_empty(),
+            Expected::Pause(limit) => {
+                ensure_at_most(limit, name, report.longest_gap).is_ok() && alerts.is_empty()
+            }
             Expected::Alert => report.lost == 0 && alerts == BTreeSet::from(["WeaveUpdateStalled"]),
         };
         let summary = format!("{name} ({seconds} s): {report:?}, alerts {alerts:?}");
@@ -80,6 +82,12 @@ impl Observer<'_> {
 #[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_timed_encrypted_stream_outlasts_good_and_bad_updates() {
     check_updates_from(Version::Released);
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
+fn long_timed_encrypted_stream_outlasts_update_from_0_4() {
+    check_updates_from(Version::V0_4);
 }
 
 #[test]
@@ -108,7 +116,7 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
         ensure!(states.contains("the rollout has left no ready agent on"), "{states}");
         Ok(())
     })?;
-    // The kubelet needs 45 s to notice a further failure.
+    // No further agent may fail in this period. The kubelet needs 45 s to notice a failure.
     pause(Duration::from_secs(60));
     let ready = kubectl(cluster, "get daemonset/weave-net --output=jsonpath={.status.numberReady}")?;
     ensure!(ready == "2", "{ready} of 3 agents are ready");
@@ -168,7 +176,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Resul
         observer.prometheus.set_targets(&hosts(cluster))?;
         drop(machine);
         kubectl(cluster, "delete node node3")?;
-        // The others must first notice that the node is gone.
+        // In this period, the others notice that the node is gone, and an alert about it would fire.
         pause(ALERT_DELAY * 3);
         cluster.kubectl.run(&["weave", "check"]).map(drop)
     })?;
@@ -255,7 +263,7 @@ fn create_pod(cluster: &KubeadmCluster, index: usize) -> Result<(Netns, SocketAd
     let machine = &cluster.machines[index];
     let name = machine.host.name();
     cluster.kubectl.apply(&cluster::pod(name, name).to_string())?;
-    cluster.kubectl.run(&["wait", "pod", name, "--for=condition=Ready", "--timeout=180s"])?;
+    cluster.kubectl.run(&["wait", "pod", name, "--for=condition=Ready", &timeout_option()])?;
     let address = cluster.kubectl.run(&["get", "pod", name, "--output=jsonpath={.status.podIP}"])?;
     Ok((pod_namespace(&machine.userland, &address)?, SocketAddr::new(address.parse()?, probe::PORT)))
 }
@@ -267,7 +275,7 @@ fn upgrade(cluster: &KubeadmCluster, values: &str) -> Result<String> {
 
 /// Waits until each node has a new agent, and no other.
 fn wait_for_rollout(cluster: &KubeadmCluster) -> Result<()> {
-    kubectl(cluster, "rollout status daemonset/weave-net --timeout=300s")?;
+    kubectl(cluster, &format!("rollout status daemonset/weave-net {}", timeout_option()))?;
     // A Node that registers late is no part of that rollout. Kubernetes would replace its unready pod outside of `maxSurge`.
     eventually("each node has one pod, which is ready", || {
         let pods = kubectl(cluster, "get pods -l name=weave-net --no-headers")?;

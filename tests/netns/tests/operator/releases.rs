@@ -10,8 +10,8 @@ use weave_netns::cni::{self, Call};
 use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
-use weave_netns::wait::pause;
+use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3, V0_4};
+use weave_netns::wait::{pause, until};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
 /// The interval of flows.
@@ -103,6 +103,12 @@ fn wait_balanced(host: &Host) -> Result<()> {
     })
 }
 
+/// Checks that a flow still gets echoes, and has lost no message.
+fn finish_resumed(flow: Flow) -> Result<()> {
+    let echoes = flow.echoes();
+    flow.finish_without_loss(echoes + 1)
+}
+
 /// Returns what an update must not change.
 fn stored_state(host: &Host) -> Result<Value> {
     let status = host.status(&[])?;
@@ -113,6 +119,12 @@ fn stored_state(host: &Host) -> Result<Value> {
 #[ignore = "needs an older release: make test-system"]
 fn mixed_mesh_splits_donates_checks_and_removes() {
     check_mixed_mesh(Released);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_mesh_with_0_4_splits_donates_checks_and_removes() {
+    check_mixed_mesh(V0_4);
 }
 
 #[test]
@@ -187,6 +199,12 @@ fn update_and_going_back_lose_no_packet() {
 
 #[test]
 #[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_update_and_return_to_0_4_lose_no_packet() {
+    check_update_and_going_back(V0_4);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_update_and_return_to_0_3_lose_no_packet() {
     check_update_and_going_back(V0_3);
 }
@@ -213,11 +231,7 @@ fn check_update_and_going_back(release: Version) {
         wait_balanced(&mesh.hosts[2])?;
         mesh.wait_working("fastdp")?;
         mesh.replace(release, "fastdp")?;
-        for flow in flows {
-            let report = flow.finish()?;
-            ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
-        }
-        Ok(())
+        flows.into_iter().try_for_each(finish_resumed)
     });
 }
 
@@ -264,21 +278,23 @@ fn check_large_mesh(release: Version) {
             host.wait_ready()?;
             connect(2)?;
         }
-        for secrets in [&[0, 1][..], &[1, 0], &[1]] {
+        for (earlier_changes, secrets) in [&[0, 1][..], &[1, 0], &[1]].into_iter().enumerate() {
             let text: String = secrets.iter().flat_map(|&it| [SECRETS[it], "\n"]).collect();
             for host in &hosts {
                 std::fs::write(host.data_dir().with_extension("secret"), &text)?;
                 // Each secret takes processor time, which the agents share.
                 pause(Duration::from_millis(150));
             }
-            // Each agent reads its file every two seconds.
-            pause(Duration::from_secs(3));
+            for host in &hosts {
+                let changes = || Ok(host.log().matches("mesh secret changed").count());
+                let expected =
+                    format!("{} has logged change {} of its secrets", host.name(), earlier_changes + 1);
+                until(&expected, changes, |changes| *changes > earlier_changes)?;
+            }
         }
         // Most of these pairs have no link, and agree on keys only now.
         connect(3)?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
-        Ok(())
+        finish_resumed(flow)
     });
 }
 
@@ -286,6 +302,12 @@ fn check_large_mesh(release: Version) {
 #[ignore = "needs an older release: make test-system"]
 fn encrypted_connection_survives_update_and_going_back() {
     check_encrypted_connection(Released);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_encrypted_connection_survives_update_and_return_to_0_4() {
+    check_encrypted_connection(V0_4);
 }
 
 #[test]
@@ -308,9 +330,7 @@ fn check_encrypted_connection(release: Version) {
         // The mesh is mixed after the first node of each round.
         mesh.replace(Today, "sleeve")?;
         mesh.replace(release, "sleeve")?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 0, "{report:?}");
-        Ok(())
+        finish_resumed(flow)
     });
 }
 
@@ -318,6 +338,12 @@ fn check_encrypted_connection(release: Version) {
 #[ignore = "needs an older release: make test-system"]
 fn plugin_and_agent_of_different_versions_attach_pods() {
     check_plugin_and_agent(Released);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_plugin_or_agent_of_0_4_attaches_pods() {
+    check_plugin_and_agent(V0_4);
 }
 
 #[test]
