@@ -18,7 +18,7 @@ NEEDS_image = $(NEEDS_build) iptables-legacy:iptables $(if $(wildcard /usr/libex
 NEEDS_push = $(NEEDS_image) skopeo:skopeo
 NEEDS_deb = $(NEEDS_build) dpkg-deb:dpkg
 NEEDS_rpm = $(NEEDS_build) rpmbuild:rpm
-NEEDS_release = $(NEEDS_deb) $(NEEDS_rpm) $(ARM64_TOOLS) git jq:jq
+NEEDS_release = $(NEEDS_deb) $(NEEDS_rpm) $(ARM64_TOOLS) git jq:jq disk=7
 NEEDS_release-tools = root rust debian
 
 NEEDS_demo = $(NEEDS_build) $(NETWORK) keep $(if $(filter 1,$(KEEP)),root)
@@ -38,8 +38,9 @@ NEEDS_k8s-test = $(NEEDS_test-system) conda=kubelet cache=3
 NEEDS_k8s-ci = $(NEEDS_k8s-test)
 NEEDS_k8s = $(NEEDS_test) $(SYSTEM_TOOLS) debian conda=kubelet cache=2 keep
 NEEDS_test-install = $(NEEDS_test) $(CNI_PLUGINS_PACKAGE) git
-NEEDS_test-image = rust root $(NETWORK) debian mmdebstrap:mmdebstrap dpkg-scanpackages:dpkg-dev disk=22 cache=3
-NEEDS_test-long = $(NEEDS_k8s-test) $(NEEDS_test-install) $(NEEDS_test-image) conda=kubeadm $(addprefix release=,$(OLDER_RELEASES))
+NEEDS_test-image = rust root $(NETWORK) debian mmdebstrap:mmdebstrap dpkg-scanpackages:dpkg-dev disk=12 cache=3
+# The Dockerfile is built next to the results of the other parts.
+NEEDS_test-long = $(NEEDS_k8s-test) $(NEEDS_test-install) $(NEEDS_test-image) conda=kubeadm disk=22 $(addprefix release=,$(OLDER_RELEASES))
 NEEDS_test-vm = $(NEEDS_test) $(SYSTEM_TOOLS) $(ARM64_TOOLS) debian
 NEEDS_test-arm64 = $(COMPILER) $(ARM64_TOOLS) qemu-aarch64:qemu-user
 NEEDS_test-all = $(NEEDS_lint) $(NEEDS_test-long) $(NEEDS_test-vm)
@@ -48,10 +49,10 @@ NEEDS_check = $(COMPILER) cargo=fmt cargo=clippy git git:git base disk=7
 # Another version of clang would make other objects.
 NEEDS_bpf = clang-14:clang-14
 NEEDS_lint = $(NEEDS_check) $(NEEDS_bpf) shellcheck:shellcheck conda=actionlint
-NEEDS_lint-docs = $(COMPILER)
+NEEDS_lint-docs = $(COMPILER) disk=3
 
 NEEDS_chaos = $(NEEDS_test) $(if $(filter 0,$(OPERATORS)),,release=$(LAST_RELEASE))
-NEEDS_explore = $(COMPILER) c++:g++ git git:git jq:jq
+NEEDS_explore = $(COMPILER) c++:g++ git git:git jq:jq disk=10
 NEEDS_churn = $(COMPILER)
 NEEDS_scale = $(NEEDS_test)
 NEEDS_scale-agents = $(NEEDS_test)
@@ -63,9 +64,17 @@ GOALS := $(MAKECMDGOALS)
 # The advice to use sudo repeats the variables of the command line.
 VARIABLES := $(if $(filter file,$(origin GOALS)),$(MAKEOVERRIDES))
 
-.PHONY: prerequisites
+NEEDS = $(sort $(foreach goal,$(GOALS),$(NEEDS_$(goal))))
+# The largest value of the needs of the kind $(1), or 0.
+largest = $(shell printf '%s\n' 0 $(patsubst $(1)=%,%,$(filter $(1)=%,$(NEEDS))) | sort -n | tail -1)
+
+.PHONY: prerequisites disk-space
 prerequisites:
 ifneq ($(filter rpm,$(GOALS)),)
 	@command -v rpmbuild >/dev/null && command -v cc >/dev/null || ! command -v dnf >/dev/null || dnf install -y gcc rpm-build
 endif
-	@GOALS='$(subst ','\'',$(strip $(GOALS) $(VARIABLES)))' tests/prerequisites.sh $(sort $(foreach goal,$(GOALS),$(NEEDS_$(goal))))
+	@GOALS='$(subst ','\'',$(strip $(GOALS) $(VARIABLES)))' tests/prerequisites.sh $(NEEDS)
+
+# Prints the GiB that GOALS need for `target` and the downloads together.
+disk-space:
+	@echo $$(($(call largest,disk) + $(call largest,cache)))

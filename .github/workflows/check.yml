@@ -1,4 +1,5 @@
-# Runs lint and the short stage of the tests for each change. The Makefile has all steps, so that they also run without GitHub.
+# Runs lint and the short stage of the tests for each change, and either stage for other workflows. The Makefile has all steps, so
+# that they also run without GitHub. Each target has its own job, because a runner's disk is too small for all of them.
 name: Check
 
 on:
@@ -7,20 +8,22 @@ on:
   pull_request:
   workflow_call:
     inputs:
-      targets:
-        description: The targets of make, as a list in JSON
+      stage:
+        description: The stage of the tests, short or long
         type: string
+        default: short
 
 permissions:
   contents: read
 
 concurrency:
-  group: check-${{ github.workflow }}-${{ github.ref }}
+  group: check-${{ github.workflow }}-${{ github.ref }}-${{ inputs.stage }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
   CARGO_INCREMENTAL: "0"
   CHECK_MIR: "1"
+  STAGE: ${{ inputs.stage || 'short' }}
 
 jobs:
   make:
@@ -28,7 +31,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: ${{ fromJSON(inputs.targets || '["lint", "test", "test-system", "k8s-test"]') }}
+        target: >-
+          ${{ fromJSON(
+          inputs.stage != 'long' && '["lint", "test", "test-system", "k8s-test"]' ||
+          inputs.stage == 'long' && '["test", "test-system", "k8s-test", "test-cargo", "test-install", "test-image", "lint-docs"]'
+          ) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     # The tests unpack packages of Debian, create namespaces and load kernel modules.
@@ -38,6 +45,7 @@ jobs:
       options: --privileged --init --cgroupns=host
       volumes:
         - /lib/modules:/lib/modules:ro
+        - /usr:/runner/usr
     steps:
       - uses: actions/checkout@v5
         with:
@@ -52,4 +60,5 @@ jobs:
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           make tools TOOLS="modprobe:kmod sysctl:procps"
+      - run: .github/free-disk.sh /runner/usr ${{ matrix.target }}
       - run: make ${{ matrix.target }}

@@ -16,7 +16,7 @@ jobs:
   long:
     uses: ./.github/workflows/check.yml
     with:
-      targets: '["test-long"]'
+      stage: long
 
   explore:
     name: make explore
@@ -24,6 +24,8 @@ jobs:
     timeout-minutes: 120
     container:
       image: rust:1.95-bookworm
+      volumes:
+        - /usr:/runner/usr
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,6 +38,7 @@ jobs:
           path: target/explore/corpus
           key: corpus-${{ github.run_id }}
           restore-keys: corpus-
+      - run: .github/free-disk.sh /runner/usr explore
       - run: make explore DURATION=3600
       - name: Save the failures
         if: failure()

@@ -12,13 +12,19 @@ permissions:
 jobs:
   check:
     uses: ./.github/workflows/check.yml
+
+  long:
+    uses: ./.github/workflows/check.yml
     with:
-      targets: '["lint", "test", "test-system", "k8s-test", "test-long"]'
+      stage: long
 
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    container: rust:1.95-bookworm
+    container:
+      image: rust:1.95-bookworm
+      volumes:
+        - /usr:/runner/usr
     steps:
       - uses: actions/checkout@v5
         with:
@@ -32,6 +38,7 @@ jobs:
           git config --global --add safe.directory "$PWD"
           apt-get update
           make tools release-tools
+      - run: .github/free-disk.sh /runner/usr release
       - run: make release
       - uses: actions/upload-artifact@v4
         with:
@@ -41,7 +48,7 @@ jobs:
 
   # Only this job may write to the registry. The runner has skopeo and Helm.
   push:
-    needs: [check, build]
+    needs: [check, long, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

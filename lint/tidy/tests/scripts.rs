@@ -89,3 +89,40 @@ fn other_output_directory_of_cargo_is_refused() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains("and not /elsewhere"), "{output:?}");
 }
+
+/// Runs `.github/free-disk.sh` for a target that needs 10 GiB, and prints how many SDKs remain. A script stands
+/// for `df`: it reports `free_gib`, and 2 GiB more for each removed SDK.
+fn free_disk(runner: &str, free_gib: u32) -> Output {
+    let script = format!(
+        r#"export work=$(mktemp -d); trap 'rm -r $work' EXIT
+        mkdir -p $work/bin $work/usr/{{local/lib/android,local/.ghcup,share/dotnet,share/swift}}/sdk
+        printf '#!/bin/sh\necho 7' > $work/bin/make
+        echo '#!/bin/sh
+            echo; echo 0 0 0 $((({free_gib} + 2 * (4 - $(find $work/usr -name sdk | wc -l))) << 20))' > $work/bin/df
+        chmod +x $work/bin/*
+        RUNNER_ENVIRONMENT=$0 PATH=$work/bin:$PATH .github/free-disk.sh $work/usr test > /dev/null
+        status=$?; find $work/usr -name sdk | wc -l; exit $status"#
+    );
+    bash(&script, runner)
+}
+
+#[test]
+fn runner_loses_only_as_many_sdks_as_needed() {
+    for (free_gib, remaining) in [(10, "4\n"), (9, "3\n"), (2, "0\n")] {
+        let output = free_disk("github-hosted", free_gib);
+        assert!(output.status.success() && output.stdout == remaining.as_bytes(), "{output:?}");
+    }
+}
+
+#[test]
+fn job_that_cannot_fit_fails_before_it_builds() {
+    let output = free_disk("github-hosted", 1);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains("needs 10 GiB, but only 9 GiB"), "{output:?}");
+}
+
+#[test]
+fn other_machine_keeps_its_sdks() {
+    let output = free_disk("self-hosted", 1);
+    assert!(!output.status.success() && output.stdout == b"4\n", "{output:?}");
+}
