@@ -80,6 +80,14 @@ impl Flow {
         thread.join().map_err(|_| anyhow!("a flow's thread panicked"))?
     }
 
+    /// Lets the flow run until it has at least `min_echoes` echoes in all, ends it, and checks that it has lost no message.
+    pub fn finish_without_loss(self, min_echoes: u64) -> Result<()> {
+        let waited = self.wait_echoes(min_echoes.saturating_sub(self.echoes()));
+        let report = self.finish()?;
+        ensure!(report.lost == 0, "a flow has lost messages: {report:?}");
+        waited
+    }
+
     fn start(
         from: &Netns,
         work: impl FnOnce(&AtomicBool, &AtomicU64) -> Result<FlowReport> + Send + 'static,

@@ -107,22 +107,30 @@ impl Request {
         let mut buffer = [0; 256];
         let received = match self {
             Self::Finished(outcome) => return Ok(outcome.clone()),
-            // Without events, poll returns only when `ping` has closed the pipe.
-            Self::Ping(ping, output) if is_ready(output, PollFlags::empty())? => {
-                return finish_ping(ping, output);
+            Self::Ping(ping, output) => {
+                // Without events, poll returns only when `ping` has closed the pipe.
+                let has_ended = is_ready(output, PollFlags::empty())?;
+                return if has_ended { finish_ping(ping, output) } else { Ok(Outcome::Silence) };
             }
-            Self::Connect(stream) if is_ready(stream, PollFlags::OUT)? => {
-                return stream.take_error()?.map_or(Ok(Outcome::Reply(None)), refusal);
+            Self::Connect(stream) => {
+                let is_open = is_ready(stream, PollFlags::OUT)? && stream.peer_addr().is_ok();
+                let outcome = if is_open { Outcome::Reply(None) } else { Outcome::Silence };
+                return stream.take_error()?.map_or(Ok(outcome), refusal);
             }
-            Self::Tcp(stream) if is_ready(stream, PollFlags::IN)? => stream.read(&mut buffer),
-            Self::Udp(socket) if is_ready(socket, PollFlags::IN)? => socket.recv(&mut buffer),
-            Self::Ping(..) | Self::Connect(_) | Self::Tcp(_) | Self::Udp(_) => return Ok(Outcome::Silence),
+            Self::Tcp(stream) => {
+                is_ready(stream, PollFlags::IN)?;
+                // `read` does not return an ICMP error that has arrived during the call of `connect`.
+                stream.take_error()?.map_or_else(|| stream.read(&mut buffer), Err)
+            }
+            Self::Udp(socket) => {
+                is_ready(socket, PollFlags::IN)?;
+                socket.recv(&mut buffer)
+            }
         };
         match received {
             Ok(length) => {
                 Ok(Outcome::Reply(Some(parse_greeting(&String::from_utf8_lossy(&buffer[..length]))?)))
             }
-            // The kernel has discarded a datagram with a wrong checksum.
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Outcome::Silence),
             Err(error) => refusal(error),
         }
@@ -174,7 +182,10 @@ pub(super) fn bind_for(destination: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Starts `ping`, and returns once it prints its heading, which it does just before it sends the request.
 fn start_ping(from: &Netns, address: IpAddr, options: &str) -> Result<Request> {
-    let mut command = command::line(&format!("ping -n -c 1 -W {} {options} {address}", deadline().as_secs()));
+    // Without stdbuf, ping would keep the heading in its buffer. After an error of the local kernel, it ends one interval later.
+    let timeout = deadline().as_secs();
+    let mut command = command::line(&format!("stdbuf -oL ping -n -c 1 -i 0.02 -W {timeout}"));
+    command.args(options.split_whitespace()).arg(address.to_string());
     command.env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut ping = ChildGuard(from.start(command)?);
     let output = ping.0.stdout.take().context("ping has no standard output")?;

@@ -37,6 +37,7 @@ mod one_port;
 mod other_networks;
 mod own_mac;
 mod path_switching;
+mod probes;
 mod quic;
 mod recovery;
 mod relay;

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, bail};
-use weave_netns::probe::{self, Server};
+use weave_netns::probe::{Outcome, Probe, Server};
 use weave_netns::{Host, Pod, eventually};
 
 /// A pod with a server.
@@ -46,16 +46,16 @@ impl ServingPod {
     }
 
     /// Returns `ok`, or what does not work.
-    fn probe(&self, other: &Self) -> &'static str {
-        let has_ping = probe::ping(self.pod.ns(), other.address()).is_ok();
-        let answer = probe::ask_tcp(self.pod.ns(), other.pod.service());
-        let has_tcp = answer.is_ok_and(|answer| answer.server == other.pod.name());
-        match (has_ping, has_tcp) {
+    fn probe(&self, other: &Self) -> Result<&'static str> {
+        let has_ping = Probe::ping(self.pod.ns(), other.address()).send()?.is_reply();
+        let tcp = Probe::tcp(self.pod.ns(), other.pod.service()).send()?;
+        let has_tcp = matches!(tcp, Outcome::Reply(Some(answer)) if answer.server == other.pod.name());
+        Ok(match (has_ping, has_tcp) {
             (true, true) => "ok",
             (true, false) => "no TCP",
             (false, true) => "no ping",
             (false, false) => "-",
-        }
+        })
     }
 }
 
@@ -63,7 +63,7 @@ impl ServingPod {
 pub(crate) fn wait_connected(pods: &[ServingPod]) -> Result<()> {
     let mut shown = String::new();
     let result = eventually("every pod reaches every other", || {
-        let (text, gaps) = matrix(pods);
+        let (text, gaps) = matrix(pods)?;
         shown = text;
         if gaps > 0 {
             bail!("{gaps} of {} pairs fail", pods.len() * pods.len())
@@ -74,7 +74,7 @@ pub(crate) fn wait_connected(pods: &[ServingPod]) -> Result<()> {
     result
 }
 
-fn matrix(pods: &[ServingPod]) -> (String, usize) {
+fn matrix(pods: &[ServingPod]) -> Result<(String, usize)> {
     let width = pods.iter().map(|pod| pod.name().len()).max().unwrap_or(0);
     let row = |head: &str, cells: &[&str]| {
         let cells: String = cells.iter().map(|cell| format!("  {cell:<width$}")).collect();
@@ -83,9 +83,9 @@ fn matrix(pods: &[ServingPod]) -> (String, usize) {
     let names: Vec<_> = pods.iter().map(ServingPod::name).collect();
     let (mut text, mut gaps) = (row("", &names), 0);
     for from in pods {
-        let cells: Vec<_> = pods.iter().map(|to| from.probe(to)).collect();
+        let cells: Vec<_> = pods.iter().map(|to| from.probe(to)).collect::<Result<_>>()?;
         gaps += cells.iter().filter(|cell| **cell != "ok").count();
         text.push_str(&row(from.name(), &cells));
     }
-    (text, gaps)
+    Ok((text, gaps))
 }
