@@ -48,7 +48,8 @@ impl Cluster<'_> {
     pub(super) fn check_flow_cache(&self) -> Result<()> {
         eventually("a status counts cached packets", || {
             let cached = |node: &Node| node.host.status(&[]).ok()?["node"]["flow_cache"]["packets"].as_u64();
-            ensure!(self.nodes.iter().any(|node| cached(node) > Some(0)), "none does");
+            let counts: Vec<_> = self.nodes.iter().map(cached).collect();
+            ensure!(counts.iter().any(|count| *count > Some(0)), "{counts:?}");
             Ok(())
         })
     }

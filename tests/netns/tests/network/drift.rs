@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
+use weave_netns::fingerprint::difference;
 use weave_netns::host::UPLINK;
 use weave_netns::ns::{Netns, format_mac};
-use weave_netns::probe::{self, Flow, Server};
+use weave_netns::probe::{self, Flow, Probe, Server};
 use weave_netns::wait::{throughout, within};
 use weave_netns::{Host, Lab, Pod, eventually, run_in_lab};
 
-/// How long a repair may take.
+/// How long a repair may take. The agent must react to the change, and not wait for its periodic comparison.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long packets are sent after damage: long enough for dozens of them.
 const EXPOSURE: Duration = Duration::from_millis(400);
@@ -66,7 +67,11 @@ impl Scene {
     fn ensure_repaired(&self, damage: &str) -> Result<()> {
         let before = self.hosts[0].fingerprint()?;
         self.node()?.run(damage)?;
-        self.hosts[0].wait_fingerprint(&before).with_context(|| format!("after `{damage}`"))?;
+        within(REPAIR_TIMEOUT, &format!("the earlier state after `{damage}`"), || {
+            let now = self.hosts[0].fingerprint()?;
+            ensure!(now == before, "{}", difference(&before, &now));
+            Ok(())
+        })?;
         within(REPAIR_TIMEOUT, &format!("connectivity after `{damage}`"), || self.ensure_reachable())
     }
 
@@ -90,7 +95,7 @@ impl Scene {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn deleted_nftables_rules_are_restored() {
+fn timed_deleted_nftables_rules_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         scene.ensure_repaired("nft flush ruleset")?;
@@ -106,7 +111,7 @@ fn deleted_nftables_rules_are_restored() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn deleted_routes_are_restored() {
+fn timed_deleted_routes_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         scene.route_deletions()?.iter().try_for_each(|deletion| scene.ensure_repaired(deletion))?;
@@ -116,7 +121,7 @@ fn deleted_routes_are_restored() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn deleted_and_changed_devices_are_restored() {
+fn timed_deleted_and_changed_devices_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         let port = scene.near.host_interface()?;
@@ -136,7 +141,7 @@ fn deleted_and_changed_devices_are_restored() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn deleted_neighbours_and_fdb_entries_are_restored() {
+fn timed_deleted_neighbours_and_fdb_entries_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         scene.ensure_repaired("ip neigh flush dev weave nud permanent")?;
@@ -154,7 +159,7 @@ fn deleted_neighbours_and_fdb_entries_are_restored() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn changed_sysctls_are_restored() {
+fn timed_changed_sysctls_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         let node = scene.node()?;
@@ -201,7 +206,7 @@ fn ensure_no_leak(scene: &Scene, damage: &str) -> Result<()> {
     ];
     throughout(EXPOSURE, "the flows run", || Ok(()))?;
     for flow in flows {
-        flow.finish()?;
+        ensure!(flow.finish()?.sent > 0, "a flow has sent nothing");
     }
     let seen = capture.finish()?;
     ensure!(seen.is_empty(), "pod packets on the uplink: {seen:#?}");
@@ -217,7 +222,8 @@ fn packets_to_unused_addresses_do_not_reach_the_uplink() {
         let scene = Scene::new(lab)?;
         let capture = Capture::start(&*scene.node()?, UPLINK, UNENCRYPTED)?;
         for unused in [Ipv4Addr::new(10, 47, 255, 254), Ipv4Addr::new(10, 40, 0, 77)] {
-            ensure!(probe::ping(scene.near.ns(), unused).is_err(), "{unused} replies");
+            let control = Probe::ping(scene.near.ns(), scene.far.address());
+            Probe::ping(scene.near.ns(), unused).with_control(control).ensure_blocked()?;
         }
         let seen = capture.finish()?;
         ensure!(seen.is_empty(), "pod packets on the uplink: {seen:#?}");

@@ -10,7 +10,7 @@ use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
 use weave_netns::packet;
 use weave_netns::pair::PASSWORD;
-use weave_netns::probe::{self, Flow};
+use weave_netns::probe::{self, Flow, Probe};
 use weave_netns::wait::throughout;
 use weave_netns::{AgentOptions, Family, Host, Lab, Pair, eventually, in_both_families, run_in_lab};
 
@@ -73,8 +73,7 @@ fn largest_encrypted_packet_passes_and_a_larger_one_is_refused(family: Family) {
         let mtu = from.mtu(INTERFACE)?;
         ensure!(mtu == 1440, "the pod's MTU is {mtu} instead of the uplink's 1500 bytes minus 60");
         eventually("the largest packet passes", || probe::ping_sized(from, to, mtu))?;
-        ensure!(probe::ping_sized(from, to, mtu + 1).is_err(), "a packet larger than the MTU passed");
-        Ok(())
+        Probe::ping_sized(from, to, mtu + 1).ensure_refused().map(drop)
     });
 }
 
@@ -88,14 +87,13 @@ fn encrypted_flow_survives_agent_restarts_without_a_leak(family: Family) {
         throughout(Duration::from_secs(1), "the flow runs", ping)?;
         for host in &pair.hosts {
             host.kill_agent()?;
-            ensure!(ping().is_err(), "packets pass without an agent");
+            Probe::ping(pair.one.ns(), pair.other.ip()).ensure_blocked().context("without an agent")?;
             host.relaunch()?;
             host.wait_ready()?;
             eventually("the pods reach each other again", ping)?;
         }
         pair.wait_reachable("new flows work")?;
-        let report = flow.finish()?;
-        ensure!(report.sent > 20 && report.lost == 0, "{report:?}");
+        flow.finish_without_loss(21)?;
         ensure_none(unencrypted)
     });
 }
@@ -167,8 +165,7 @@ fn secret_rotation_loses_no_packet_and_disables_the_old_secret() {
             throughout(Duration::from_secs(6), "the pods reach each other", ping)?;
         }
         a.wait_connected(&[b])?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 500, "{report:?}");
+        flow.finish_without_loss(501)?;
         ensure_none(unencrypted)?;
         let late = lab.host("late")?;
         late.launch(&AgentOptions::with_peers(&[a]).secret(SECRET).flag("--encrypt"))?;

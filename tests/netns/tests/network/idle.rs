@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::pair::MAX_SWITCH_GAP;
 use weave_netns::probe::Flow;
-use weave_netns::wait::pause;
+use weave_netns::wait::{ensure_at_most, pause};
 use weave_netns::{eventually, probe, run_in_lab};
 
 /// Without traffic for this time, an agent and its paths are idle.
@@ -17,7 +17,7 @@ const MAX_WAKE_UPS: f64 = 60.0;
 
 #[test]
 #[ignore = "needs root: make test"]
-fn idle_agent_with_three_peers_is_rarely_woken() {
+fn timed_idle_agent_with_three_peers_is_rarely_woken() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c", "d"])?;
         let _pods = [hosts[0].pod("one")?, hosts[1].pod("other")?];
@@ -36,7 +36,7 @@ fn idle_agent_with_three_peers_is_rarely_woken() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
+fn timed_failed_idle_path_is_replaced_soon_after_the_first_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
         let (one, other) = (hosts[0].pod("one")?, hosts[1].pod("other")?);
@@ -51,9 +51,7 @@ fn failed_idle_path_is_replaced_soon_after_the_first_packet() {
         let _server = other.serve()?;
         let flow = Flow::udp(one.ns(), other.service(), Duration::from_millis(100))?;
         flow.wait_echoes(1)?;
-        let report = flow.finish()?;
-        ensure!(report.longest_gap <= MAX_SWITCH_GAP, "{report:?}");
-        Ok(())
+        ensure_at_most(MAX_SWITCH_GAP, "the outage", flow.finish()?.longest_gap)
     });
 }
 

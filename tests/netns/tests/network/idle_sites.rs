@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use weave_netns::host::UPLINK;
 use weave_netns::proxy::TCP_PORT;
 use weave_netns::site::{Nat, Site};
-use weave_netns::wait::{pause, within};
+use weave_netns::wait::{ensure_at_most, pause, within};
 use weave_netns::{AgentOptions, Pod, eventually, probe, run_in_lab};
 
 const DEFAULT_NODES: u64 = 5;
@@ -47,7 +47,7 @@ fn ensure_quiet(sites: &[Site], limit: u64) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn idle_sites_use_few_bytes_and_connect_at_once() {
+fn timed_idle_sites_use_few_bytes_and_connect_at_once() {
     run_in_lab(|lab| {
         let nodes = std::env::var("NODES").map_or(Ok(DEFAULT_NODES), |nodes| nodes.parse())?;
         ensure!(nodes >= DEFAULT_NODES, "NODES must be at least {DEFAULT_NODES}");
@@ -79,7 +79,11 @@ fn idle_sites_use_few_bytes_and_connect_at_once() {
             let start = Instant::now();
             connect(from, to)?;
             println!("site {from} connected to site {to} in {:.1?}", start.elapsed());
-            ensure!(start.elapsed() <= FIRST_CONNECTION, "{from} to {to} took {:?}", start.elapsed());
+            ensure_at_most(
+                FIRST_CONNECTION,
+                &format!("the connection from {from} to {to}"),
+                start.elapsed(),
+            )?;
         }
 
         sites[3].change_address()?;

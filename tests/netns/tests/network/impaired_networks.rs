@@ -9,7 +9,7 @@ use weave_netns::lab::GATEWAY;
 use weave_netns::pair::{BLOCK_SLEEVE, BLOCK_TUNNEL_PORTS, MAX_SWITCH_GAP, PASSWORD};
 use weave_netns::probe::{self, Flow};
 use weave_netns::reorder::{Reordering, ReorderingLink};
-use weave_netns::wait::{throughout, within};
+use weave_netns::wait::{ensure_at_most, throughout, within};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, eventually, run_in_lab};
 
 /// Time between two packets of a flow.
@@ -19,7 +19,7 @@ const GAP_INTERVAL: Duration = Duration::from_millis(5);
 
 #[test]
 #[ignore = "needs root: make test"]
-fn one_way_block_of_fastdp_changes_both_directions() {
+fn timed_one_way_block_of_fastdp_changes_both_directions() {
     run_in_lab(|lab| {
         let blocks = [("udp dport 6784 drop", "sleeve"), (BLOCK_TUNNEL_PORTS, "quic")];
         blocked_one_way(lab, &Pair::new(lab, PathKind::Fastdp)?, &blocks)
@@ -28,7 +28,7 @@ fn one_way_block_of_fastdp_changes_both_directions() {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_one_way_block_of_sleeve_changes_both_directions() {
+fn long_timed_one_way_block_of_sleeve_changes_both_directions() {
     run_in_lab(|lab| blocked_one_way(lab, &Pair::new(lab, PathKind::Sleeve)?, &[(BLOCK_SLEEVE, "quic")]));
 }
 
@@ -47,8 +47,11 @@ fn blocked_one_way(lab: &Lab, pair: &Pair, blocks: &[(&str, &str)]) -> Result<()
             lab.add_rules("block", &format!("ip saddr {from} ip daddr {to} {block}"))?;
             pair.wait_methods([fallback; 2])?;
             pair.wait_reachable("the pods connect despite the block")?;
-            let report = gap.finish()?;
-            ensure!(report.longest_gap < MAX_SWITCH_GAP, "{block}: {report:?}");
+            ensure_at_most(
+                MAX_SWITCH_GAP,
+                &format!("the outage after `{block}`"),
+                gap.finish()?.longest_gap,
+            )?;
         }
         lab.remove_rules("block")?;
         pair.wait_methods([&before[0], &before[1]])?;
@@ -56,8 +59,7 @@ fn blocked_one_way(lab: &Lab, pair: &Pair, blocks: &[(&str, &str)]) -> Result<()
         flows.iter().try_for_each(|flow| flow.wait_echoes(11))?;
     }
     for flow in flows {
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+        flow.finish_without_loss(21)?;
     }
     Ok(())
 }
@@ -96,8 +98,7 @@ fn link_blocked_one_way(lab: &Lab, pair: &Pair) -> Result<()> {
     b.wait_connected(&[a])?;
     throughout(Duration::from_secs(1), "the pods connect over the new link", || pair.ensure_reachable())?;
     pair.ensure_methods([&before[0], &before[1]])?;
-    let report = flow.finish()?;
-    ensure!(report.lost == 0 && report.sent > 300, "{report:?}");
+    flow.finish_without_loss(301)?;
     Ok(())
 }
 
@@ -142,8 +143,7 @@ fn lossy(lab: &Lab, path: PathKind) -> Result<()> {
         })?;
         lab.heal()?;
     }
-    let report = flow.finish()?;
-    ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+    flow.finish_without_loss(21)?;
     near.wait_connected(&[next])?;
     pair.wait_reachable("the pods connect without loss")?;
     ensure!(changes() == before, "first {before:?}, then {:?}", changes());
@@ -192,8 +192,7 @@ fn reordered(lab: &Lab, path: PathKind) -> Result<()> {
     ];
     throughout(Duration::from_secs(3), "the path stays", || pair.ensure_methods([path.method(); 2]))?;
     for flow in flows {
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 2000, "{report:?}");
+        flow.finish_without_loss(2001)?;
     }
     let overtaken = link.overtaken() - before;
     ensure!(overtaken > 500, "only {overtaken} packets were reordered");
@@ -243,8 +242,7 @@ fn readdress(lab: &Lab, path: PathKind) -> Result<()> {
         ensure!(connection["address"].as_str().unwrap_or_default().starts_with(NEW), "{connection}");
         Ok(())
     })?;
-    let report = flow.finish()?;
-    ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+    flow.finish_without_loss(21)?;
     Ok(())
 }
 
@@ -316,19 +314,19 @@ fn set_translation(router: &Host, statement: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn flows_survive_new_translation_of_a_node_behind_nat() {
+fn timed_flows_survive_new_translation_of_a_node_behind_nat() {
     run_in_lab(|lab| translation_changes(lab, &[], PathKind::Sleeve));
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn flows_survive_new_translation_with_a_password() {
+fn timed_flows_survive_new_translation_with_a_password() {
     run_in_lab(|lab| translation_changes(lab, &[PASSWORD], PathKind::Sleeve));
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn flows_survive_new_translation_with_quic() {
+fn timed_flows_survive_new_translation_with_quic() {
     run_in_lab(|lab| {
         lab.add_rules("narrows", BLOCK_TUNNEL_PORTS)?;
         translation_changes(lab, &[PASSWORD], PathKind::Quic)
@@ -360,9 +358,7 @@ fn translation_changes(lab: &Lab, flags: &[&str], path: PathKind) -> Result<()> 
     }
     pair.ensure_reachable()?;
     for flow in flows {
-        let report = flow.finish()?;
-        // After two gaps, TCP may wait several seconds for its next retransmission.
-        ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+        flow.finish_without_loss(21)?;
     }
     Ok(())
 }

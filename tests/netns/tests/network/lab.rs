@@ -9,7 +9,7 @@ use weave_netns::capture::Capture;
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::host::UPLINK;
 use weave_netns::packet;
-use weave_netns::probe::{self, Flow, PORT, Server};
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
 use weave_netns::raw_link::RawLink;
 use weave_netns::reference::{ReferenceNode, ReferencePod, UNIVERSE};
 use weave_netns::rules::{self, Service};
@@ -92,18 +92,13 @@ fn flows_count_the_packets_that_a_cut_drops() {
         flow.wait_echoes(20)?;
         tcp_flow.wait_echoes(20)?;
         lab.cut(&[&network.hosts[0]], &[&network.hosts[1]])?;
-        throughout(Duration::from_millis(300), "the pods are disconnected", || {
-            ensure!(probe::ask_udp(&from.namespace, target).is_err(), "the pod still responds");
-            Ok(())
-        })?;
+        Probe::udp(&from.namespace, target).ensure_dropped()?;
         lab.heal()?;
         eventually("the path works again", || probe::ask_tcp(&from.namespace, target))?;
         let report = flow.finish()?;
         ensure!(report.lost > 10 && report.lost < report.sent, "{report:?}");
         ensure!(report.longest_gap > Duration::from_millis(250), "{report:?}");
-        let report = tcp_flow.finish()?;
-        ensure!(report.sent > 10 && report.lost == 0, "{report:?}");
-        Ok(())
+        tcp_flow.finish_without_loss(21)
     });
 }
 
@@ -124,7 +119,7 @@ fn flow_that_ends_during_a_cut_reports_the_gap() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn configured_packet_loss_is_applied() {
+fn timed_configured_packet_loss_is_applied() {
     run_in_lab(|lab| {
         let network = ReferenceNetwork::new(lab)?;
         lab.lose(30, &[&network.hosts[0]], &[&network.hosts[1]])?;
@@ -173,7 +168,7 @@ fn capture_on_the_uplink_shows_packets_outside_the_tunnel() {
         network.check_connectivity()?;
         ensure!(capture.lines().is_empty(), "packets outside the tunnel: {:#?}", capture.lines());
         node.ip("link del flannel.1")?;
-        let _ = probe::ping(&network.pods[0].pod.namespace, network.pods[2].pod.address);
+        Probe::ping(&network.pods[0].pod.namespace, network.pods[2].pod.address).ensure_blocked()?;
         capture.wait().context("the capture misses packets outside the tunnel")
     });
 }
@@ -185,8 +180,7 @@ fn docker_rules_drop_packets_between_pods() {
         let network = ReferenceNetwork::new(lab)?;
         rules::docker(&*network.hosts[0].ns()?)?;
         let from = &network.pods[0].pod;
-        ensure!(probe::ping(&from.namespace, network.pods[2].pod.address).is_err(), "the packet passed");
-        Ok(())
+        Probe::ping(&from.namespace, network.pods[2].pod.address).ensure_dropped()
     });
 }
 
@@ -198,7 +192,7 @@ fn firewalld_rules_accept_only_trusted_devices() {
         let from = &network.pods[0].pod;
         let node = network.hosts[0].ns()?;
         rules::firewalld(&node, &[])?;
-        ensure!(probe::ping(&from.namespace, network.pods[2].pod.address).is_err(), "the packet passed");
+        Probe::ping(&from.namespace, network.pods[2].pod.address).ensure_blocked()?;
         node.nft("delete table inet firewalld")?;
         rules::firewalld(&node, &["cni0", "flannel.1"])?;
         probe::ping(&from.namespace, network.pods[2].pod.address)

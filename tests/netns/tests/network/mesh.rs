@@ -10,8 +10,8 @@ use serde_json::Value;
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
-use weave_netns::probe::{self, Server};
-use weave_netns::wait::{deadline, pause, throughout};
+use weave_netns::probe::{self, Probe, Server};
+use weave_netns::wait::{deadline, pause, throughout, within};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
 #[test]
@@ -115,7 +115,7 @@ fn long_eight_nodes_that_join_in_sequence_get_similar_shares() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn peers_with_different_secrets_refuse_each_other() {
+fn timed_peers_with_different_secrets_refuse_each_other() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);
         one.launch(&AgentOptions::founder(2, &[&other]).secret("correct horse battery staple 1"))?;
@@ -171,12 +171,11 @@ fn meshes_with_separate_first_splits_refuse_each_other() {
         wait_refused(&one, &other, "split twice")?;
         wait_refused(&other, &one, "split twice")?;
         throughout(Duration::from_secs(2), "the meshes stay apart", || ensure_not_connected(&one))?;
-        let (pod, foreign) = (one.pod("pod")?, other.pod("foreign")?);
-        ensure!(
-            probe::ping(pod.ns(), foreign.address()).is_err() || pod.address() == foreign.address(),
-            "a pod of the other mesh responds"
-        );
-        Ok(())
+        // Both meshes give out the same addresses.
+        let (pod, mut foreign) = (one.pod("pod")?, [other.pod("first")?, other.pod("second")?]);
+        foreign.sort_by_key(|foreign| foreign.address() == pod.address());
+        let control = Probe::ping(foreign[1].ns(), foreign[0].address());
+        Probe::ping(pod.ns(), foreign[0].address()).with_control(control).ensure_blocked()
     });
 }
 
@@ -282,7 +281,7 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
             Ok(())
         })?;
         returned.wait_ready()?;
-        ensure!(probe::reach(lost.ns(), near.service(), "near").is_err(), "the old pod is still connected");
+        Probe::ping(lost.ns(), near.address()).ensure_blocked().context("the old pod is still connected")?;
         let containers = returned.weave(&["ps"])?;
         ensure!(
             containers.contains(&lost.address().to_string()) && containers.contains("lost"),
@@ -413,7 +412,7 @@ fn founder_that_is_wiped_before_the_first_split_counts_once() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
+fn timed_renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
     run_in_lab(|lab| {
         let hosts = [lab.host("a")?, lab.host("b")?, lab.host("c")?];
         let names = HostsFiles::new(&hosts)?;
@@ -436,9 +435,11 @@ fn renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
         }
         // The agents resolve the names again, and still get the old addresses.
         pause(Duration::from_secs(15));
-        ensure!(check().is_err(), "the pods connect before the names are updated");
+        Probe::ping(pods[0].ns(), pods[1].address())
+            .ensure_blocked()
+            .context("before the names are updated")?;
         names.write(new)?;
-        eventually("the pods connect again", check)
+        within(Duration::from_secs(10), "the pods connect again", check)
     });
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::host::UPLINK;
-use weave_netns::probe::{self, Flow};
-use weave_netns::wait::throughout;
+use weave_netns::probe::{self, Flow, Probe};
+use weave_netns::wait::{ensure_at_most, throughout};
 use weave_netns::{
     AgentOptions, Family, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, in_both_families,
     run_in_lab,
@@ -20,8 +20,6 @@ const RUN: Duration = Duration::from_millis(500);
 /// Smallest MTU of IPv6 (RFC 8200).
 const SMALL: u32 = 1280;
 const JUMBO: u32 = 9000;
-/// The devices get their new MTU one after the other. A search in that time may end too low, and is repeated after this delay.
-const RAISE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns how many bytes a path adds to a pod's packet. With QUIC, the search for the largest packet is not exact, and
 /// starts again at 1200 bytes if the path's MTU has shrunk.
@@ -48,8 +46,7 @@ fn wait_largest_packet(pair: &Pair, path: PathKind, mtu: u32) -> Result<()> {
 
 /// Checks that a packet of this size is refused, and that its sender gets an error.
 fn ensure_refused(from: &Pod, to: &Pod, size: u32) -> Result<()> {
-    let ping = probe::ping_sized(from.ns(), to.ip(), size);
-    let error = format!("{:#}", ping.err().with_context(|| format!("a packet of {size} bytes arrived"))?);
+    let error = Probe::ping_sized(from.ns(), to.ip(), size).ensure_refused()?;
     ensure!(["too long", "Frag needed", "Packet too big"].iter().any(|text| error.contains(text)), "{error}");
     Ok(())
 }
@@ -192,6 +189,7 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     pair.transfer(1 << 20)?;
     set_underlay_mtu(lab, &pair, JUMBO)?;
     let expected = JUMBO - overhead_of_pods(path);
+    // The devices get their new MTU one after the other. A search in that time may end too low, and is repeated after 30 s.
     let jumbo_pod = |host: &Host, name: &str| -> Result<Pod> {
         eventually(&format!("{} has jumbo frames", host.name()), || {
             let mtu = &host.status(&[])?["node"]["mtu"];
@@ -212,8 +210,7 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
     })?;
     pair.transfer(1 << 20)?;
     run()?;
-    let report = flow.finish()?;
-    ensure!(report.lost == 0 && report.sent > 10, "{report:?}");
+    flow.finish_without_loss(11)?;
     pair.ensure_methods([path.method(); 2])
 }
 
@@ -269,8 +266,7 @@ fn timed_bulk_data_flow_within_ten_seconds_after_the_path_narrows() {
             lab.add_rules("hole", &format!("ip length > {ROUTED} drop"))?;
             let began = std::time::Instant::now();
             pair.transfer(1 << 20)?;
-            ensure!(began.elapsed() < Duration::from_secs(10), "{path:?} took {:?}", began.elapsed());
-            Ok(())
+            ensure_at_most(Duration::from_secs(10), &format!("the transfer by {path:?}"), began.elapsed())
         });
     }
 }

@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::site::{Nat, Site, add_public_ipv6};
-use weave_netns::wait::{throughout, within};
-use weave_netns::{AgentOptions, Host, Lab, Pod, run_in_lab};
+use weave_netns::wait::{ensure_at_most, throughout, within};
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
 /// The time within which a pair gets its direct path.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +108,7 @@ fn connect(from: &Node, others: &[Node]) -> Result<Vec<Flow>> {
     others.iter().map(open).collect()
 }
 
-/// Sends a single datagram between the pods of each pair. Its reply must come within a second.
+/// Sends a single datagram between the pods of each pair. None may be lost.
 fn ensure_connected(nodes: &[Node]) -> Result<()> {
     let mut pairs =
         nodes.iter().enumerate().flat_map(|(at, from)| nodes[..at].iter().map(move |to| (from, to)));
@@ -130,8 +130,7 @@ fn ensure_failover(from: &Node, to: &Node) -> Result<()> {
     flow.wait_echoes(5)?;
     let report = flow.finish()?;
     println!("the failover took {:.1?}", report.longest_gap);
-    ensure!(report.longest_gap < MAX_GAP, "{report:?}");
-    Ok(())
+    ensure_at_most(MAX_GAP, "the failover", report.longest_gap)
 }
 
 fn finish(flows: Vec<Flow>) -> Result<()> {
@@ -145,7 +144,7 @@ fn finish(flows: Vec<Flow>) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
+fn long_timed_each_pair_gets_and_keeps_the_best_path_that_its_nats_allow() {
     run_in_lab(|lab| {
         let mut nodes = vec![Node::start(lab, NODES[0], None)?];
         let (token, mut flows) = (nodes[0].host.token()?, Vec::new());
@@ -228,7 +227,7 @@ fn routers_change(nodes: &[Node]) -> Result<()> {
 /// The hub is a virtual machine whose network card has only a private address. It is the only node that can introduce.
 #[test]
 #[ignore = "needs root: make test"]
-fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
+fn timed_hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
     run_in_lab(|lab| {
         let hub = Node::start(lab, ("hub", Some(Nat::OneToOne)), None)?;
         let command = hub.host.weave(&["token", &hub.site()?.public_address().to_string()])?;
@@ -244,7 +243,7 @@ fn hub_in_a_cloud_introduces_and_its_closed_port_is_a_warning() {
         }
 
         nodes[0].site()?.block_sleeve()?;
-        within(4 * DIRECT_TIMEOUT, "the status names the closed port", || {
+        eventually("the status names the closed port", || {
             let shown = problems(&nodes[1])?.to_string();
             ensure!(shown.contains("hub") && shown.contains("6785"), "{shown}");
             Ok(())
@@ -270,14 +269,14 @@ fn long_home_with_both_families_reaches_sites_with_either_one() {
                 let site = Site::new(lab, &name, Nat::Dropping)?;
                 if has_ipv6 {
                     site.add_ipv6(lab)?;
-                    within(DIRECT_TIMEOUT, "IPv6 works", || probe::ping(&*site.node.ns()?, ipv6))?;
+                    eventually("IPv6 works", || probe::ping(&*site.node.ns()?, ipv6))?;
                 }
                 if !has_ipv4 {
                     site.block_udp()?;
                 }
                 nodes.push(Node::start_at(lab, (&name, Some(Nat::Dropping)), Some(site), &options)?);
             }
-            within(RECOVERY_TIMEOUT, "each pair has a direct path, and no node warns", || {
+            eventually("each pair has a direct path, and no node warns", || {
                 for node in &nodes {
                     let problems = &node.host.status(&[])?["problems"];
                     ensure!(*problems == json!([]), "{}: {problems}", node.host.name());
@@ -292,7 +291,7 @@ fn long_home_with_both_families_reaches_sites_with_either_one() {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_site_that_only_receives_keeps_its_stream_when_its_nat_forgets() {
+fn long_timed_site_that_only_receives_keeps_its_stream_when_its_nat_forgets() {
     run_in_lab(|lab| {
         let hub = Node::start(lab, ("hub", None), None)?;
         let mobile = Node::start(lab, ("mobile", Some(Nat::RandomPorts)), Some(&hub.host.token()?))?;

@@ -1,12 +1,12 @@
 //! Nodes that cannot use UDP join by TCP, directly or through a proxy.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, Flow};
+use weave_netns::probe::{self, Flow, Probe};
 use weave_netns::program::Version;
 use weave_netns::proxy::{PROXY_PASSWORD, Proxy, TCP_PORT};
 use weave_netns::wait::throughout;
@@ -15,9 +15,8 @@ use weave_netns::{AgentOptions, Host, Pair, Pod, eventually, run_in_lab};
 const STALL: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_millis(50);
 
-fn can_connect(from: &Netns, to: &Host) -> Result<bool> {
-    let port = SocketAddr::from((to.address(), TCP_PORT));
-    from.enter(|| TcpStream::connect_timeout(&port, Duration::from_secs(1)).is_ok())
+fn connection<'a>(from: &'a Netns, to: &Host) -> Probe<'a> {
+    Probe::connect(from, SocketAddr::from((to.address(), TCP_PORT)))
 }
 
 #[test]
@@ -82,15 +81,9 @@ fn ensure_closed_to_pods(listeners: [(&Host, &Pod); 2], unrelated: &Host) -> Res
     let _server = unrelated.ns()?.enter(|| TcpListener::bind(("0.0.0.0", TCP_PORT)))??;
     for (from, pod) in listeners {
         for (to, _) in listeners {
-            ensure!(can_connect(&*from.ns()?, to)?, "the port of {} is closed to nodes", to.name());
-            ensure!(
-                !can_connect(pod.ns(), to)?,
-                "a pod of {} reaches the port of {}",
-                from.name(),
-                to.name()
-            );
+            connection(&*from.ns()?, to).reply()?;
+            connection(pod.ns(), to).with_control(connection(pod.ns(), unrelated)).ensure_blocked()?;
         }
-        ensure!(can_connect(pod.ns(), unrelated)?, "another server is closed to a pod of {}", from.name());
     }
     Ok(())
 }
@@ -149,7 +142,8 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         hub.stop_agent()?;
         hub.launch(&AgentOptions::secured().flag("--encrypt"))?;
         eventually("the hub warns of its lost port", || {
-            ensure!(hub.log().contains("lacks --tcp-port"), "no warning");
+            let log = hub.log();
+            ensure!(log.contains("lacks --tcp-port"), "{log}");
             Ok(())
         })
     });

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::capture::Capture;
 use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
 use weave_netns::wait::{throughout, within};
 use weave_netns::{Host, Lab, Pair, PathKind, eventually, run_in_lab};
 
+/// Agents test the offloads of a path with traffic every five seconds, and repeat a test that fails.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
 const TURNED_OFF: &str = "the NIC eth0 damages VXLAN packets";
 
@@ -21,7 +23,7 @@ fn warnings(host: &Host) -> Result<String> {
 }
 
 fn wait_for_warning(host: &Host, text: &str) -> Result<()> {
-    within(REPAIR_TIMEOUT, text, || {
+    eventually(text, || {
         let warnings = warnings(host)?;
         ensure!(warnings.contains(text), "{warnings}");
         Ok(())
@@ -47,7 +49,7 @@ fn break_segmentation(lab: &Lab, host: &Host) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn wrong_inner_checksums_turn_the_own_offload_off_for_good() {
+fn timed_wrong_inner_checksums_turn_the_own_offload_off_for_good() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let host = &pair.hosts[0];
@@ -132,6 +134,31 @@ fn check_broken_udp_segmentation(lab: &Lab, path: PathKind, method: &str) -> Res
 
 #[test]
 #[ignore = "needs root: make test"]
+fn udp_segmentation_stays_off_for_a_new_tunnel_device() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Sleeve)?;
+        let host = &pair.hosts[0];
+        let _traffic = start_traffic(&pair)?;
+        break_segmentation(lab, host)?;
+        wait_for_warning(host, "damages UDP packets")?;
+        pair.transfer(8 << 20)?;
+        // With a healthy NIC, no further test of the agent turns the segmentation off again.
+        lab.remove_rules("nic")?;
+
+        let node = host.ns()?;
+        node.ip("link del weave-tun")?;
+        pair.wait_reachable("the agent has created the device again")?;
+        let batches =
+            Capture::start(&node, UPLINK, &format!("src host {} and greater 1515", host.address()))?;
+        pair.transfer(1 << 20)?;
+        let seen = batches.finish()?;
+        ensure!(seen.is_empty(), "the NIC has to segment {} packets", seen.len());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn agents_connect_although_segmentation_is_broken_from_their_start() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Quic)?;
@@ -151,7 +178,7 @@ fn agents_connect_although_segmentation_is_broken_from_their_start() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn path_that_drops_all_tcp_is_replaced_while_that_lasts() {
+fn timed_path_that_drops_all_tcp_is_replaced_while_that_lasts() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let _traffic = start_traffic(&pair)?;

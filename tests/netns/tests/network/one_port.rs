@@ -7,6 +7,7 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::pair::{MAX_SWITCH_GAP, PASSWORD, Pair, PathKind};
 use weave_netns::probe::Flow;
+use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, eventually, run_in_lab};
 
 /// Waits until each node receives records with packets from this port.
@@ -27,7 +28,7 @@ fn wait_records(pair: &Pair, source_ports: [u16; 2]) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn sleeve_takes_the_link_port_while_its_own_is_blocked() {
+fn timed_sleeve_takes_the_link_port_while_its_own_is_blocked() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
         let flow = Flow::udp(pair.one.ns(), pair.other.service(), Duration::from_millis(20))?;
@@ -37,9 +38,7 @@ fn sleeve_takes_the_link_port_while_its_own_is_blocked() {
         pair.transfer(4 << 20)?;
         lab.remove_rules("block")?;
         wait_records(&pair, [6785; 2])?;
-        let report = flow.finish()?;
-        ensure!(report.longest_gap < MAX_SWITCH_GAP, "{report:?}");
-        Ok(())
+        ensure_at_most(MAX_SWITCH_GAP, "the outage", flow.finish()?.longest_gap)
     });
 }
 

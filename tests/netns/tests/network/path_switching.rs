@@ -37,8 +37,7 @@ fn long_hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
         let switches = switch(lab, &hosts, &flows, ["fastdp", "sleeve"], "udp dport 6784 drop")?;
         ensure!(switches >= 100, "only {switches} switches");
         for (name, flow) in flows {
-            let report = flow.finish().with_context(|| format!("the flow {name}"))?;
-            ensure!(report.lost == 0 && report.sent > 20, "{name}: {report:?}");
+            flow.finish_without_loss(21).with_context(|| format!("the flow {name}"))?;
         }
         Ok(())
     });
@@ -46,7 +45,7 @@ fn long_hundred_switches_between_fastdp_and_sleeve_break_no_connection() {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
+fn long_timed_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() {
     run_in_lab(|lab| {
         let hosts = lab.mesh_with(&NODES, |options| options.flag(PASSWORD))?;
         let pods = Pods::new(&hosts)?;
@@ -64,8 +63,7 @@ fn long_hundred_switches_between_encrypted_methods_send_no_unencrypted_packet() 
         hosts[0].ns()?.ip("link del weave-tun")?;
         wait_everywhere(&hosts, "sleeve")?;
         for (name, flow) in flows {
-            let report = flow.finish().with_context(|| format!("the flow {name}"))?;
-            ensure!(report.lost == 0 && report.sent > 50, "{name}: {report:?}");
+            flow.finish_without_loss(51).with_context(|| format!("the flow {name}"))?;
         }
         let report = udp_flow.finish()?;
         ensure!(report.sent > 100 && report.lost < report.sent / 2, "{report:?}");
@@ -105,8 +103,7 @@ fn settings_that_change_node_by_node_break_no_connection() {
             wait_resumed(&flows)?;
         }
         for (name, flow) in flows {
-            let report = flow.finish().with_context(|| format!("the flow {name}"))?;
-            ensure!(report.lost == 0 && report.sent > 50, "{name}: {report:?}");
+            flow.finish_without_loss(51).with_context(|| format!("the flow {name}"))?;
         }
         Ok(())
     });

@@ -7,8 +7,8 @@ use serde_json::Value;
 use weave_netns::capture::Capture;
 use weave_netns::host::{Host, UPLINK};
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD};
-use weave_netns::probe::{self, Flow};
-use weave_netns::wait::{eventually_true, throughout};
+use weave_netns::probe::{self, Flow, Probe};
+use weave_netns::wait::{throughout, until};
 use weave_netns::{eventually, run_in_lab};
 
 /// Time between two packets of a flow.
@@ -68,8 +68,7 @@ fn flow_changes_to_quic_and_back_while_tunnels_are_blocked() {
         wait_for(&hosts[0], "fastdp")?;
         wait_for(&hosts[1], "fastdp")?;
         probe::reach(one.ns(), other.service(), "other")?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+        flow.finish_without_loss(21)?;
         Ok(())
     });
 }
@@ -94,22 +93,21 @@ fn quic_encrypts_packets_and_flows_survive_agent_crashes() {
         probe::reach(one.ns(), other.service(), NAME)?;
         outside.wait()?;
         // An interrupted tcpdump does not print the packets that it has not read yet.
-        eventually_true("the name is in the pod's own packets", || contains_name(&inside.lines()))?;
+        until("the name is in the pod's own packets", || Ok(inside.lines()), |lines| contains_name(lines))?;
         drop(inside);
         ensure!(!contains_name(&outside.finish()?), "packets on the uplink are readable");
         let flow = Flow::tcp(one.ns(), other.service(), INTERVAL)?;
         throughout(Duration::from_secs(1), "the flow runs", || probe::ping(one.ns(), other.address()))?;
         for host in &hosts {
             host.kill_agent()?;
-            ensure!(probe::ping(one.ns(), other.address()).is_err(), "packets arrive without an agent");
+            Probe::ping(one.ns(), other.address()).ensure_blocked().context("without an agent")?;
             host.relaunch()?;
             host.wait_ready()?;
             eventually("the pods connect again", || probe::ping(one.ns(), other.address()))?;
             wait_for(host, "quic").context("after a restart")?;
         }
         eventually("a new flow works", || probe::reach(one.ns(), other.service(), NAME))?;
-        let report = flow.finish()?;
-        ensure!(report.sent > 20 && report.lost == 0, "{report:?}");
+        flow.finish_without_loss(21)?;
         let unencrypted = tunnels.finish()?;
         ensure!(unencrypted.is_empty(), "unencrypted packets: {unencrypted:?}");
         Ok(())
@@ -142,8 +140,7 @@ fn long_secret_change_loses_no_packet_with_only_quic() {
         // Connections with the old secret are closed after 10 s.
         throughout(Duration::from_secs(12), "the pods connect", || probe::ping(one.ns(), other.address()))?;
         wait_for(&hosts[0], "quic")?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 500, "{report:?}");
+        flow.finish_without_loss(501)?;
         let others = others.finish()?;
         ensure!(others.is_empty(), "packets to other ports: {others:?}");
         Ok(())

@@ -11,7 +11,7 @@ use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, MAX_SWITCH_GAP, PASSWORD};
 use weave_netns::probe::{self, FLOW_MARKER, Flow};
 use weave_netns::recording::{self, Recording};
-use weave_netns::wait::{throughout, within};
+use weave_netns::wait::{ensure_at_most, throughout, within};
 use weave_netns::{
     AgentOptions, Family, Host, Lab, Pair, PathKind, eventually, in_both_families, run_in_lab,
 };
@@ -78,8 +78,8 @@ fn unlinked_nodes(lab: &Lab, choose: impl Fn(AgentOptions) -> AgentOptions) -> R
     Ok([a, b, c])
 }
 
-in_both_families!(disconnected_nodes_use_a_relay_until_they_are_connected_again);
-fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family) {
+in_both_families!(timed_disconnected_nodes_use_a_relay_until_they_are_connected_again);
+fn timed_disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family) {
     family.run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
@@ -111,7 +111,8 @@ fn disconnected_nodes_use_a_relay_until_they_are_connected_again(family: Family)
         })?;
         throughout(Duration::from_secs(2), "the pods connect", || probe::ping(one.ns(), other.ip()))?;
         let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.longest_gap < SWITCH_TIMEOUT, "{report:?}");
+        ensure!(report.lost == 0, "{report:?}");
+        ensure_at_most(SWITCH_TIMEOUT, "the outage", report.longest_gap)?;
         let seen = unencrypted.finish()?;
         ensure!(seen.is_empty(), "the relay can read {seen:?}");
         Ok(())
@@ -128,7 +129,7 @@ fn unlinked_nodes_agree_on_keys_and_survive_agent_crashes() {
         let _servers = [one.serve()?, other.serve()?];
         let unencrypted = Capture::start(&*b.ns()?, UPLINK, "udp port 6784 or net 10.32.0.0/12")?;
         let encrypted = Capture::start(&*b.ns()?, UPLINK, "udp port 6785")?;
-        within(SWITCH_TIMEOUT, "the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
+        eventually("the pods connect", || probe::reach(one.ns(), other.service(), "other"))?;
         probe::transfer(one.ns(), other.service(), 4 << 20)?;
         eventually("the third node is the relay", || ensure_relayed(a, c, b))?;
         encrypted.wait()?;
@@ -155,7 +156,7 @@ fn unlinked_nodes_agree_on_keys_and_survive_agent_crashes() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn another_relay_replaces_a_failed_one_within_seconds() {
+fn timed_another_relay_replaces_a_failed_one_within_seconds() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c", "d"])?;
         let (a, c) = (&hosts[0], &hosts[2]);
@@ -182,8 +183,7 @@ fn another_relay_replaces_a_failed_one_within_seconds() {
             ensure_relayed(c, a, spare)?;
             probe::ping(one.ns(), other.address())
         })?;
-        let report = flow.finish()?;
-        ensure!(report.longest_gap < SWITCH_TIMEOUT, "{report:?}");
+        ensure_at_most(SWITCH_TIMEOUT, "the outage", flow.finish()?.longest_gap)?;
         dead.relaunch()?;
         dead.wait_ready()?;
         throughout(Duration::from_secs(3), "the pods connect", || probe::ping(one.ns(), other.address()))
@@ -192,7 +192,7 @@ fn another_relay_replaces_a_failed_one_within_seconds() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn one_way_block_makes_both_directions_use_a_relay() {
+fn timed_one_way_block_makes_both_directions_use_a_relay() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let (a, b, c) = (&hosts[0], &hosts[1], &hosts[2]);
@@ -267,15 +267,14 @@ fn long_secret_change_loses_no_packet_through_a_relay() {
         // Keys of the old secret are deleted after 10 s.
         throughout(Duration::from_secs(10), "the pods connect", || probe::ping(one.ns(), other.address()))?;
         eventually("the third node is the relay", || ensure_relayed(a, c, b))?;
-        let report = flow.finish()?;
-        ensure!(report.lost == 0 && report.sent > 1000, "{report:?}");
+        flow.finish_without_loss(1001)?;
         Ok(())
     });
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
+fn timed_relayed_flow_survives_a_hop_change_and_stays_encrypted() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Relay)?;
         let [a, c, b] = &pair.hosts[..] else { anyhow::bail!("the pair has no relay") };
@@ -299,15 +298,12 @@ fn relayed_flow_survives_a_hop_change_and_stays_encrypted() {
             ensure_method(b, c, "sleeve")
         })?;
         pair.wait_reachable("the pods connect over the changed hop")?;
-        let report = gap.finish()?;
-        ensure!(report.longest_gap < MAX_SWITCH_GAP, "{report:?}");
+        ensure_at_most(MAX_SWITCH_GAP, "the outage", gap.finish()?.longest_gap)?;
         pair.transfer(4 << 20)?;
         lab.remove_rules("narrow")?;
         eventually("the better hop is used again", || ensure_relayed(a, c, b))?;
         pair.transfer(1 << 20)?;
-        let report = flow.finish()?;
-        // After each change, TCP may wait several seconds for its next retransmission.
-        ensure!(report.lost == 0 && report.sent > 20, "{report:?}");
+        flow.finish_without_loss(21)?;
         let seen = recording::count(&inside.finish()?, FLOW_MARKER);
         ensure!(seen > 100, "only {seen} packets of the pod contain the mark");
         let seen = recording::count(&relayed.finish()?, FLOW_MARKER);

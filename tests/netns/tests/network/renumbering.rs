@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
-use weave_netns::wait::eventually_true;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
 
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -34,9 +33,9 @@ fn nodes_that_both_move_without_a_link_connect_again() {
         let _there = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         let _back = Flow::udp(pair.other.ns(), pair.one.service(), INTERVAL)?;
         lab.add_rules("control", "udp dport 6783 drop")?;
-        for (moving, other, address) in [(0, 1, "172.30.0.201"), (1, 0, "172.30.0.202")] {
+        for (moving, address) in [(0, "172.30.0.201"), (1, "172.30.0.202")] {
             renumber(&pair.hosts[moving], address)?;
-            eventually_true("the tunnel follows", || pair.hosts[other].log().contains(address))?;
+            pair.wait_reachable(&format!("the tunnel follows to {address}"))?;
         }
         for host in &pair.hosts {
             wait_for_link(host, false)?;

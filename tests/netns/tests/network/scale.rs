@@ -2,12 +2,14 @@
 #![expect(clippy::print_stdout, reason = "`make scale-agents` shows the times")]
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::lab::others;
+use weave_netns::probe::Probe;
 use weave_netns::wait::{eventually, pause};
 use weave_netns::{AgentOptions, Host, Lab, Pod, probe, run_in_lab};
 
@@ -88,8 +90,9 @@ fn long_timed_large_mesh_has_few_links_and_finds_other_paths_where_vxlan_fails()
         println!("{}", json!({ "peers": nodes, "rows": [row] }));
         check_idle_load(&hosts)?;
         check_flows(&hosts[0], 3 * nodes)?;
-        let unused = (u32::from(pods[1].address()) + 1).into();
-        ensure!(probe::ping_by_socket(pods[0].ns(), unused).is_err(), "{unused} has replied");
+        let unused = Ipv4Addr::from(u32::from(pods[1].address()) + 1);
+        let control = Probe::ping(pods[0].ns(), pods[1].address());
+        Probe::ping(pods[0].ns(), unused).with_control(control).ensure_blocked()?;
         eventually("most pairs have no link, and that is no problem", || {
             // Each round starts a program per node, which takes the processors from the agents.
             pause(Duration::from_secs(2));

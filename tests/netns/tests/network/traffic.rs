@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
-use weave_netns::probe::{self, Flow, Server};
+use weave_netns::probe::{self, Flow, Probe, Server};
 use weave_netns::wait::{throughout, within};
 use weave_netns::{AgentOptions, Family, HostOptions, eventually, in_both_families, run_in_lab};
 
@@ -102,8 +102,7 @@ fn packets_up_to_the_mtu_arrive_and_larger_ones_fail(family: Family) {
         ensure!((1280..=1450).contains(&mtu), "a pod's MTU over an uplink of 1500 bytes is {mtu}");
         eventually("a small packet arrives", || probe::ping(pod.ns(), other.ip()))?;
         eventually("the largest packet arrives", || probe::ping_sized(pod.ns(), other.ip(), mtu))?;
-        ensure!(probe::ping_sized(pod.ns(), other.ip(), mtu + 1).is_err(), "a larger packet arrived");
-        Ok(())
+        Probe::ping_sized(pod.ns(), other.ip(), mtu + 1).ensure_refused().map(drop)
     });
 }
 
@@ -157,8 +156,7 @@ fn agent_restart_loses_no_packet(family: Family) {
         // The agents may still change kernel objects when they learn about their peers.
         throughout(Duration::from_secs(2), "the flows run", || probe::ping(one.ns(), other.ip()))?;
         for flow in flows {
-            let report = flow.finish()?;
-            ensure!(report.lost == 0 && report.sent > 100, "{report:?}");
+            flow.finish_without_loss(101)?;
         }
         Ok(())
     });
