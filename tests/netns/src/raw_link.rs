@@ -52,9 +52,11 @@ impl RawLink {
     pub fn receive<'a>(&self, timeout: Duration, buffer: &'a mut [u8]) -> Result<Option<&'a [u8]>> {
         // A timeout of zero would mean to wait without limit.
         set_socket_timeout(&self.socket, Timeout::Recv, Some(timeout.max(Duration::from_micros(1))))?;
-        match rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty()) {
+        // A call with a timeout is interrupted when the process is stopped and continued.
+        let receive = || rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty());
+        match rustix::io::retry_on_intr(receive) {
             Ok((length, _)) => Ok(buffer.get(..length)),
-            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(None),
+            Err(rustix::io::Errno::AGAIN) => Ok(None),
             Err(error) => Err(error).context("receiving a frame"),
         }
     }
