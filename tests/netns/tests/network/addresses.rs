@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_netns::lab::others;
 use weave_netns::probe;
 use weave_netns::rng::SeededRng;
-use weave_netns::wait::{eventually_true, pause};
+use weave_netns::wait::{pause, until};
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
 /// The container ids of all nodes by address.
@@ -49,19 +49,24 @@ fn long_partition_under_load_causes_no_duplicate_address() {
                     scope.spawn(move || load(host, register, SeededRng::new(seed ^ number), attached, ending))
                 })
                 .collect();
-            pause(Duration::from_secs(2));
-            let cut = lab.cut(&[&hosts[0], &hosts[1]], &[&hosts[2], &hosts[3]]);
-            pause(Duration::from_secs(6));
-            let loaded = eventually_true("each node has attached more than 10 pods", || {
-                attached.iter().all(|count| count.load(Ordering::Relaxed) > 10)
-            });
-            let healed = lab.heal();
-            pause(Duration::from_secs(4));
+            let counts = || Vec::from_iter(attached.iter().map(|count| count.load(Ordering::Relaxed)));
+            // Lets the load run for a period, and until each node has attached `more` pods.
+            let load_for = |seconds, more: usize| {
+                let before = counts();
+                pause(Duration::from_secs(seconds));
+                let has_more =
+                    |now: &Vec<_>| now.iter().zip(&before).all(|(now, before)| *now >= before + more);
+                until(&format!("each node attaches {more} pods after {before:?}"), || Ok(counts()), has_more)
+                    .map(drop)
+            };
+            let started = load_for(2, 4);
+            let cut = lab.cut(&[&hosts[0], &hosts[1]], &[&hosts[2], &hosts[3]]).and_then(|()| load_for(6, 7));
+            let healed = lab.heal().and_then(|()| load_for(4, 2));
             ending.store(true, Ordering::Relaxed);
             for load in loads {
                 load.join().map_err(|_| anyhow!("a load panicked"))??;
             }
-            cut.and(loaded).and(healed)
+            started.and(cut).and(healed)
         })?;
         for host in &hosts {
             host.wait_connected(&others(&hosts, host))?;

@@ -18,7 +18,7 @@ use weave_netns::pair::BLOCK_TUNNEL_PORTS;
 use weave_netns::{AgentOptions, Family, Host, Lab, Pair, PathKind, eventually};
 
 /// How long a receiver waits for a datagram before the sender repeats it.
-const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const ETHERNET_MTU: u32 = 1500;
 const NARROW_MTU: u32 = 1400;
 const OUTSIDE_MTU: u32 = 1280;
@@ -122,7 +122,7 @@ fn send_all(sender: &Netns, receiver: &Netns, to: IpAddr, sizes: &BTreeSet<u32>)
         IpAddr::V6(group) if group.is_multicast() => receiving.join_multicast_v6(&group, 0)?,
         IpAddr::V4(_) | IpAddr::V6(_) => sending.set_broadcast(true)?,
     }
-    receiving.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
+    receiving.set_read_timeout(Some(RETRY_INTERVAL))?;
     let (port, mut buffer) = (receiving.local_addr()?.port(), vec![0; 65_536]);
     for size in sizes {
         let payload: Vec<u8> = (0..=250).cycle().take(usize::try_from(size - headers)?).collect();

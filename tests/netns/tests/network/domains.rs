@@ -13,8 +13,8 @@ use weave_netns::dns::{self, Client, IPV4_HOSTS, IPV6_HOSTS, Resolver, confine};
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::{BRIDGE, OUTSIDE};
-use weave_netns::probe::{self, Flow, PORT, Server};
-use weave_netns::wait::deadline;
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
+use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
 /// The addresses of the Service kube-dns.
@@ -103,6 +103,15 @@ impl Node {
         Client::new(self.pod.ns(), server)?.resolve(name)
     }
 
+    /// Checks that these connections are dropped, while a pod without a policy reaches the same addresses.
+    fn all_denied(&self, connections: &[(&Pod, IpAddr)]) -> Result<()> {
+        let probes = connections.iter().map(|&(pod, address)| {
+            let server = SocketAddr::new(address, PORT);
+            Probe::tcp(pod.ns(), server).with_control(Probe::tcp(self.resolver_pod.ns(), server))
+        });
+        probe::ensure_all_dropped(&Vec::from_iter(probes))
+    }
+
     fn check_kinds_of_answers(&self) -> Result<()> {
         let pod = &self.pod;
         reaches(pod, self.resolve(CLUSTER_DNS, "2.Example.TEST")?)?;
@@ -130,7 +139,7 @@ impl Node {
             ensure!(self.resolve(server, &dns::name_at(address, "example.test"))? == address);
             eventually("a free pod connects", || reaches(&self.resolver_pod, address))?;
         }
-        all_denied(&[
+        self.all_denied(&[
             (&self.pod, ipv4),
             (&self.pod, ipv6),
             (&self.neighbour, asked),
@@ -151,8 +160,10 @@ impl Node {
             ("flows --denied", "12.other.test (198.18.0.12)"),
             ("trace lab/confined 2.example.test:7000", "annotation weave-net/egress-domains"),
         ] {
-            let output = self.host.try_weave(&Vec::from_iter(command.split(' ')))?.output();
-            ensure!(output.contains(expected) && !output.contains("FAILED"), "weave {command}:\n{output}");
+            let output = || Ok(self.host.try_weave(&Vec::from_iter(command.split(' ')))?.output());
+            until(&format!("weave {command} shows {expected:?}"), output, |output| {
+                output.contains(expected) && !output.contains("FAILED")
+            })?;
         }
         Ok(())
     }
@@ -172,15 +183,21 @@ impl Node {
     /// A connection outlasts its TTL, a changed policy, lost rules and a killed agent. It ends with its name in the policy.
     fn check_running_connection(&self) -> Result<()> {
         let (pod, known) = (&self.pod, dns::address(2, false));
-        let short = self.resolve(CLUSTER_DNS, "20.short.example.test")?;
-        let flow = Flow::tcp(pod.ns(), (short, PORT).into(), Duration::from_millis(50))?;
-        eventually("the address expires", || all_denied(&[(pod, short)]))?;
+        let resolve_short = || self.resolve(CLUSTER_DNS, "20.short.example.test");
+        let short = resolve_short()?;
+        // An answer lasts two seconds. On a busy machine, the connection may need a later one.
+        let flow = std::thread::scope(|scope| {
+            let flow = scope.spawn(|| Flow::tcp(pod.ns(), (short, PORT).into(), Duration::from_millis(50)));
+            until("the flow has connected", || resolve_short().map(|_| flow.is_finished()), |has| *has)?;
+            flow.join().ok().context("the thread has panicked")?
+        })?;
+        eventually("the address expires", || self.all_denied(&[(pod, short)]))?;
 
         self.host.signal(Signal::STOP)?;
         eventually("DNS bypasses a paused agent", || self.resolve(CLUSTER_DNS, "21.example.test"))?;
         self.host.kill_agent()?;
         reaches(pod, known).context("without an agent")?;
-        all_denied(&[(pod, self.resolve(CLUSTER_DNS, "22.example.test")?)])?;
+        self.all_denied(&[(pod, self.resolve(CLUSTER_DNS, "22.example.test")?)])?;
         confine(&self.api, &format!("{ALLOWED} 12.other.test:7000"));
         self.host.relaunch()?;
         eventually("an earlier answer counts for the new name", || reaches(pod, dns::address(12, false)))?;
@@ -197,8 +214,8 @@ impl Node {
         confine(&self.api, "*.example.test:7001/UDP");
         eventually("the connection is stopped", || {
             let before = flow.echoes();
-            all_denied(&[(pod, known)])?;
-            ensure!(flow.echoes() == before, "it continues");
+            self.all_denied(&[(pod, known)])?;
+            ensure!(flow.echoes() == before, "it has {} more echoes", flow.echoes() - before);
             Ok(())
         })?;
         // The flow cannot end while it waits for an echo.
@@ -220,7 +237,7 @@ impl Node {
             sender.send_to(b"?", (address, FIRST_PACKETS_PORT))?;
             receiver.recv(&mut [0]).with_context(|| format!("the first packet to {address} is lost"))?;
         }
-        eventually("the oldest address closes", || all_denied(&[(&self.pod, oldest)]))?;
+        eventually("the oldest address closes", || self.all_denied(&[(&self.pod, oldest)]))?;
         flow.wait_echoes(20).context("beyond the limit")?;
         eventually("the status names the pod at its limit, and nothing else", || {
             let warnings = self.host.status(&[])?["warnings"].to_string();
@@ -236,16 +253,4 @@ impl Node {
 /// Connects once. A lost first packet is an error.
 fn reaches(pod: &Pod, address: IpAddr) -> Result<()> {
     probe::ask_tcp(pod.ns(), SocketAddr::new(address, PORT)).map(drop)
-}
-
-/// Tries all connections at once, because each waits for its timeout.
-fn all_denied(connections: &[(&Pod, IpAddr)]) -> Result<()> {
-    std::thread::scope(|scope| {
-        let attempts: Vec<_> =
-            connections.iter().map(|&(pod, address)| scope.spawn(move || reaches(pod, address))).collect();
-        for (attempt, (pod, address)) in attempts.into_iter().zip(connections) {
-            ensure!(attempt.join().is_ok_and(|result| result.is_err()), "{} reaches {address}", pod.name());
-        }
-        Ok(())
-    })
 }

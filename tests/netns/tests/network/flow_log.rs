@@ -3,7 +3,7 @@
 mod recording;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, ErrorKind};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, mpsc};
@@ -16,7 +16,7 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{self, PORT};
 use weave_netns::rng::SeededRng;
 use weave_netns::rules::{Service, kube_proxy};
-use weave_netns::wait::deadline;
+use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
 const IPV6: &str = "--ipv6-prefix=auto";
@@ -66,7 +66,9 @@ struct Traffic {
 impl Traffic {
     /// Connects to a port, which may be closed. `ends` are the names of source and destination.
     fn tcp(&mut self, from: &Netns, to: SocketAddr, ends: &str) -> Result<()> {
-        drop(from.enter(|| TcpStream::connect_timeout(&to, deadline()))?);
+        if let Err(error) = from.enter(|| TcpStream::connect_timeout(&to, deadline()))? {
+            ensure!(error.kind() == ErrorKind::ConnectionRefused, "connecting {ends}: {error}");
+        }
         *self.made.entry(format!("{ends} TCP {}", to.port())).or_default() += 1;
         Ok(())
     }
@@ -119,8 +121,7 @@ fn flows_of_containers_survive_restarts_reused_addresses_and_a_scan() {
         let (mut traffic, mut rng) = (Traffic::default(), SeededRng::new(54));
         let _server = pods[2].serve()?;
         let _older_than_the_log = pods[0].ns().enter(|| TcpStream::connect(pods[2].service()))??;
-        let warnings = a.try_weave(&["flows"])?.stderr;
-        ensure!(warnings.contains("no flow log on b: it is off"), "{warnings}");
+        recording::wait_gap(&a, "no flow log on b: it is off")?;
         b.stop_agent()?;
         b.launch(&AgentOptions::founder(2, &[&a]).flag(IPV6))?;
         b.wait_ready().and_then(|()| b.wait_path_alive(&a, "fastdp"))?;
@@ -287,10 +288,8 @@ fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
             "networkpolicies",
             json!({ "metadata": { "namespace": "lab", "name": "closed" }, "spec": spec }),
         );
-        eventually("the policy is in force", || {
-            ensure!(b.status(&[])?["node"]["policies"]["pods"] == 1);
-            Ok(())
-        })?;
+        let isolated = || Ok(b.status(&[])?["node"]["policies"]["pods"].clone());
+        until("the policy is in force for one pod", isolated, |pods| *pods == 1)?;
         let mut denied = Traffic::default();
         denied.udp(new.ns(), (db.address(), 53).into(), "Deployment:web Deployment:db")?;
         denied.udp(db.ns(), (new.address(), 54).into(), "Deployment:db Deployment:web")?;

@@ -9,8 +9,8 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
 use weave_netns::pair::PASSWORD;
-use weave_netns::probe::{self, Flow, PORT, Server};
-use weave_netns::{AgentOptions, Family, Host, Pair, eventually, in_both_families};
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
+use weave_netns::{AgentOptions, Family, Host, Pair, Pod, eventually, in_both_families};
 
 /// The interval of a flow that is busy enough for the flow cache.
 const INTERVAL: Duration = Duration::from_millis(2);
@@ -69,16 +69,18 @@ fn neighbour_is_logged_and_no_gateway_leaves_it_only_published_ports(family: Fam
         let busy = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         eventually("the flow cache is in use, and drops are counted", || {
             let cache = &a.status(&[])?["node"]["flow_cache"];
-            ensure!(cache["flows"].as_u64() > Some(0) && a.drops("no_gateway")? > 0, "{cache}");
+            let drops = a.drops("no_gateway")?;
+            ensure!(cache["flows"].as_u64() > Some(0) && drops > 0, "{drops} drops, {cache}");
             Ok(())
         })?;
-        for pod in pods {
-            let arrived = Capture::inbound(pod.ns(), INTERFACE, &format!("udp port {PORT}"))?;
-            ensure!(probe::ask_udp(&outside, pod.service()).is_err(), "{} answers", pod.name());
-            let arrived = arrived.finish()?;
+        let capture = |pod: &Pod| Capture::inbound(pod.ns(), INTERFACE, &format!("udp port {PORT}"));
+        let captures = [capture(&pair.one)?, capture(&pair.other)?];
+        let [to_one, to_other] = pods.map(|pod| Probe::udp(&outside, pod.service()));
+        probe::ensure_all_dropped(&[to_one, to_other, Probe::ping(&outside, own_address)])?;
+        for capture in captures {
+            let arrived = capture.finish()?;
             ensure!(arrived.is_empty(), "{arrived:?}");
         }
-        ensure!(probe::ping(&outside, own_address).is_err(), "the node's own address answers");
         drop((older, busy));
 
         for (port, pod) in (30080..).zip(pods) {

@@ -2,7 +2,8 @@
 //!
 //! Each test first shows that the same kind of packet arrives if it is not forged.
 
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
 use weave_netns::ns::{Netns, format_mac};
 use weave_netns::packet::{self, ArpOperation, BROADCAST, EtherType, Station};
-use weave_netns::probe::{self, Server};
+use weave_netns::probe::{self, Probe, Server};
 use weave_netns::raw_link::RawLink;
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, until};
 use weave_netns::{Host, Lab, Pod, eventually, run_in_lab};
 
 /// How long a test waits for forged packets that must not arrive.
@@ -157,6 +158,7 @@ fn pod_packets_with_forged_mac_are_dropped_and_redirect_nothing() {
         let link = scene.attacker_link()?;
         let (bridge, victim_mac) = (scene.bridge_mac()?, scene.victim.mac()?);
         let forge = |mac| datagram((bridge, mac), scene.attacker.address(), scene.far.address());
+        ensure_arrives(&link, &forge(scene.attacker.mac()?), &scene.far)?;
         ensure_dropped(&link, &[forge(victim_mac), forge(bridge), forge([2, 0, 0, 0, 0, 9])], &scene.far)?;
         let filter = format!("dst host {}", scene.victim.address());
         let capture = Capture::inbound(scene.attacker.ns(), INTERFACE, &filter)?;
@@ -179,6 +181,12 @@ fn forged_arp_packets_redirect_nothing() {
         let gateway = Station { mac: scene.bridge_mac()?, ip: overlay_address(&scene.hosts[0])? };
         let victim = Station { mac: scene.victim.mac()?, ip: scene.victim.address() };
         let attacker_mac = scene.attacker.mac()?;
+        let (own, replies) = (
+            Station { mac: attacker_mac, ip: scene.attacker.address() },
+            Capture::inbound(scene.attacker.ns(), INTERFACE, "arp")?,
+        );
+        link.send(&packet::arp(ArpOperation::REQUEST, own, gateway, BROADCAST))?;
+        replies.wait().context("a valid request gets no reply")?;
         let [as_victim, as_gateway] =
             [victim, gateway].map(|station| Station { mac: attacker_mac, ..station });
         let mut frames = Vec::new();
@@ -214,6 +222,7 @@ fn frames_that_bypass_the_gateway_are_dropped() {
         let link = scene.attacker_link()?;
         let (from, to) = (scene.attacker.address(), scene.victim.address());
         let (own, victim) = (scene.attacker.mac()?, scene.victim.mac()?);
+        ensure_arrives(&link, &scene.datagram(from, &scene.victim)?, &scene.victim)?;
         let frames = [
             datagram((victim, own), from, to),
             datagram((BROADCAST, own), from, to),
@@ -233,15 +242,13 @@ fn pod_that_takes_another_pods_address_or_mac_reaches_nobody() {
         let scene = Scene::new(lab)?;
         let (attacker, stolen) = (scene.attacker.ns(), scene.victim.address());
         attacker.ip(&format!("addr add {stolen}/32 dev {INTERFACE}"))?;
-        let forged = format!("ping -n -q -c 1 -W 1 -I {stolen} {}", scene.far.address());
-        ensure!(attacker.run(&forged).is_err(), "a pod got a reply to its neighbour's address");
+        // A reply would go to the victim, so only the counter shows the drop.
+        let forged = Probe::ping_with(attacker, scene.far.address(), &format!("-I {stolen}"));
+        forged.ensure_counted(|| scene.hosts[0].drops("forged_address"))?;
         attacker.ip(&format!("addr del {stolen}/32 dev {INTERFACE}"))?;
         probe::reach(attacker, scene.far.service(), "far")?;
         attacker.ip(&format!("link set {INTERFACE} address {}", format_mac(scene.victim.mac()?)))?;
-        ensure!(
-            probe::ping(attacker, scene.far.address()).is_err(),
-            "a pod got a reply to its neighbour's MAC address"
-        );
+        Probe::ping(attacker, scene.far.address()).ensure_blocked()?;
         probe::reach(scene.far.ns(), scene.victim.service(), "victim").map(drop)
     });
 }
@@ -299,16 +306,19 @@ fn vxlan_packets_from_a_pod_reach_no_pod_of_another_node() {
     });
 }
 
-/// Sends a QUIC packet with an unknown version, to which every server replies (RFC 9000, 6.1), and waits for the reply.
-fn reach_agent(from: &Netns, agent: SocketAddrV4) -> Result<()> {
+/// Sends a QUIC packet with an unknown version, to which every server replies (RFC 9000, 6.1). Returns whether a reply arrives.
+fn reaches_agent(from: &Netns, agent: SocketAddrV4) -> Result<bool> {
     let mut packet = vec![0; 1200];
     packet[..6].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8]);
     packet[14] = 8;
-    let reply = from.enter(|| -> Result<()> {
+    let reply = from.enter(|| -> Result<bool> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(OBSERVATION))?;
         socket.send_to(&packet, agent)?;
-        socket.recv(&mut packet).map(drop).context("no reply")
+        match socket.recv(&mut packet) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
+            received => Ok(received.map(|_| true)?),
+        }
     })?;
     reply.with_context(|| format!("{agent} from {}", from.name()))
 }
@@ -342,17 +352,18 @@ fn a_pod_reaches_no_port_of_any_agent() {
         let agents = [near.address(), bridge, other, overlay_address(far)?];
         let agents = agents.map(|address| SocketAddrV4::new(address, 6783));
         for agent in &agents[..3] {
-            eventually("the node reaches an agent", || reach_agent(&node, *agent))?;
+            until(
+                &format!("the node reaches {agent}"),
+                || reaches_agent(&node, *agent),
+                |has_reply| *has_reply,
+            )?;
         }
         let redirected = [1, 2].map(|port| SocketAddrV4::new(bridge, port));
         for agent in agents.into_iter().chain(redirected) {
-            ensure!(reach_agent(attacker, agent).is_err(), "a pod reached an agent through {agent}");
+            ensure!(!reaches_agent(attacker, agent)?, "a pod reached an agent through {agent}");
         }
-        let connects = |address: Ipv4Addr, port: u16| {
-            attacker.enter(|| TcpStream::connect_timeout(&(address, port).into(), OBSERVATION).is_ok())
-        };
-        ensure!(!connects(bridge, 3)?, "a pod reached the metrics through the node's loopback address");
-        ensure!(connects(near.address(), 6782)?, "a pod does not reach the published metrics");
+        let published_metrics = Probe::connect(attacker, (near.address(), 6782).into());
+        Probe::connect(attacker, (bridge, 3).into()).with_control(published_metrics).ensure_dropped()?;
         eventually("the drops are counted", || {
             let now = drops()?;
             ensure!(now >= before + 7, "{before} before, {now} now");

@@ -1,9 +1,11 @@
 //! Hosts as operators configure them: routed networks, routing rules, and many pods.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weave_netns::probe::{self, PORT, Server};
+use weave_netns::wait::within;
 use weave_netns::{eventually, run_in_lab};
 
 #[test]
@@ -56,7 +58,7 @@ fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn routing_rules_of_other_programs_do_not_divert_pods() {
+fn timed_routing_rules_of_other_programs_do_not_divert_pods() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a"])?;
         let (one, other, node) = (hosts[0].pod("one")?, hosts[0].pod("other")?, hosts[0].ns()?);
@@ -65,7 +67,8 @@ fn routing_rules_of_other_programs_do_not_divert_pods() {
         // The rule without a priority lands before the agent's.
         for change in [by_source.as_str(), "add lookup 52", "del protocol 87"] {
             node.ip(&format!("rule {change}"))?;
-            eventually("the agent's only rule follows the local one", || {
+            // The agent does not wait for its periodic pass, which comes every 30 s.
+            within(Duration::from_secs(15), "the agent's only rule follows the local one", || {
                 let rules = node.ip("rule")?;
                 let second = rules.lines().nth(1).context("no rules")?;
                 ensure!(second.contains("proto 87") && rules.matches("proto 87").count() == 1, "{rules}");

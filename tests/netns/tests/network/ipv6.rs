@@ -6,6 +6,7 @@ mod guard;
 mod node;
 mod policies;
 
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use quinn_udp::{Transmit, UdpSocketState};
 use weave_netns::capture::Capture;
 use weave_netns::family::IPV6_PREFIX as PREFIX;
 use weave_netns::host::UPLINK;
-use weave_netns::probe::{self, PORT};
-use weave_netns::wait::deadline;
+use weave_netns::probe::{self, Outcome, PORT, Probe};
+use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
 /// The addresses that follow from [`PREFIX`] and the default range.
@@ -140,9 +141,12 @@ fn ipv6_follows_a_change_of_the_path_and_its_mtu() {
         lab.add_rules("block", "udp dport 6784 drop")?;
         wait_reach(one, &pair.other)?;
         pair.wait_methods(["sleeve"; 2])?;
-        let refused =
-            probe::ping_sized(one.ns(), to.ip(), 1450).err().context("1450 bytes fit into sleeve")?;
-        ensure!(format!("{refused:#}").contains("Packet too big: mtu=1440"), "{refused:#}");
+        let large = Probe::ping_sized(one.ns(), to.ip(), 1450);
+        until(
+            "1450 bytes do not fit into sleeve",
+            || large.send(),
+            |outcome| matches!(outcome, Outcome::Refused(reason) if reason.contains("Packet too big: mtu=1440")),
+        )?;
         probe::transfer(one.ns(), to, 1 << 20)?;
         // A stopping agent leaves its routes to VXLAN.
         lab.remove_rules("block")?;
@@ -167,9 +171,7 @@ fn path_below_1280_bytes_carries_ipv6_by_sleeve() {
         eventually("1280 bytes arrive", || probe::ping_sized(one, to.ip(), 1280))?;
         pair.ensure_methods(["sleeve"; 2])?;
         probe::transfer(one, to, 1 << 20)?;
-        eventually("the pod's own fragments arrive", || {
-            one.run(&format!("ping -c1 -W1 -s3000 {}", to.ip()))
-        })?;
+        eventually("the pod's own fragments arrive", || Probe::ping_with(one, to.ip(), "-s 3000").reply())?;
 
         // One call sends two full datagrams and a short one, whose checksums are left to the agent.
         let receiver = pair.other.ns().enter(|| UdpSocket::bind((to.ip(), PORT + 1)))??;
@@ -234,7 +236,7 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
 
         restart(a, &options(b))?;
         new.call(a, "CHECK")?;
-        ensure!(probe::ping(new.ns(), twin(far.address())).is_err(), "IPv6 passes without the option");
+        Probe::ping(new.ns(), twin(far.address())).ensure_blocked().context("without the option")?;
         new.detach(a)?;
         probe::reach(far.ns(), old.service(), "old")?;
         restart(b, &options(a).flag("--ipv6-prefix=off"))?;
@@ -272,10 +274,9 @@ fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
         let wire = Capture::start(&*a.ns()?, UPLINK, "ip6 and udp")?;
         let send = |from: &Pod, to: &Pod| -> Result<()> {
             probe::send_udp(from.ns(), to.ipv6_service()?, b"secret")?;
-            ensure!(
-                probe::send_udp(&*a.ns()?, to.ipv6_service()?, b"secret").is_err(),
-                "the node has a route"
-            );
+            let error = probe::send_udp(&*a.ns()?, to.ipv6_service()?, b"secret").err();
+            let kind = error.as_ref().and_then(|error| error.downcast_ref()).map(io::Error::kind);
+            ensure!(kind == Some(ErrorKind::HostUnreachable), "the node has no unreachable route: {error:?}");
             Ok(())
         };
 
@@ -283,10 +284,11 @@ fn no_packet_leaves_unencrypted_while_the_prefix_changes() {
         restart(&c, &spoke(new_prefix))?;
         wait_warning(&a, &["c has fd00:7::a20:0/108"])?;
         let new_far = c.pod("new-far")?;
-        eventually("a blocks the new range", || {
-            ensure!(a.ns()?.ip("-6 route")?.contains("unreachable fd00:7:"));
-            Ok(())
-        })?;
+        until(
+            "a blocks the new range",
+            || a.ns()?.ip("-6 route"),
+            |routes| routes.contains("unreachable fd00:7:"),
+        )?;
         send(&old, &new_far)?;
 
         // From now on, no peer can report its range.

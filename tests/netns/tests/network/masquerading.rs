@@ -10,7 +10,7 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::{GATEWAY, OUTSIDE};
 use weave_netns::ns::Netns;
-use weave_netns::wait::{deadline, pause};
+use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
 /// The host's own rules, which a reload replaces in one transaction.
@@ -27,10 +27,15 @@ impl UdpFlow {
         let client = client.enter(|| UdpSocket::bind(("0.0.0.0", port)))??;
         let server = lab.underlay().enter(|| UdpSocket::bind(server))??;
         client.connect(server.local_addr()?)?;
-        for socket in [&client, &server] {
-            socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-        }
-        Ok(Self { client, server })
+        let flow = Self { client, server };
+        flow.set_read_timeout(deadline())?;
+        Ok(flow)
+    }
+
+    fn set_read_timeout(&self, timeout: Duration) -> Result<()> {
+        Ok([&self.client, &self.server]
+            .iter()
+            .try_for_each(|socket| socket.set_read_timeout(Some(timeout)))?)
     }
 
     /// Returns the source that the server sees, if its reply arrives.
@@ -99,6 +104,8 @@ fn check_stateless_firewall(lab: &Lab, client: &Netns) -> Result<()> {
 /// Begins a flow after `flush ruleset`, before the agent can restore its rules.
 fn check_reload(lab: &Lab, host: &Host, client: &Netns) -> Result<()> {
     let flow = UdpFlow::open(lab, client, 0, (OUTSIDE, 0))?;
+    // The first requests of a pod get no reply, and are repeated.
+    flow.set_read_timeout(Duration::from_secs(1))?;
     host.signal(Signal::STOP)?;
     host.ns()?.nft(&format!("flush ruleset\n{HOST_RULES}"))?;
     let _without_rules = flow.exchange();
@@ -126,11 +133,13 @@ fn check_late_close(lab: &Lab, host: &Host, pod: &Netns) -> Result<()> {
     let address = server.local_addr()?;
     let mut stream = pod.enter(|| TcpStream::connect_timeout(&address, deadline()))??;
     drop(server.accept()?);
+    stream.set_read_timeout(Some(deadline()))?;
     stream.read_to_end(&mut Vec::new())?;
     let leaks = Capture::start(&node, UPLINK, "src net 10.32.0.0/12")?;
     let fins = Capture::start(pod, "eth0", "tcp[tcpflags] & tcp-fin != 0")?;
     // A delayed ACK would create a new entry.
-    pause(Duration::from_millis(300));
+    let sockets = || lab.underlay().run(&format!("ss -Hatn sport = :{}", address.port()));
+    until("the server's FIN is acknowledged", sockets, |sockets| sockets.contains("FIN-WAIT-2"))?;
     node.run("conntrack --flush")?;
     drop(stream);
     fins.wait()?;

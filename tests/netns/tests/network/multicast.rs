@@ -1,5 +1,6 @@
 //! With `--multicast`, pods receive the groups that they have joined, and all broadcasts.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,7 +16,7 @@ use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
 use weave_netns::packet::{self, BROADCAST};
 use weave_netns::raw_link::RawLink;
-use weave_netns::wait::{pause, throughout};
+use weave_netns::wait::{pause, throughout, until};
 use weave_netns::{
     AgentOptions, Family, Host, Pair, PathKind, Pod, eventually, in_both_families, run_in_lab,
 };
@@ -64,15 +65,39 @@ impl Member {
     }
 
     fn copies_from(&self, sender: &Netns, len: usize) -> Result<usize> {
+        self.count(&self.send(sender, len)?)
+    }
+
+    /// Sends one datagram, waits for it however slow the machine is, and checks that it arrives once.
+    fn ensure_one_copy(&self, sender: &Pod) -> Result<()> {
+        let payload = self.send(sender.ns(), 100)?;
+        let what = format!("a single datagram of {} arrives", sender.name());
+        let copies = until(&what, || self.count(&payload), |copies| *copies > 0)?;
+        ensure!(copies == 1, "{what} {copies} times");
+        Ok(())
+    }
+
+    /// Sends a new datagram to the group, and returns its payload.
+    fn send(&self, sender: &Netns, len: usize) -> Result<Vec<u8>> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let payload = NUMBER.fetch_add(1, Ordering::Relaxed).to_be_bytes().repeat(len / 4);
         open_in(sender, self.group, 0)?.send_to(&payload, (self.group, PORT))?;
-        Ok(self.received().iter().filter(|it| **it == payload).count())
+        Ok(payload)
     }
 
-    fn received(&self) -> Vec<Vec<u8>> {
-        let mut buffer = vec![0; 65_536];
-        std::iter::from_fn(|| self.socket.recv(&mut buffer).ok().map(|len| buffer[..len].to_vec())).collect()
+    fn count(&self, payload: &[u8]) -> Result<usize> {
+        Ok(self.received()?.iter().filter(|it| *it == payload).count())
+    }
+
+    /// Returns the datagrams that arrive before the next silence.
+    fn received(&self) -> Result<Vec<Vec<u8>>> {
+        let (mut datagrams, mut buffer) = (Vec::new(), vec![0; 65_536]);
+        loop {
+            match self.socket.recv(&mut buffer) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(datagrams),
+                len => datagrams.push(buffer[..len?].to_vec()),
+            }
+        }
     }
 
     /// Waits until a datagram arrives, and checks that it does so once.
@@ -82,8 +107,7 @@ impl Member {
 
     fn wait_from(&self, sender: &Netns, len: usize) -> Result<()> {
         let what = format!("{len} bytes of {} to {} arrive", sender.name(), self.group);
-        let copies =
-            eventually(&what, || Some(self.copies_from(sender, len)?).filter(|&it| it > 0).context("none"))?;
+        let copies = until(&what, || self.copies_from(sender, len), |copies| *copies > 0)?;
         ensure!(copies == 1, "{what} {copies} times");
         Ok(())
     }
@@ -139,9 +163,11 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
 
         let (near_member, far_member) = (Member::join(&near, group)?, Member::join(&far, group)?);
         let copies = Capture::inbound(&*c.ns()?, UPLINK, COPIES)?;
+        let wanted_copies = Capture::inbound(&*b.ns()?, UPLINK, COPIES)?;
         for (member, sender) in [(&near_member, &sender), (&far_member, &sender), (&near_member, &far)] {
             [100, 20_000].into_iter().try_for_each(|len| member.wait(sender, len))?;
         }
+        wanted_copies.wait()?;
         ensure_silent(copies)?;
         // A new bridge floods until the pods had time to answer its first query.
         eventually("a pod that is no member gets no copy", || {
@@ -161,10 +187,9 @@ fn members_receive_their_group_and_other_nodes_get_no_copy(family: Family) {
             host.kill_agent()?;
             far_member.wait(&sender, 100)?;
             host.relaunch()?;
-            throughout(Duration::from_secs(2), "the group arrives", || {
-                ensure!(far_member.copies(&sender, 100)? == 1);
-                Ok(())
-            })?;
+            throughout(Duration::from_secs(2), "the group arrives", || far_member.ensure_one_copy(&sender))?;
+            host.wait_ready()?;
+            far_member.ensure_one_copy(&sender)?;
         }
 
         drop(far_member);
@@ -218,10 +243,7 @@ fn large_datagrams_of_running_pods_arrive_after_the_mtu_shrinks() {
             host.ns()?.ip(&format!("link set {UPLINK} mtu 1400"))?;
         }
         for host in &pair.hosts {
-            eventually("the bridge has the new MTU", || {
-                ensure!(host.ns()?.mtu("weave")? == 1350);
-                Ok(())
-            })?;
+            until("the bridge has the MTU 1350", || host.ns()?.mtu("weave"), |mtu| *mtu == 1350)?;
         }
         let member = Member::join(&pair.other, GROUP)?;
         member.wait(&pair.one, 1400)?;
@@ -315,7 +337,7 @@ fn stream_of_iperf_arrives_and_switching_off_removes_all() {
         let member = Member::join(&pair.other, Ipv4Addr::BROADCAST)?;
         eventually("the node gets no copy", || {
             let copies = Capture::inbound(&*host.ns()?, UPLINK, COPIES)?;
-            ensure!(member.copies(&pair.one, 100)? == 0);
+            ensure!(member.copies(&pair.one, 100)? == 0, "the pod gets a copy");
             ensure_silent(copies)
         })?;
         pair.hosts[0].reset()?;
@@ -363,7 +385,7 @@ fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
             for member in members {
                 let received = eventually("a datagram arrives", || {
                     let texts =
-                        member.received().into_iter().filter(|it| it.len() != 100).map(String::from_utf8);
+                        member.received()?.into_iter().filter(|it| it.len() != 100).map(String::from_utf8);
                     Some(texts.collect::<Vec<_>>()).filter(|texts| !texts.is_empty()).context("none")
                 })?;
                 ensure!(received == [Ok("honest".to_owned())], "{kind:?}: {received:?}");
@@ -384,10 +406,10 @@ fn pod_above_its_rate_is_named_and_others_go_on() {
         let (socket, copies) =
             (open(&pair.one, GROUP.into(), 0)?, Capture::inbound(pair.other.ns(), INTERFACE, "udp")?);
         (0..5000).try_for_each(|_| socket.send_to(b"flood", (GROUP, PORT)).map(drop))?;
-        member.received();
+        member.received()?;
         let arrived = copies.finish()?.len();
         ensure!(arrived < 2500, "{arrived} packets have arrived");
-        ensure!(member.copies(&calm, 100)? == 1, "the other pod is limited, too");
+        member.ensure_one_copy(&calm).context("the other pod is limited, too")?;
         // Drops are a problem once they have gone on for 30 s.
         eventually("the status names the pod", || {
             (0..500).try_for_each(|_| socket.send_to(b"flood", (GROUP, PORT)).map(drop))?;
@@ -398,7 +420,7 @@ fn pod_above_its_rate_is_named_and_others_go_on() {
             );
             Ok(())
         })?;
-        member.received();
+        member.received()?;
         member.wait(&calm, 100)
     });
 }
@@ -444,6 +466,7 @@ fn policies_judge_each_copy(family: Family) {
         let (closed, unguarded, far) =
             (Member::join(&server, group)?, Member::join(&open, group)?, Member::join(&stranger, group)?);
         closed.wait(&stranger, 100)?;
+        [&muted, &outgoing, &partial].into_iter().try_for_each(|sender| unguarded.wait(sender, 100))?;
 
         enforce(
             &hosts,

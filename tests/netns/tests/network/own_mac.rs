@@ -1,12 +1,15 @@
 //! Pods that choose their MAC address work, and the status names pods that the guard cuts off.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_netns::cni::{self, Call, INTERFACE};
 use weave_netns::ns::format_mac;
-use weave_netns::{Host, Lab, Pod, eventually, probe, run_in_lab};
+use weave_netns::probe::{self, Probe};
+use weave_netns::wait::within;
+use weave_netns::{Host, Lab, Pod, eventually, run_in_lab};
 
 const CHOSEN_MAC: &str = "02:00:00:00:00:11";
 
@@ -66,7 +69,7 @@ fn tuned_pod_works_and_survives_a_restart_of_the_agent() {
 /// KubeVirt moves the pod's IP address to a machine behind a bridge, and gives the pod's interface another MAC address.
 #[test]
 #[ignore = "needs root: make test"]
-fn machine_behind_a_bridge_works_with_either_mac_address() {
+fn timed_machine_behind_a_bridge_works_with_either_mac_address() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
         let (other, gateway) = (host.pod("other")?, host.status(&[])?["node"]["address"].clone());
@@ -84,7 +87,13 @@ fn machine_behind_a_bridge_works_with_either_mac_address() {
                 "link set nic up\naddress add {}/32 dev nic\nroute add default via {gateway} dev nic onlink\n",
                 pod.address()
             ))?;
-            eventually("the machine connects", || probe::reach(&machine, other.service(), "other"))?;
+            // The agent does not wait for its periodic pass, which comes every 30 s.
+            within(Duration::from_secs(15), "the machine connects", || {
+                let outcome = Probe::ping(&machine, other.address()).send()?;
+                ensure!(outcome.is_reply(), "{outcome:?}");
+                Ok(())
+            })?;
+            probe::reach(&machine, other.service(), "other")?;
             probe::ping(other.ns(), pod.address())?;
         }
         Ok(())
@@ -100,7 +109,7 @@ fn pods_with_a_taken_mac_or_another_address_are_named() {
         wait_for_mac(&host, &first, CHOSEN_MAC)?;
         let (second, _server) = (tuned_pod(lab, &host, "second")?, first.serve()?);
         router.ns().ip(&format!("address add 192.0.2.1/32 dev {INTERFACE}"))?;
-        let forged = format!("ping -n -q -c 1 -W 1 -I 192.0.2.1 {}", first.address());
+        let forged = Probe::ping_with(router.ns(), first.address(), "-I 192.0.2.1");
         let is_named = |pod: &Pod, cause: &str| {
             let status = host.status(&[])?;
             let mut problems = status["problems"].as_array().into_iter().flatten();
@@ -111,11 +120,13 @@ fn pods_with_a_taken_mac_or_another_address_are_named() {
         };
         eventually("the status names both pods", || {
             // Neither gets a reply, so that the drops go on.
-            let _ = (probe::ping(second.ns(), first.address()), router.ns().run(&forged));
+            Probe::ping(second.ns(), first.address()).send()?;
+            forged.send()?;
             is_named(&second, "MAC address").and_then(|()| is_named(&router, "source address"))
         })?;
         ensure!(host.try_weave(&["status"])?.stdout.contains("lab/router at"), "the summary names no pod");
-        ensure!(probe::ping(second.ns(), router.address()).is_err(), "two pods use one MAC address");
+        let ping_from = |pod| Probe::ping(Pod::ns(pod), router.address());
+        ping_from(&second).with_control(ping_from(&first)).ensure_blocked()?;
         probe::reach(router.ns(), first.service(), "first").map(drop)
     });
 }

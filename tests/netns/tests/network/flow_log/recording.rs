@@ -12,7 +12,7 @@ use weave_netns::dns::{self, Client, IPV4_HOSTS, Resolver, confine};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::send_udp;
-use weave_netns::wait::deadline;
+use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
 use super::{Flows, IPV6, Traffic, wait_flows};
@@ -33,12 +33,14 @@ fn log_has_short_jobs_and_local_dns_but_no_replies() {
         scene.send_test_packets()?;
         wait_flows(&scene.a, &[], &scene.traffic.made)?;
         scene.check_forgotten_connections()?;
-        let denied = scene.a.try_weave(&["flows", "--denied"])?;
-        ensure!(
-            denied.stdout.contains("7.one.test, 7.two.test (198.18.0.7)")
-                && !denied.stderr.contains("incomplete"),
-            "{denied:?}"
-        );
+        until(
+            "the denied flows have both names",
+            || scene.a.try_weave(&["flows", "--denied"]),
+            |denied| {
+                denied.stdout.contains("7.one.test, 7.two.test (198.18.0.7)")
+                    && !denied.stderr.contains("incomplete")
+            },
+        )?;
         scene.check_public_server(lab)?;
         scene.check_gaps()
     });
@@ -112,11 +114,9 @@ impl Scene {
         let _resolver = Resolver::start(&node, NODE_DNS)?;
         for name in ["confined", "confined2"] {
             let job = self.api.start_pod(&self.a, name)?;
-            eventually("the agent reads the job's answers", || {
-                ensure!(
-                    node.run("nft list set inet weave_policy lookups")?.contains(&format!("{} .", job.ip()))
-                );
-                Ok(())
+            let lookups = || node.run("nft list set inet weave_policy lookups");
+            until("the agent reads the job's answers", lookups, |set| {
+                set.contains(&format!("{} .", job.ip()))
             })?;
             Client::new(job.ns(), NODE_DNS)?.resolve("7.one.test")?;
             let address = dns::resolve_by_tcp(job.ns(), NODE_DNS, "7.two.test")?;

@@ -165,13 +165,9 @@ fn pod_sends_errors_only_about_packets_to_itself() {
             &too_big(third),
         ))?;
         link.send(&icmpv6_frame(macs, own, to, &too_big(own)))?;
-        let is_lowered =
-            |to| other.ns().ip(&format!("route get {to}")).map(|route| route.contains("mtu 1280"));
-        eventually("a true error arrives", || {
-            ensure!(is_lowered(own)?, "the MTU is unchanged");
-            Ok(())
-        })?;
-        ensure!(!is_lowered(third)?, "a forged error has arrived");
+        let route = |to| other.ns().ip(&format!("route get {to}"));
+        until("a true error lowers the MTU", || route(own), |route| route.contains("mtu 1280"))?;
+        ensure!(!route(third)?.contains("mtu 1280"), "a forged error has arrived");
         Ok(())
     });
 }

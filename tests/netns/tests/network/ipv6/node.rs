@@ -1,10 +1,11 @@
 //! The node's own IPv6: its router, other networks, repairs, and nodes that cannot have IPv6.
 
 use etherparse::{Icmpv6Type, PacketBuilder};
-use weave_netns::HostOptions;
 use weave_netns::lab::BRIDGE;
 use weave_netns::probe::Server;
 use weave_netns::raw_link::RawLink;
+use weave_netns::wait::within;
+use weave_netns::{HostOptions, command};
 
 use super::*;
 
@@ -53,7 +54,8 @@ fn advertise(lab: &Lab, host: &Host) -> Result<()> {
     let frame = icmpv6_frame(macs, "fe80::fe".parse()?, "ff02::1".parse()?, &router_advertisement());
     eventually("the node accepts the router", || {
         link.send(&frame)?;
-        ensure!(node.ip("-6 route show default")?.contains("proto ra"), "no default route");
+        let routes = node.ip("-6 route show default")?;
+        ensure!(routes.contains("proto ra"), "the default routes are {routes:?}");
         Ok(())
     })
 }
@@ -76,16 +78,11 @@ fn node_keeps_its_router_and_masquerades_pods() {
         ensure!(accept_ra("later")?.trim() == "2", "a later uplink ignores its router");
         ensure!(accept_ra("weave")?.trim() == "0", "a pod can become the node's router");
 
-        let tracked = |address: String| -> Result<bool> {
-            Ok(node.run("conntrack -L -f ipv6")?.contains(&format!("={address} ")))
-        };
-        let address = twin(pod.address()).to_string();
-        ensure!(tracked(address.clone())?, "no connection is tracked");
+        let tracked = || node.run("conntrack -L -f ipv6");
+        let address = format!("={} ", twin(pod.address()));
+        ensure!(tracked()?.contains(&address), "no connection is tracked");
         pod.detach(&host)?;
-        eventually("the pod's connections are deleted", || {
-            ensure!(!tracked(address.clone())?, "they are still tracked");
-            Ok(())
-        })?;
+        until("the pod's connections are deleted", tracked, |tracked| !tracked.contains(&address))?;
 
         lab.underlay().ip("route add fd00:6::/64 via 2001:db8::a")?;
         let (global, exempt) =
@@ -138,7 +135,7 @@ fn translated_destinations_lead_to_local_and_remote_pods() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
+fn timed_ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
     run_in_lab(|lab| {
         let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[PREFIX])?;
         let (a, node) = (&pair.hosts[0], pair.hosts[0].ns()?);
@@ -149,6 +146,7 @@ fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
             Ok(a.fingerprint()?.into_iter().filter(|line| !line.contains(UPLINK)).collect())
         };
         let before = own_objects()?;
+        let ping = Probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip());
         for change in [
             "ip -6 route flush proto 87",
             "ip -6 neigh flush dev weave-vx nud permanent",
@@ -159,9 +157,13 @@ fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
             "nft flush set inet weave sources6",
         ] {
             node.run(change)?;
-            eventually(&format!("`{change}` is undone"), || {
-                ensure!(own_objects()? == before, "the objects differ");
-                probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip())
+            // The agent does not wait for its periodic pass, which comes every 30 s.
+            within(Duration::from_secs(20), &format!("`{change}` is undone"), || {
+                let now = own_objects()?;
+                ensure!(now == before, "{now:#?} instead of {before:#?}");
+                let outcome = ping.send()?;
+                ensure!(outcome.is_reply(), "{ping}: {outcome:?}");
+                Ok(())
             })?;
         }
         node.ip("-6 rule add priority 100 lookup 7")?;
@@ -175,7 +177,7 @@ fn ipv6_objects_are_repaired_kept_at_a_restart_and_reset() {
         ensure!(a.fingerprint()? == before, "the restart has changed the node");
         a.kill_agent()?;
         node.ip("-6 route flush proto 87")?;
-        ensure!(probe::ping(pair.one.ns(), pair.other.ipv6_service()?.ip()).is_err());
+        ping.ensure_blocked()?;
         ensure!(outside.finish()?.is_empty(), "packets of pods left the overlay");
 
         a.relaunch()?;
@@ -219,16 +221,17 @@ fn node_that_cannot_have_ipv6_says_why_and_has_ipv4() {
         }
 
         add_router(lab, &narrow)?;
-        let lookup = |host: &Host| host.ns()?.ip("-6 route get fd00:6::a2f:9");
-        ensure!(lookup(&narrow).is_err(), "packets to pods take the default route");
+        let lookup = |host: &Host| {
+            anyhow::Ok(host.ns()?.finish(command::line("ip -6 route get fd00:6::a2f:9"), "")?.output())
+        };
+        let route = lookup(&narrow)?;
+        ensure!(route.contains("No route to host"), "packets to pods are not refused: {route}");
         ensure!(lookup(&overlapping)?.contains(UPLINK), "the other program's route is hidden");
 
         disabled.ns()?.sysctl("net.ipv6.conf.all.disable_ipv6", "0")?;
         wait_warning(&disabled, &[])?;
-        eventually("the node has IPv6", || {
-            ensure!(disabled.status(&[])?["node"]["ipv6_range"] == RANGE, "no range in the status");
-            Ok(())
-        })?;
+        let range = || Ok(disabled.status(&[])?["node"]["ipv6_range"].clone());
+        until("the node has IPv6", range, |range| *range == RANGE)?;
         probe::ping(&*disabled.ns()?, disabled.pod("new")?.ipv6_service()?.ip())
     });
 }

@@ -1,6 +1,6 @@
 //! Network policies hold for both families.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::process::Stdio;
 
@@ -13,8 +13,8 @@ use weave_netns::wait::{deadline, throughout};
 
 use super::*;
 
-/// How long a connection may take before it counts as denied.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a receiver waits for a packet that a policy may have dropped.
+const OBSERVATION: Duration = Duration::from_millis(300);
 
 fn options(api: &ApiServer, host: &Host) -> Result<AgentOptions> {
     Ok(AgentOptions {
@@ -40,25 +40,33 @@ fn add_service(host: &Host, pod: &Pod) -> Result<SocketAddr> {
     Ok(SocketAddr::new("fd00:96::1".parse()?, PORT))
 }
 
-fn connects(from: &Pod, to: SocketAddr) -> Result<bool> {
-    from.ns().enter(|| TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).is_ok())
+/// Returns whether a read has received something. False if its timeout has expired.
+fn has_received(read: io::Result<usize>) -> Result<bool> {
+    match read {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
+        read => Ok(read? > 0),
+    }
 }
 
-/// Sends a byte, and returns whether it comes back.
-fn has_echo(stream: &mut TcpStream) -> Result<bool> {
-    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+/// Sends a byte, and returns whether it comes back within `timeout`.
+fn has_echo(stream: &mut TcpStream, timeout: Duration) -> Result<bool> {
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(&[0])?;
-    Ok(std::io::BufReader::new(stream).bytes().map_while(Result::ok).any(|byte| byte == 0))
+    has_received(BufReader::new(stream).skip_until(0))
 }
 
-/// Waits until each client connects to the server as expected: by IPv4, and by IPv6.
+/// Waits until each client connects to the server or is dropped, as expected: by IPv4, and by IPv6.
 fn wait_verdicts(server: &Pod, expected: &[(&Pod, [bool; 2])]) -> Result<()> {
-    eventually("the policy is in force", || {
-        for &(client, expected) in expected {
-            let found = [connects(client, server.service())?, connects(client, server.ipv6_service()?)?];
-            ensure!(found == expected, "{} connects {found:?}, expected {expected:?}", client.name());
+    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    for &(client, verdicts) in expected {
+        for (to, is_allowed) in [server.service(), server.ipv6_service()?].into_iter().zip(verdicts) {
+            let probes = if is_allowed { &mut allowed } else { &mut denied };
+            probes.push(Probe::connect(client.ns(), to));
         }
-        Ok(())
+    }
+    eventually("the policy is in force", || {
+        allowed.iter().try_for_each(|probe| probe.reply().map(drop))?;
+        probe::ensure_all_dropped(&denied)
     })
 }
 
@@ -78,22 +86,24 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
         wait_verdicts(&server, &[(&near, both), (&far, both)])?;
         let service = add_service(&a, &server)?;
         let mut existing = near.ns().enter(|| TcpStream::connect_timeout(&service, deadline()))??;
-        ensure!(has_echo(&mut existing)?);
+        ensure!(has_echo(&mut existing, deadline())?);
+        let by_service = Probe::connect(near.ns(), service);
+        by_service.reply()?;
 
         let app = |name: &str| json!([{ "podSelector": { "matchLabels": { "app": name } } }]);
         restrict(&api, "server", "Ingress", json!([{ "from": app("far") }]));
         wait_verdicts(&server, &[(&near, none), (&far, both)])?;
-        ensure!(!connects(&near, service)?, "the Service bypasses the policy");
+        by_service.ensure_dropped()?;
         probe::reach(&*a.ns()?, server.ipv6_service()?, "server")?;
-        eventually("the existing connection is stopped, and the denial is logged", || {
-            let log = a.log();
-            ensure!(
+        until(
+            "the existing connection is stopped, and the denial is logged",
+            || Ok(a.log()),
+            |log| {
                 log.contains("stopped existing")
                     && log.contains(&format!("lab/near ({})", twin(near.address())))
-            );
-            Ok(())
-        })?;
-        ensure!(!has_echo(&mut existing)?, "the forbidden connection continues");
+            },
+        )?;
+        ensure!(!has_echo(&mut existing, Duration::from_secs(1))?, "the forbidden connection continues");
         let late = api.start_pod(&b, "late")?;
         let relabelled = json!({ "namespace": "lab", "name": "late", "labels": { "app": "far" } });
         api.put("pods", json!({ "metadata": relabelled, "status": { "podIP": late.address() } }));
@@ -110,13 +120,15 @@ fn selectors_hold_for_both_families_and_blocks_for_their_own() {
         restrict(&api, "server", "Ingress", json!([{ "from": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] }]));
         wait_verdicts(&server, &[(&far, [true, false])])?;
 
-        restrict(&api, "far", "Egress", json!([{ "to": app("server"), "ports": [{ "port": "web" }] }]));
         let _servers = [near.serve()?, near.serve_ipv6()?];
+        wait_verdicts(&near, &[(&far, both)])?;
+        restrict(&api, "far", "Egress", json!([{ "to": app("server"), "ports": [{ "port": "web" }] }]));
         wait_verdicts(&near, &[(&far, none), (&server, both)])?;
         wait_verdicts(&server, &[(&far, both)])?;
         let own = twin(b.status(&[])?["node"]["address"].as_str().unwrap_or_default().parse()?);
         let _node_server = Server::start_at(&*b.ns()?, "b", (own, PORT).into())?;
-        ensure!(!connects(&far, (own, PORT).into())? && connects(&near, (own, PORT).into())?);
+        let [denied, allowed] = [&far, &near].map(|pod| Probe::connect(pod.ns(), (own, PORT).into()));
+        denied.with_control(allowed).ensure_dropped()?;
 
         ensure!(
             !b.log().contains("failed change") && !a.log().contains("failed change"),
@@ -151,10 +163,8 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         }
         let to = SocketAddr::from((twin(server.address()), PORT));
         let _servers = [server.serve()?, Server::start_at(server.ns(), "server", to)?];
-        eventually("the policy is in force", || {
-            ensure!(!connects(&stranger, server.service())?);
-            Ok(())
-        })?;
+        let [by_ipv4, by_ipv6] = [server.service(), to].map(|to| Probe::connect(stranger.ns(), to));
+        eventually("the policy is in force", || by_ipv4.ensure_dropped())?;
 
         // Without the API server, the restarted agent keeps the kernel's rules, which know only IPv4.
         let node = host.ns()?;
@@ -163,20 +173,19 @@ fn ipv6_stays_closed_until_the_policies_cover_it() {
         )?;
         host.stop_agent()?;
         host.launch(&options.flag(PREFIX))?;
-        eventually("the node forwards IPv6", || {
-            ensure!(node.ip("-6 route show dev weave")?.contains("fd00:6::"));
-            Ok(())
-        })?;
-        throughout(Duration::from_secs(2), "the policy holds", || {
-            ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
-            Ok(())
-        })?;
+        let routes = || node.ip("-6 route show dev weave");
+        until("the node forwards IPv6", routes, |routes| routes.contains("fd00:6::"))?;
+        throughout(Duration::from_secs(2), "the policy holds", || by_ipv6.ensure_blocked())?;
         ensure!(node.run("nft list table inet weave_policy")?.contains("closed_forward"));
 
         node.run("nft delete table ip offline")?;
         eventually("the policy allows IPv6", || probe::ask_tcp(friend.ns(), to))?;
-        ensure!(!connects(&stranger, to)?, "the stranger has connected by IPv6");
-        Ok(())
+        by_ipv6.ensure_dropped()?;
+        api.delete("networkpolicies", "only");
+        eventually("the stranger connects without the policy", || {
+            by_ipv4.reply().and_then(|_| by_ipv6.reply())
+        })
+        .map(drop)
     });
 }
 
@@ -206,29 +215,21 @@ fn earlier_prefix_is_closed_if_the_kernel_keeps_the_guard() {
         let own: Ipv6Addr = "2001:db8::a".parse()?;
         node.ip(&format!("addr add {own}/64 dev {UPLINK} nodad"))?;
         let server = node.enter(|| UdpSocket::bind((own, PORT)))??;
-        server.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        server.set_read_timeout(Some(OBSERVATION))?;
         let arrives = || -> Result<bool> {
             probe::send_udp(pod.ns(), (own, PORT), b"test")?;
-            Ok(server.recv(&mut [0; 8]).is_ok())
+            has_received(server.recv(&mut [0; 8]))
         };
         // The kernel adds the route to a new IPv6 address a moment after the address.
-        eventually("a packet arrives without a policy", || {
-            ensure!(arrives()?);
-            Ok(())
-        })?;
+        until("a packet arrives without a policy", arrives, |has_arrived| *has_arrived)?;
         restrict(&api, "pod", "Egress", json!([]));
-        eventually("the policy is in force", || {
-            ensure!(!arrives()?);
-            Ok(())
-        })?;
+        until("no packet arrives with the policy", arrives, |has_arrived| !has_arrived)?;
 
         host.stop_agent()?;
         let owner = freeze_guard(&host)?;
         host.launch(&options.flag("--ipv6-prefix=fd00:7::/64"))?;
-        eventually("the policies cover the new prefix", || {
-            ensure!(node.run("nft list set inet weave_policy ipv6_range")?.contains("fd00:7::"));
-            Ok(())
-        })?;
+        let range = || node.run("nft list set inet weave_policy ipv6_range");
+        until("the policies cover the new prefix", range, |range| range.contains("fd00:7::"))?;
         throughout(Duration::from_secs(1), "the policy holds", || {
             ensure!(!arrives()?, "it is bypassed");
             Ok(())
@@ -251,17 +252,12 @@ fn automatic_prefix_is_compared_with_the_services() {
         first.launch(&without)?;
         first.wait_ready()?;
         restart(&first, &without.flag("--ipv6-prefix=auto"))?;
-        eventually("the running node warns", || {
-            ensure!(first.status(&[])?["warnings"].to_string().contains(overlap));
-            Ok(())
-        })?;
+        let warnings = || Ok(first.status(&[])?["warnings"].to_string());
+        until("the running node warns", warnings, |warnings| warnings.contains(overlap))?;
         ensure!(first.pod("pod")?.addresses().len() == 1, "a new pod has got an IPv6 address");
 
         second.launch(&options(&api, &second)?.flag("--ipv6-prefix=auto"))?;
-        eventually("the new node waits", || {
-            ensure!(second.log().contains(overlap));
-            Ok(())
-        })?;
+        until("the new node waits", || Ok(second.log()), |log| log.contains(overlap))?;
         ensure!(!second.ns()?.has_link("weave")?, "the new node has joined");
         Ok(())
     });
@@ -293,7 +289,8 @@ fn pod_without_ipv4_reaches_other_nodes_and_passes_check() {
         conf["prevResult"] = result;
         call("CHECK", &conf)?;
         pod.ip("-6 route del default")?;
-        ensure!(call("CHECK", &conf).is_err(), "CHECK misses the lost route");
+        let error = call("CHECK", &conf).err().context("CHECK misses the lost route")?;
+        ensure!(error.to_string().contains("::/0"), "{error}");
 
         b.stop_agent()?;
         b.launch(&options(&api, &b)?.flags(&[PREFIX, "--ipv6-only", "--mtu=1200"]))?;
@@ -331,9 +328,8 @@ fn status_names_the_network_that_closes_a_denial_for_ipv6() {
         wait_warning(&host, &["ClusterNetworkPolicy closed denies 0.0.0.0/0", "::/0"])?;
         deny(&["0.0.0.0/0", "::/0"])?;
         wait_verdicts(&server, &[(&client, [false, false])])?;
-        eventually("the warning ends", || {
-            ensure!(!host.weave(&["status"])?.contains("closed denies"));
-            Ok(())
-        })
+        until("the warning ends", || host.weave(&["status"]), |status| !status.contains("closed denies"))?;
+        deny(&["192.0.2.0/24"])?;
+        wait_verdicts(&server, &[(&client, [true, true])])
     });
 }
