@@ -11,19 +11,19 @@
 //! | `bare` | has only an alias: the same number below `target.test` |
 //! | `at` | has the address whose bytes are the third label, in hexadecimal digits ([`name_at`]) |
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::json;
 
 use crate::api_server::ApiServer;
 use crate::ns::Netns;
-use crate::wait::pause;
+use crate::wait::{deadline, eventually, pause};
 
 /// The IPv4 addresses in the server's answers.
 pub const IPV4_HOSTS: &str = "198.18.0.0/16";
@@ -41,8 +41,8 @@ const AAAA: u8 = 28;
 const OPT: [u8; 11] = [0, 0, 41, 0x20, 0, 0, 0, 0, 0, 0, 0];
 /// The place of the low byte of the number of additional DNS records.
 const ADDITIONAL_COUNT: usize = 11;
-/// How long a client waits, as the C library does.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client waits before it asks again, as the C library does.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the server may take to notice a connection, or that it must end.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -196,7 +196,7 @@ fn encode_name(name: &str) -> Vec<u8> {
 }
 
 fn read_message(stream: &mut TcpStream) -> Result<Vec<u8>> {
-    stream.set_read_timeout(Some(LOOKUP_TIMEOUT))?;
+    stream.set_read_timeout(Some(deadline()))?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut message = vec![0; u16::from_be_bytes(length).into()];
@@ -234,7 +234,7 @@ impl Client {
             if server.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let socket = namespace.enter(|| UdpSocket::bind((any, 0)))??;
         socket.connect((server, PORT))?;
-        socket.set_read_timeout(Some(LOOKUP_TIMEOUT))?;
+        socket.set_read_timeout(Some(RETRY_INTERVAL))?;
         Ok(Self { socket, last_id: 0, uses_edns: false })
     }
 
@@ -244,8 +244,23 @@ impl Client {
         Self { uses_edns: true, ..self }
     }
 
-    /// Asks once, and returns the last address of the answer.
+    /// Returns the last address of the answer to one question, however slow the machine is.
+    ///
+    /// # Errors
+    /// Returns an error if the question is refused or lost. It counts as lost once a later question has had an answer.
     pub fn resolve(&mut self, name: &str) -> Result<IpAddr> {
+        let first = self.last_id.wrapping_add(1);
+        let answer = eventually(&format!("{name} gets an answer"), || match self.ask(name, first) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Err(anyhow!("silence")),
+            received => Ok(received),
+        })?;
+        let answer = answer.with_context(|| format!("resolving {name}"))?;
+        ensure!(answer.starts_with(&first.to_be_bytes()), "the question for {name} is lost");
+        last_address(&answer, self.socket.peer_addr()?.is_ipv6())
+    }
+
+    /// Sends a question, and returns the next answer to one of the questions since the ID `first`.
+    fn ask(&mut self, name: &str, first: u16) -> std::io::Result<Vec<u8>> {
         let is_ipv6 = self.socket.peer_addr()?.is_ipv6();
         self.last_id = self.last_id.wrapping_add(1);
         let mut question = question(self.last_id, name, is_ipv6);
@@ -256,9 +271,10 @@ impl Client {
         self.socket.send(&question)?;
         let mut buffer = [0; 8192];
         loop {
-            let length = self.socket.recv(&mut buffer).with_context(|| format!("resolving {name}"))?;
-            if buffer.starts_with(&self.last_id.to_be_bytes()) {
-                return last_address(&buffer[..length], is_ipv6);
+            let length = self.socket.recv(&mut buffer)?;
+            let id = u16::from_be_bytes([buffer[0], buffer[1]]);
+            if id.wrapping_sub(first) <= self.last_id.wrapping_sub(first) {
+                return Ok(buffer[..length].to_vec());
             }
         }
     }
@@ -267,7 +283,7 @@ impl Client {
 /// Like [`Client::resolve`], by TCP.
 pub fn resolve_by_tcp(namespace: &Netns, server: IpAddr, name: &str) -> Result<IpAddr> {
     let mut stream =
-        namespace.enter(|| TcpStream::connect_timeout(&SocketAddr::new(server, PORT), LOOKUP_TIMEOUT))??;
+        namespace.enter(|| TcpStream::connect_timeout(&SocketAddr::new(server, PORT), deadline()))??;
     write_message(&mut stream, &question(1, name, server.is_ipv6()))?;
     last_address(&read_message(&mut stream)?, server.is_ipv6())
 }
