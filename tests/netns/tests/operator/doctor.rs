@@ -11,10 +11,11 @@ use weave_netns::command::Finished;
 use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
+use weave_netns::probe::{self, Probe};
 use weave_netns::program::Version;
 use weave_netns::system::System;
-use weave_netns::wait::eventually_true;
-use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, probe, run_in_lab};
+use weave_netns::wait::{deadline, until};
+use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, run_in_lab};
 
 /// Starts the agent of a [`System`].
 const LAUNCH: &str = "weave launch --open-to-anyone";
@@ -168,15 +169,20 @@ fn open_firewall_is_no_problem_if_a_node_is_off() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let (host, node) = (&hosts[0], hosts[0].ns()?);
-        let has_severity = |severity: &str| {
-            faults(host, "firewall").is_ok_and(|found| found.iter().any(|it| it["severity"] == severity))
+        let wait_severity = |expected: &str, severity: &str| {
+            until(
+                expected,
+                || faults(host, "firewall"),
+                |found| found.iter().any(|it| it["severity"] == severity),
+            )
+            .map(drop)
         };
         node.nft("table inet other { chain in { type filter hook input priority 0; policy drop; }; }")?;
-        eventually_true("the closed firewall is a problem", || has_severity("problem"))?;
+        wait_severity("the closed firewall is a problem", "problem")?;
         node.run(&advice(host, "firewall", "inet other in")?[0])?;
         eventually("the advice opens it", || ensure_mended(host, "firewall"))?;
         hosts[2].power_off()?;
-        eventually_true("the firewall is only a suspect", || has_severity("warning"))
+        wait_severity("the firewall is only a suspect", "warning")
     });
 }
 
@@ -213,7 +219,7 @@ fn doctor_finds_kernel_settings_that_cut_pods_off_or_prevent_a_start() {
         probe::ping(pod.ns(), outside)?;
         ensure_mended(&host, CHECK)?;
         node.sysctl(&format!("net.ipv4.conf.{UPLINK}.forwarding"), "0")?;
-        ensure!(probe::ping(pod.ns(), outside).is_err(), "the kernel still forwards packets");
+        Probe::ping(pod.ns(), outside).ensure_dropped()?;
         for command in advice(&host, CHECK, UPLINK)? {
             node.run(&command)?;
         }
@@ -290,13 +296,13 @@ fn doctor_advises_no_restart_on_a_path_that_is_too_small_for_quic() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
-fn doctor_finds_wrong_checksums_of_an_older_agents_nic() {
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_doctor_finds_wrong_checksums_of_an_older_agents_nic() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let [host, peer] = [&pair.hosts[0], &pair.hosts[1]];
         host.stop_agent()?;
-        host.install(Version::Released, Version::Today)?;
+        host.install(Version::V0_4, Version::Today)?;
         host.relaunch()?;
         host.wait_ready()?;
         pair.wait_path_alive(PathKind::Fastdp)?;
@@ -304,10 +310,10 @@ fn doctor_finds_wrong_checksums_of_an_older_agents_nic() {
         peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
         let _card = FaultyCard::insert(lab, host, WrongChecksums::InnerAndOuter)?;
         eventually("pings pass the card", || probe::ping(pair.one.ns(), pair.other.address()))?;
-        let connect = || probe::ask_tcp(pair.one.ns(), pair.other.service());
+        let connection = Probe::tcp(pair.one.ns(), pair.other.service());
         let mut commands = Vec::new();
         eventually("the wrong checksums are found", || {
-            ensure!(connect().is_err(), "a connection passes the card");
+            connection.ensure_dropped()?;
             commands = advice(peer, "agent", "checksums")?;
             Ok(())
         })?;
@@ -315,7 +321,7 @@ fn doctor_finds_wrong_checksums_of_an_older_agents_nic() {
             host.ns()?.run(&command.replace("DEVICE", UPLINK))?;
         }
         pair.ensure_methods(["fastdp"; 2])?;
-        connect().map(drop)
+        connection.reply().map(drop)
     });
 }
 
@@ -349,10 +355,8 @@ fn doctor_finds_a_route_that_diverts_packets_of_pods() {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let (host, address) = (&pair.hosts[0], pair.other.address());
         host.ns()?.ip(&format!("route add {address} dev {UPLINK}"))?;
-        ensure!(probe::ping(pair.one.ns(), address).is_err(), "the route has no effect");
-        eventually_true("the agent warns", || {
-            host.weave(&["report"]).is_ok_and(|report| report.contains("takes packets"))
-        })?;
+        Probe::ping(pair.one.ns(), address).ensure_dropped()?;
+        until("the agent warns", || host.weave(&["report"]), |report| report.contains("takes packets"))?;
         let found = host.examine()?.stdout;
         ensure!(found.matches("takes packets").count() == 1, "the route is not listed once: {found}");
         host.ns()?.run(&advice(host, "range", "takes packets for pods")?[0])?;
@@ -369,7 +373,7 @@ fn doctor_finds_forgotten_rules_of_iptables_legacy() {
         let (node, pod) = (host.ns()?, host.pod("pod")?);
         node.run(&format!("iptables-nft -A FORWARD -d {OUTSIDE} -j ACCEPT"))?;
         node.run(&format!("iptables-legacy -A FORWARD -d {OUTSIDE} -j DROP"))?;
-        ensure!(probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?).is_err(), "the rule has no effect");
+        Probe::ping(pod.ns(), OUTSIDE.parse::<Ipv4Addr>()?).ensure_dropped()?;
         // The first command selects the machine's iptables for later rules.
         for command in &advice(&host, "iptables", "both")?[1..] {
             node.run(command)?;
@@ -399,7 +403,7 @@ fn doctor_finds_a_read_only_and_a_full_disk() {
         let data = system.host.data_dir().display().to_string();
         let ensure_no_start = |reason: &str| {
             system.spawn(LAUNCH)?;
-            eventually_true(reason, || system.host.log().contains(reason))
+            until(reason, || Ok(system.host.log()), |log| log.contains(reason)).map(drop)
         };
         system.run(&format!("mount -t tmpfs -o ro,size=40m tmpfs {data}"))?;
         ensure_no_start("Read-only file system")?;
@@ -475,7 +479,9 @@ fn fix_keeps_udev_from_changing_mac_addresses() {
         };
         let check_new_pod = || {
             let pod = system.host.pod("pod")?;
-            system.run(&format!("udevadm wait --timeout=30 /sys/class/net/{}", pod.host_interface()?))?;
+            let device = pod.host_interface()?;
+            system
+                .run(&format!("udevadm wait --timeout={} /sys/class/net/{device}", deadline().as_secs()))?;
             pod.call(&system.host, "CHECK").map(drop)
         };
         for policy in ["persistent", "random"] {
@@ -566,7 +572,7 @@ fn fix_turns_forwarding_on() {
         let outside: Ipv4Addr = OUTSIDE.parse()?;
         system.host.ns()?.sysctl(&format!("net.ipv4.conf.{UPLINK}.forwarding"), "0")?;
         advice(&system, "kernel settings", UPLINK)?;
-        ensure!(probe::ping(pod.ns(), outside).is_err(), "the kernel still forwards packets");
+        Probe::ping(pod.ns(), outside).ensure_dropped()?;
         let shown = system.try_run("weave doctor --fix")?.output();
         ensure!(shown.contains("kernel settings: they suit"), "{shown}");
         probe::ping(pod.ns(), outside)

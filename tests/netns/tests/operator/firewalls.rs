@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::lab::{GATEWAY, OUTSIDE};
-use weave_netns::probe::{self, PORT, Server};
+use weave_netns::probe::{self, PORT, Probe, Server};
 use weave_netns::system::System;
 use weave_netns::wait::within;
 use weave_netns::{AgentOptions, Host, Lab, Pod, dns, eventually, run_in_lab};
@@ -35,12 +35,14 @@ fn doctor(node: &System) -> Result<[String; 2]> {
 
 /// Waits until the status has one warning for each of the `words`, and no others. Returns the warnings.
 fn wait_warnings(host: &Host, words: &[&str]) -> Result<String> {
-    within(CURE_TIMEOUT, &format!("{} warns of {words:?}", host.name()), || {
-        let warnings: Vec<String> = serde_json::from_value(host.status(&[])?["node"]["warnings"].take())?;
-        let text = warnings.join("\n");
-        ensure!(warnings.len() == words.len() && words.iter().all(|word| text.contains(word)), "{text}");
-        Ok(text)
-    })
+    eventually(&format!("{} warns of {words:?}", host.name()), || ensure_warnings(host, words))
+}
+
+fn ensure_warnings(host: &Host, words: &[&str]) -> Result<String> {
+    let warnings: Vec<String> = serde_json::from_value(host.status(&[])?["node"]["warnings"].take())?;
+    let text = warnings.join("\n");
+    ensure!(warnings.len() == words.len() && words.iter().all(|word| text.contains(word)), "{warnings:#?}");
+    Ok(text)
 }
 
 /// Two nodes with a firewall. The operator of `a` follows the program, and that of `b` has followed the manual.
@@ -79,13 +81,13 @@ impl Mesh {
         let (host, pod) = (&self.b.host, &self.pods[1]);
         let (_server, service) = (pod.serve()?, pod.service());
         lab.underlay().ip(&format!("route add 10.32.0.0/12 via {}", host.address()))?;
-        ensure!(probe::ask_tcp(lab.underlay(), service).is_err(), "the commands have opened the mesh");
+
         host.ns()?.nft(&format!(
             "table ip ports {{ chain published {{ type nat hook prerouting priority dstnat; tcp dport 30080 dnat to {service}; }}; }}"
         ))?;
-        eventually("the port answers", || {
-            probe::ask_tcp(lab.underlay(), (host.address(), 30080).into()).map(drop)
-        })
+        let published = Probe::tcp(lab.underlay(), (host.address(), 30080).into());
+        eventually("the port answers", || published.reply())?;
+        Probe::tcp(lab.underlay(), service).with_control(published).ensure_blocked()
     }
 
     /// Checks that nothing warns, that pods have all that they need, and that the nodes' other ports are closed to them.
@@ -96,19 +98,17 @@ impl Mesh {
             wait_warnings(host, &[])?;
             let _servers = (far.serve()?, far.serve_ipv6()?, Server::start(&*host.ns()?, "node", PORT)?);
             for server in [far.service(), far.ipv6_service()?, SocketAddr::new(OUTSIDE.parse()?, PORT)] {
-                within(CURE_TIMEOUT, "the pod connects", || probe::ask_tcp(pod.ns(), server))?;
+                eventually("the pod connects", || probe::ask_tcp(pod.ns(), server))?;
             }
             let node: IpAddr = serde_json::from_value(host.status(&[])?["node"]["address"].take())?;
             let name = format!("on-{}.weave.local", host.name());
             host.weave(&["dns-add", pod.container(), "-h", &name])?;
-            within(CURE_TIMEOUT, "the name resolves", || dns::Client::new(pod.ns(), node)?.resolve(&name))?;
+            eventually("the name resolves", || dns::Client::new(pod.ns(), node)?.resolve(&name))?;
             for server in [node, IpAddr::from([169, 254, 67, 83])] {
                 ensure!(dns::resolve_by_tcp(pod.ns(), server, &name)? == pod.address());
             }
-            ensure!(
-                probe::ask_tcp(pod.ns(), SocketAddr::new(node, PORT)).is_err(),
-                "the node is open to pods"
-            );
+            let open_port = Probe::connect(pod.ns(), (node, 53).into());
+            Probe::tcp(pod.ns(), (node, PORT).into()).with_control(open_port).ensure_blocked()?;
         }
         eventually("the check passes", || {
             let output = self.b.host.weave(&["check"])?;
@@ -160,7 +160,7 @@ fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
             firewall-cmd --reload",
         )?;
         let (_server, [one, other]) = (mesh.pods[1].serve()?, &mesh.pods);
-        ensure!(probe::ask_tcp(one.ns(), other.service()).is_err());
+        Probe::tcp(one.ns(), other.service()).ensure_blocked()?;
         follow(b, &eventually("only b fails", || failed_check(&a.host, "b"))?)?;
         eventually("the pod connects", || probe::ask_tcp(one.ns(), other.service()).map(drop))
     });
@@ -195,7 +195,7 @@ fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
         a.host.wait_ready()?;
         eventually("the check passes", || a.host.weave(&["check"]))?;
         wait_warnings(&a.host, &[])?;
-        ensure!(ask(OUTSIDE).is_err(), "the rule does not hold");
+        Probe::tcp(one.ns(), SocketAddr::new(OUTSIDE.parse()?, PORT)).ensure_dropped()?;
         ask(GATEWAY)?;
         for server in [one.service(), one.ipv6_service()?] {
             eventually("the pod connects", || probe::ask_tcp(other.ns(), server))?;
@@ -205,5 +205,31 @@ fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
         a.run("ufw route delete allow from 10.32.0.0/12; ufw route allow in on weave")?;
         follow(a, &eventually("only a fails", || failed_check(&mesh.b.host, "a"))?)?;
         probe::ask_tcp(other.ns(), one.service()).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn timed_agent_follows_changed_rules_before_its_periodic_probe() {
+    run_in_lab(|lab| {
+        let host = lab.single_node()?;
+        let node = host.ns()?;
+        let wait_accepted = || {
+            within(CURE_TIMEOUT, "the agent accepts forwarded packets", || {
+                let rules = node.run("iptables-nft -S FORWARD")?;
+                ensure!(rules.contains("weave-forward-accept"), "{rules}");
+                Ok(())
+            })
+        };
+        node.run("iptables-nft -P FORWARD DROP")?;
+        node.run("iptables-nft -P INPUT DROP")?;
+        wait_accepted()?;
+        within(CURE_TIMEOUT, "the agent warns", || ensure_warnings(&host, &["DNS"]))?;
+
+        // The chains stay the same, and only their rules change.
+        node.run("iptables-nft -F FORWARD")?;
+        node.run("iptables-nft -A INPUT -i weave -j ACCEPT")?;
+        wait_accepted()?;
+        within(CURE_TIMEOUT, "the warning ends", || ensure_warnings(&host, &[])).map(drop)
     });
 }

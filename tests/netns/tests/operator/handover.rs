@@ -9,7 +9,7 @@ use weave_netns::lab::run_in_lab;
 use weave_netns::pair::{Pair, PathKind};
 use weave_netns::probe::{Flow, Server};
 use weave_netns::program::Version;
-use weave_netns::wait::{deadline, eventually};
+use weave_netns::wait::eventually;
 use weave_netns::{Host, Lab};
 
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -86,6 +86,12 @@ fn successor_replaces_the_last_release() {
 
 #[test]
 #[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_successor_replaces_an_agent_of_0_4() {
+    check_successor_of(Version::V0_4);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_successor_replaces_an_agent_that_cannot_stand_by() {
     check_successor_of(Version::V0_3);
 }
@@ -114,11 +120,16 @@ fn long_successor_that_reaches_no_node_gives_the_node_back() {
         let pair = pair(lab)?;
         let host = &pair.hosts[0];
         let _old = host.launch_successor(&["--host=127.0.0.1"])?;
-        let began = std::time::Instant::now();
-        while host.is_running()? {
-            ensure!(host.probe_startup().is_err(), "the probe passes");
-            ensure!(began.elapsed() < deadline(), "the successor stays");
-        }
+        let mut probes = Vec::new();
+        eventually("the successor ends", || {
+            probes.push(host.probe_startup().map_err(|error| error.to_string()));
+            ensure!(!host.is_running()?, "it still runs");
+            Ok(())
+        })?;
+        // Once the successor has ended, `nsenter` fails before it starts the probe.
+        let has_run =
+            probes.iter().any(|probe| probe.as_ref().is_err_and(|error| !error.contains("nsenter:")));
+        ensure!(has_run && probes.iter().all(Result::is_err), "the probe should fail: {probes:?}");
         ensure_ends_with(host, "because it reaches no other node")?;
         pair.wait_reachable("the old agent returns")
     });

@@ -10,17 +10,16 @@ mod policies;
 mod recipes;
 mod revocation;
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use weave_netns::probe::{self, Flow, Server};
+use weave_netns::probe::{Flow, Server};
 use weave_netns::{AgentOptions, Host, Pod, eventually};
 
-/// How long a test waits for a datagram.
-const OBSERVATION: Duration = Duration::from_millis(200);
+use crate::datagrams::{Delivery, ensure_none_arrives};
 
 /// A node with a pod that runs a server.
 struct Node {
@@ -37,34 +36,18 @@ impl Node {
 
     /// Waits until the pods exchange datagrams in both directions.
     fn wait_reaches(&self, other: &Self) -> Result<()> {
-        eventually("the pods communicate", || {
-            ensure!(self.delivers_to(other)?, "{} does not reach {}", self.pod.name(), other.pod.name());
-            ensure!(other.delivers_to(self)?, "{} does not reach {}", other.pod.name(), self.pod.name());
-            Ok(())
-        })
+        self.delivery_to(other)?.wait()?;
+        other.delivery_to(self)?.wait()
     }
 
-    /// Checks that no datagram arrives, in either direction.
-    fn ensure_cut_off_from(&self, other: &Self) -> Result<()> {
-        ensure!(!self.delivers_to(other)?, "{} reaches {}", self.pod.name(), other.pod.name());
-        ensure!(!other.delivers_to(self)?, "{} reaches {}", other.pod.name(), self.pod.name());
-        Ok(())
+    /// Checks that no datagram arrives, in either direction. The test must also call [`Self::wait_reaches`], as a control.
+    fn ensure_cut_off_from(&self, others: &[&Self]) -> Result<()> {
+        let both_ways = others.iter().flat_map(|other| [self.delivery_to(other), other.delivery_to(self)]);
+        ensure_none_arrives(&both_ways.collect::<Result<Vec<_>>>()?)
     }
 
-    /// Returns whether a datagram of this pod arrives at the other one. It needs no reply.
-    fn delivers_to(&self, other: &Self) -> Result<bool> {
-        self.delivers(other.pod.address(), &other.open_socket()?)
-    }
-
-    fn delivers(&self, destination: Ipv4Addr, receiver: &UdpSocket) -> Result<bool> {
-        probe::send_udp(self.pod.ns(), (destination, receiver.local_addr()?.port()), b"?")?;
-        Ok(receiver.recv(&mut [0]).is_ok())
-    }
-
-    fn open_socket(&self) -> Result<UdpSocket> {
-        let socket = self.pod.ns().enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
-        socket.set_read_timeout(Some(OBSERVATION))?;
-        Ok(socket)
+    fn delivery_to(&self, other: &Self) -> Result<Delivery<'_>> {
+        Delivery::open(self.pod.ns(), other.pod.ns(), other.pod.address().into())
     }
 
     /// Opens a TCP connection that stays in use until [`ensure_lasted`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use weave_netns::capture::Capture;
 use weave_netns::cni::INTERFACE;
-use weave_netns::probe::{self, Flow};
+use weave_netns::probe::{self, Flow, Probe};
 use weave_netns::{AgentOptions, Host, Pair, Pod, command, eventually, run_in_lab};
 
 const SECRET_FILE: &str = "cluster-secret";
@@ -49,10 +49,15 @@ fn wait_locked_out(host: &Host, names: &[&str]) -> Result<()> {
     })
 }
 
+fn capture_arrivals(from: &Pod, to: &Pod) -> Result<Capture> {
+    Capture::inbound(to.ns(), INTERFACE, &format!("src host {}", from.ip()))
+}
+
 fn ensure_nothing_arrives(from: &Pod, to: &Pod) -> Result<()> {
-    let arrived = Capture::inbound(to.ns(), INTERFACE, &format!("src host {}", from.ip()))?;
-    let is_answered = probe::ping(from.ns(), to.ip()).is_ok();
-    ensure!(arrived.finish()?.is_empty() && !is_answered, "{} reaches {}", from.name(), to.name());
+    let arrivals = capture_arrivals(from, to)?;
+    Probe::ping(from.ns(), to.ip()).ensure_blocked()?;
+    let arrived = arrivals.finish()?;
+    ensure!(arrived.is_empty(), "{} reaches {}: {arrived:?}", from.name(), to.name());
     Ok(())
 }
 
@@ -105,7 +110,9 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         std::fs::copy(a.data_dir().join(SECRET_FILE), late.data_dir().join(SECRET_FILE))?;
         late.launch(&AgentOptions::secured())?;
         a.wait_path_alive(&late, "fastdp")?;
+        let arrivals = capture_arrivals(&pods[2], &pair.one)?;
         eventually("the node is back", || probe::ping(pods[2].ns(), pair.one.ip()))?;
+        arrivals.wait()?;
         eventually("the peer is removed", || a.weave(&["rmpeer", "stolen"]))?;
         wait_locked_out(&a, &[])?;
         ensure_nothing_arrives(&pods[1], &pair.one)

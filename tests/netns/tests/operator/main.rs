@@ -1,6 +1,7 @@
 //! What an operator does: installs, updates, examines, monitors and removes weave.
 
 mod check;
+mod datagrams;
 mod doctor;
 mod firewalls;
 mod flow_readers;

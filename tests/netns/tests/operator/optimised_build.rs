@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::api_server::kubernetes_flags;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, PORT};
+use weave_netns::probe::{PORT, Probe};
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, netfilter, run_in_lab};
 use weave_policy::{ClusterState, Compiler, Labels, NamedPort, ObjectName, Policy, Protocol, nftables};
 
@@ -166,8 +166,9 @@ fn long_timed_valgrind_finds_no_fault_in_start_policies_trace_and_stop() {
             &Scene::new(lab, &["valgrind", "--fair-sched=yes", SUPPRESSIONS])?;
         let host = &hosts[0];
         let _serves = server.serve()?;
-        eventually("the friend connects", || probe::ask_tcp(friend.ns(), server.service()))?;
-        ensure!(probe::ask_tcp(stranger.ns(), server.service()).is_err(), "the stranger connects");
+        let allowed = Probe::tcp(friend.ns(), server.service());
+        eventually("the friend connects", || allowed.reply())?;
+        Probe::tcp(stranger.ns(), server.service()).with_control(allowed).ensure_dropped()?;
         for (from, result) in [(friend, "TCP 7000"), (stranger, "drops the packet by the network policies")] {
             eventually("the trace reaches the server's node", || {
                 let ends = [from.address().to_string(), server.service().to_string()];

@@ -1,14 +1,11 @@
 //! Two nodes as virtual machines with Debian's kernel, on amd64 and on arm64, and with several NICs.
 
-use std::time::Instant;
-
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
 use weave_netns::capture::Capture;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
 use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, Vm};
-use weave_netns::wait::deadline;
 use weave_netns::{Lab, eventually, run_in_lab};
 
 /// The file that the server sends. Both machines have it.
@@ -166,7 +163,7 @@ impl Nodes<'_> {
 
     /// Fetches the file from the server, and compares it.
     fn fetch(&self, protocol: &str, server: &str) -> Result<()> {
-        let socat = format!("timeout 20 socat -u {protocol}:{server}:80,connect-timeout=5 -");
+        let socat = format!("socat -u {protocol}:{server}:80 -");
         self.one.run(&format!("{IP} netns exec client {socat} | cmp - {FILE}")).map(drop)
     }
 
@@ -196,18 +193,18 @@ impl Nodes<'_> {
                 packets(new) > packets(old) + MIN_PACKETS
             })
         };
-        let start = Instant::now();
-        loop {
-            self.echo(server)?;
-            let after = caches()?;
-            if before.iter().zip(&after).all(|(old, new)| has_risen(old, new)) {
-                return Ok(());
+        eventually("packets take the shortcut", || {
+            // A wrong echo ends the wait.
+            if let Err(error) = self.echo(server) {
+                return Ok(Err(error));
             }
+            let after = caches()?;
             ensure!(
-                start.elapsed() < deadline(),
-                "few packets take the shortcut: {before:?}, then {after:?}"
+                before.iter().zip(&after).all(|(old, new)| has_risen(old, new)),
+                "{before:?}, then {after:?}"
             );
-        }
+            Ok(Ok(()))
+        })?
     }
 
     fn wait_obstacle(&self, server: &str, reason: &str) -> Result<()> {
@@ -341,7 +338,9 @@ impl Nodes<'_> {
         }));
         eventually("the policy denies TCP and allows SCTP", || {
             self.fetch("SCTP", server)?;
-            ensure!(self.fetch("TCP", server).is_err(), "TCP passes");
+            let socat = format!("socat -u TCP:{server}:80,connect-timeout=5 - 2>&1 > /dev/null");
+            let printed = self.one.run(&format!("{IP} netns exec client {socat} || true"))?;
+            ensure!(printed.contains("timed out"), "TCP is not dropped: {printed:?}");
             self.fetch("SCTP", server)
         })
     }

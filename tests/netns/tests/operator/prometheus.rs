@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::prometheus::Prometheus;
-use weave_netns::wait::within;
+use weave_netns::wait::until;
 use weave_netns::{Host, Pod, cni, command, eventually, probe, run_in_lab};
 
 const ALERT_DELAY: Duration = Duration::from_secs(1);
@@ -45,6 +45,13 @@ fn metrics_of_alerts(alerts: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("weave_") || word.starts_with("weavenpc_")).collect()
 }
 
+/// Returns the number of a pod's echo requests. A probe sends more than one if its reply is slow.
+fn sent_pings(pod: &Pod) -> Result<u64> {
+    let counters = pod.ns().run("nstat -asz IcmpOutEchos")?;
+    let count = counters.split_whitespace().skip_while(|word| *word != "IcmpOutEchos").nth(1);
+    Ok(count.with_context(|| counters.clone())?.parse()?)
+}
+
 /// Sends one packet from a node with a source address that the receiver's node owns.
 fn send_with_foreign_source(host: &Host, to: Ipv4Addr) -> Result<()> {
     let (node, source) = (host.ns()?, Ipv4Addr::from_bits(to.to_bits() + 100));
@@ -78,7 +85,8 @@ fn packets_and_drops_are_counted_for_their_peer() {
             }
             send_with_foreign_source(host, server.address())?;
         }
-        for (host, packets, transport, reason) in cases {
+        for ((host, _, transport, reason), client) in cases.into_iter().zip(&clients) {
+            let packets = sent_pings(client)?;
             let labels = format!("instance='a', nickname='{}', transport='{transport}'", host.name());
             expect(&format!("weave_peer_received_packets_total{{{labels}}} == {packets}"))?;
             expect(&format!("weave_peer_dropped_packets_total{{{labels}, reason='{reason}'}} == 1"))?;
@@ -154,11 +162,7 @@ fn dashboard_and_alerts_work_with_a_real_prometheus() {
             expressions.iter().try_for_each(|expression| expect_series(&prometheus, expression))
         })?;
         // A single scrape that takes longer than its interval raises an alert until the next one.
-        within(Duration::from_secs(5), "a healthy mesh has no alerts", || {
-            let pending = prometheus.query("ALERTS")?;
-            ensure!(pending.is_empty(), "{pending:?}");
-            Ok(())
-        })?;
+        until("a healthy mesh has no alerts", || prometheus.query("ALERTS"), Vec::is_empty)?;
 
         check_failing_pods(&hosts[0], &one, &prometheus)?;
 

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::ns::Netns;
-use weave_netns::probe;
+use weave_netns::probe::{self, Probe};
 use weave_netns::rng::SeededRng;
 use weave_netns::wait::deadline;
 use weave_netns::{Host, eventually, run_in_lab};
 
+/// How long a client waits after garbage, to which the agent need not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the agent's memory afterwards. An idle agent uses less, also without compiler optimizations.
 const MAX_MEMORY_KIB: u64 = 64 * 1024;
@@ -52,13 +53,13 @@ fn garbage_on_every_socket_changes_nothing() {
 fn http_ports_are_local_and_read_only() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b"])?;
-        for port in [6782, 6784] {
-            let address = (hosts[0].address(), port).into();
-            let open =
-                lab.underlay().enter(|| TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT).is_ok())?;
-            ensure!(!open, "other hosts can connect to port {port}");
-        }
         let node = hosts[0].ns()?;
+        for port in [6782, 6784] {
+            let local = Probe::connect(&node, (Ipv4Addr::LOCALHOST, port).into());
+            Probe::connect(lab.underlay(), (hosts[0].address(), port).into())
+                .with_control(local)
+                .ensure_refused()?;
+        }
         for request in ["POST /connect", "DELETE /ip/weave:expose", "PUT /ip/x", "POST /peer/x"] {
             let request = format!(
                 "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use weave_netns::probe::ask_tcp;
+use weave_netns::probe::Probe;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use crate::shared_settings::wait_warnings;
@@ -29,9 +29,9 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
         let outside = lab.host("neighbour")?.ns()?;
         let pod = admin.pod("pod")?;
         let _server = pod.serve()?;
-        let ask_through = |host: &Host| {
+        let through = |host: &Host| {
             outside.ip(&format!("route replace {} via {}", pod.address(), host.address()))?;
-            ask_tcp(&outside, pod.service())
+            anyhow::Ok(Probe::tcp(&outside, pod.service()))
         };
         ensure_says(&admin, &["set", "gateways=door"], &format!("on door: {OPEN}"))?;
         for (name, value) in [("gateways", "door"), ("flow-readers", "admin")] {
@@ -40,11 +40,11 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
         }
         ensure_says(&admin, &["settings"], "weave invite --temporary")?;
         ensure_says(&admin, &["settings", "--all"], "WEAVE_FORWARD_ACCEPT=VALUE")?;
-        eventually("the gateway forwards", || ask_through(&door))?;
-        ensure!(ask_through(&admin).is_err(), "another node is open");
+        eventually("the gateway forwards", || through(&door)?.reply())?;
+        through(&admin)?.ensure_dropped().context("through another node")?;
         admin.ensure_fails(&["set", "no-gateway="], "needs no-gateway=true")?;
         admin.weave(&["set", "gateways="])?;
-        ensure!(ask_through(&door).is_err(), "the gateway stays open");
+        through(&door)?.ensure_dropped().context("through the former gateway")?;
 
         ensure_says(&admin, &["set", "no-gateway="], OPEN)?;
         door.stop_agent()?;
@@ -155,10 +155,8 @@ fn address_of_a_revoked_node_in_an_invitation_is_no_problem() {
         shop.join(&token, &[])?;
         eventually("the dial has failed without a problem", || {
             let status = shop.status(&[])?;
-            ensure!(
-                status["router"]["connections"].to_string().contains(r#""unanswered":true"#),
-                "no dial has failed"
-            );
+            let connections = status["router"]["connections"].to_string();
+            ensure!(connections.contains(r#""unanswered":true"#), "no dial has failed: {connections}");
             ensure!(!status["problems"].to_string().contains("connections fail"), "{}", status["problems"]);
             Ok(())
         })

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_netns::probe::{Flow, ask_tcp};
+use weave_netns::probe::{Flow, Probe, ask_tcp};
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
 const OVERRULED: [&str; 3] = [
@@ -87,13 +87,13 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
 
         // The first container of a returning node waits for its restart, and does not need the admin node.
         admin.stop_agent()?;
-        fs::remove_file(absent.run_dir().join("cni.sock"))?;
         absent.launch(&AgentOptions::secured())?;
-        eventually("the agent listens", || Ok(fs::metadata(absent.run_dir().join("cni.sock"))?))?;
+        eventually("the agent responds, ready or not", || absent.status(&[]))?;
         let (first, second) = (absent.pod("first")?, absent.pod("second")?);
         let _first = first.serve()?;
         ensure!(first.ns().mtu("eth0")? == 1300, "the pod has the old MTU");
-        ensure!(ask_tcp(second.ns(), first.service()).is_err(), "the pod has no policy");
+        let between_pods = Probe::tcp(second.ns(), first.service());
+        between_pods.ensure_dropped()?;
         admin.resume()?;
         check_failed_start(&admin, &old)?;
         check_new_node(&admin, &*lab.host("new")?)?;
@@ -101,26 +101,27 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         admin.weave(&["unlock", "--yes"])?;
         absent.stop_agent()?;
         absent.resume()?;
-        ensure!(
-            encrypts(&admin)? && ask_tcp(second.ns(), first.service()).is_err(),
-            "unlock has opened the mesh"
-        );
+        ensure!(encrypts(&admin)?, "unlock has ended the encryption");
+        between_pods.ensure_dropped().context("after unlock")?;
         wait_warnings(&absent, &[])?;
         absent.stop_agent()?;
         absent.launch(&AgentOptions::secured().flag("--no-policies"))?;
-        eventually("the policies end", || ask_tcp(second.ns(), first.service()).map(drop))
+        eventually("the policies end", || between_pods.reply().map(drop))
     });
 }
 
-/// Attaches pods as soon as a joining agent listens, and checks that they have the mesh's settings and policies.
+/// Attaches pods as soon as a joining agent responds, and checks that they have the mesh's settings and policies.
 fn check_new_node(admin: &Host, new: &Host) -> Result<()> {
     new.launch(&AgentOptions::joining(&admin.invite(&[])?))?;
-    eventually("the agent listens", || Ok(fs::metadata(new.run_dir().join("cni.sock"))?))?;
+    eventually("the agent responds, ready or not", || new.status(&[]))?;
     let (server, client) = (new.pod("new-server")?, new.pod("new-client")?);
     let _server = server.serve()?;
     ensure!(server.ns().mtu("eth0")? == 1300, "the pod lacks the mesh's MTU");
-    ensure!(ask_tcp(client.ns(), server.service()).is_err(), "the pod has no policy");
-    Ok(())
+    // Policies do not apply to the pod's own node.
+    let node = new.ns()?;
+    Probe::tcp(client.ns(), server.service())
+        .with_control(Probe::tcp(&node, server.service()))
+        .ensure_dropped()
 }
 
 fn check_bad_input(admin: &Host) -> Result<()> {
@@ -163,7 +164,7 @@ fn check_policies(admin: &Host, client: &Pod, server: &Pod) -> Result<()> {
     ask_tcp(client.ns(), server.service())?;
     let printed = admin.weave(&["policy", "apply", &path, "--yes"])?;
     ensure!(printed.contains("remove NetworkPolicy lab/allow") && printed.contains("absent"), "{printed}");
-    ensure!(ask_tcp(client.ns(), server.service()).is_err(), "the policy is not in force");
+    Probe::tcp(client.ns(), server.service()).ensure_dropped()?;
     ensure!(admin.weave(&["policy", "show"])?.contains(DENY));
     admin.ensure_fails(&["policy", "why", "lab/client", "lab/server", "80"], "lab/deny")
 }

@@ -164,7 +164,7 @@ fn agent_and_bridge(node: &SystemdNode) -> Result<(String, String)> {
 fn install_and_start(node: &SystemdNode) -> Result<()> {
     let output = node.run("dpkg -i /packages/0.0.1.deb 2>&1")?;
     ensure!(output.contains("systemctl enable --now weave"), "no next step: {output}");
-    ensure!(node.run("systemctl is-active weave").is_err(), "the agent was started without a token");
+    node.run("systemctl is-active weave; test $? = 3").context("the agent was started without a token")?;
     node.run("test ! -e /etc/cni").context("a network is configured before the agent runs")?;
     node.run("test $(stat -c %a /etc/weave/weave.env) = 600").context("others can read the token")?;
     node.run("systemctl enable --now weave")?;
@@ -181,6 +181,8 @@ fn install_and_start(node: &SystemdNode) -> Result<()> {
 
 /// Kills the agent more often than systemd allows by default, which is five times in 10 s.
 fn kill_repeatedly(node: &SystemdNode) -> Result<()> {
+    // A busy machine may be too slow to reach that limit.
+    node.run("systemctl show weave | grep -x StartLimitIntervalUSec=0")?;
     for restarts in 1..=6 {
         node.run("kill -9 $(pidof weave)")?;
         eventually("systemd restarts the agent", || {
@@ -224,7 +226,7 @@ fn remove_in_chroot(node: &SystemdNode) -> Result<()> {
 fn purge_admin_node(node: &SystemdNode) -> Result<()> {
     node.run("dpkg -i /packages/0.0.2.deb && echo WEAVE_LOCKED=true >> /etc/weave/weave.env && systemctl start weave")?;
     node.run("weave prime && weave reset --force && ! systemctl is-active weave && systemctl start weave")?;
-    eventually("the mesh is locked", || node.run("test -e /var/lib/weave/locked"))?;
+    eventually("the node is ready", || node.run("weave status"))?;
     let output = node.run("dpkg --purge weave 2>&1")?;
     ensure!(output.contains("weave admin take-over") && output.contains("weave revoke"), "{output}");
     node.run("rm /var/lib/weave/admin-key && rmdir /var/lib/weave").map(drop)
@@ -265,7 +267,7 @@ fn debian_package_installs_updates_and_removes_the_agent() {
         install_and_start(&node)?;
         kill_repeatedly(&node)?;
         node.run("systemctl stop weave")?;
-        ensure!(node.run("systemctl is-active weave").is_err(), "the unit is still active");
+        node.run("systemctl is-active weave; test $? = 3").context("the unit is still active")?;
         ensure!(has_network()?, "the network ends with the agent");
         node.run("test -S /run/weave/cni.sock").context("the folder of the sockets is gone")?;
         node.run("systemctl start weave")?;
@@ -275,7 +277,10 @@ fn debian_package_installs_updates_and_removes_the_agent() {
         remove_in_chroot(&node)?;
 
         let output = node.run("dpkg --remove weave 2>&1")?;
-        ensure!(node.run("pidof weave").is_err() && !has_network()?, "the agent remains: {output}");
+        ensure!(
+            node.run("pidof weave || test $? = 1")?.is_empty() && !has_network()?,
+            "the agent remains: {output}"
+        );
         node.run("test -z \"$(ls /usr/lib/cni /etc/cni/net.d | grep weave)\"").context("CNI files remain")?;
         node.run("test -e /var/lib/weave/weave.redb && grep -q edited /etc/weave/weave.env")
             .with_context(|| format!("state or settings are lost: {output}"))?;

@@ -4,8 +4,7 @@
 //! succeed, unless the comment says `exit status 1`. A query is repeated until all that holds, and any other command runs once.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
@@ -13,6 +12,7 @@ use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
 use weave_netns::{Lab, eventually, probe, run_in_lab};
 
+use crate::datagrams::{Delivery, PAYLOAD, ensure_none_arrives};
 use crate::installation::{Shell as _, ensure_pods_communicate};
 use crate::machine::Machine;
 use crate::readme::{self, PLUGINS, README};
@@ -25,9 +25,6 @@ const POLICIES: &str = include_str!("../../../../docs/tasks/container-policies.m
 const RECOVER: &str = include_str!("../../../../docs/tasks/recover.md");
 const REMOVE_NODE: &str = include_str!("../../../../docs/tasks/remove-node.md");
 
-/// A datagram counts as lost after this time.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
-const PAYLOAD: &str = "text-of-a-container";
 /// Separates a step's command from the number of its node.
 const ON_NODE: &str = " # on node";
 
@@ -113,27 +110,19 @@ impl<'a> Datagram<'a> {
         Ok(Self { from, to, destination: address(to, "inet")? })
     }
 
-    /// Sends the datagram between new ports, so that it belongs to no earlier connection. Returns whether it has arrived.
-    fn send(self) -> Result<bool> {
-        let socket = self.to.enter(|| UdpSocket::bind((self.destination, 0)))??;
-        socket.set_read_timeout(Some(DELIVERY_TIMEOUT))?;
-        probe::send_udp(self.from, socket.local_addr()?, PAYLOAD.as_bytes())?;
-        Ok(socket.recv(&mut [0; 64]).is_ok())
+    fn open(self) -> Result<Delivery<'a>> {
+        Delivery::open(self.from, self.to, self.destination)
     }
 
     fn wait_delivered(self) -> Result<()> {
-        eventually("a datagram arrives", || {
-            ensure!(self.send()?, "{} does not reach {}", self.from.name(), self.destination);
-            Ok(())
-        })
+        self.open()?.wait()
     }
 
     /// Waits until this datagram is lost although `allowed` arrives, so that the restart of an agent does not count.
     fn wait_dropped(self, allowed: Self) -> Result<()> {
         eventually("a datagram is dropped", || {
-            ensure!(allowed.send()?, "the allowed datagram is lost");
-            ensure!(!self.send()?, "{} reaches {}", self.from.name(), self.destination);
-            Ok(())
+            allowed.wait_delivered()?;
+            ensure_none_arrives(&[self.open()?])
         })
     }
 }
@@ -148,7 +137,7 @@ fn is_readable(nodes: &[Machine], datagram: Datagram<'_>) -> Result<bool> {
     datagram.wait_delivered()?;
     eventually("the capture has a later packet", || {
         probe::send_udp(&sender, (nodes[1].host.address(), 9), END.as_bytes())?;
-        ensure!(has_captured(END), "it is missing");
+        ensure!(has_captured(END), "{:?}", capture.lines());
         Ok(())
     })?;
     Ok(has_captured(PAYLOAD))

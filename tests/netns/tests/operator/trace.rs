@@ -4,7 +4,7 @@ use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_netns::probe::{Flow, PORT};
+use weave_netns::probe::{Flow, PORT, ping};
 use weave_netns::rules::{Service, kube_proxy};
 use weave_netns::wait::throughout;
 use weave_netns::{Host, Pair, PathKind, eventually, run_in_lab};
@@ -33,8 +33,9 @@ fn trace_names_each_step_and_the_place_of_the_loss() {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let [a, b, c] = [&hosts[0], &hosts[1], &hosts[2]];
         a.wait_path_alive(b, "fastdp")?;
-        let (_web, near, far) = (a.pod("web")?, a.pod("near")?, b.pod("far")?);
+        let (web, near, far) = (a.pod("web")?, a.pod("near")?, b.pod("far")?);
         let _servers = [near.serve()?, far.serve()?];
+        eventually("the pods connect", || ping(web.ns(), far.address()))?;
         let port = |address: &dyn std::fmt::Display| format!("{address}:{PORT}");
 
         // From every node, between nodes and on one node, by TCP, UDP and ping.

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::disk::Disk;
+use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
 /// An unused address of the underlay. Connections to it time out.
@@ -31,8 +32,7 @@ fn timed_agent_stops_within_a_second_and_closes_its_store() {
             wait()?;
             let start = Instant::now();
             one.stop_agent()?;
-            let took = start.elapsed();
-            ensure!(took < Duration::from_secs(1), "a {state} agent took {took:?} to stop");
+            ensure_at_most(Duration::from_secs(1), &format!("the stop of a {state} agent"), start.elapsed())?;
             one.relaunch()?;
         }
         one.wait_ready()?;

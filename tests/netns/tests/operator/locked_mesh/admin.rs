@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_netns::wait::eventually_true;
+use weave_netns::wait::until;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use super::{Node, change_without, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
@@ -58,7 +58,7 @@ fn manual_steps_back_up_move_and_replace_the_admin_key() {
         node1.resume()?;
         wait_output(&node1, &["admin"], "node2")?;
         node1.ensure_fails(&["invite"], "node2")?;
-        eventually_true("node1 deletes its key", || !node1.data_dir().join("admin-key").exists())?;
+        until("node1 deletes its key", || Ok(node1.data_dir().join("admin-key").exists()), |exists| !exists)?;
         node2.weave(&["set", "flow-readers=all"])?;
         wait_flow_readers(&node3, "all")?;
 

@@ -8,7 +8,6 @@ use weave_netns::disk::Disk;
 use weave_netns::program::Version::{Released, V0_3};
 use weave_netns::proxy::{Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
-use weave_netns::wait::eventually_true;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use super::{Node, ensure_lasted, wait_members, wait_no_problems, wait_output, wait_owners};
@@ -317,6 +316,6 @@ fn backup_in_place_of_the_key_works_without_a_restart() {
         admin.resume()?;
         admin.ensure_fails(&["invite"], "lacks the admin key")?;
         fs::copy(backup, key)?;
-        eventually_true("the node invites", || admin.invite(&[]).is_ok())
+        eventually("the node invites", || admin.invite(&[])).map(drop)
     });
 }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
-use weave_netns::probe::{self, Server};
+use weave_netns::probe::{self, Probe, Server, ensure_all_dropped};
 use weave_netns::proxy::{Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, eventually, run_in_lab};
@@ -13,6 +13,7 @@ use super::{
     Node, change_without, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners,
     wait_refused_at,
 };
+use crate::datagrams::Delivery;
 
 /// Allows UDP, and the TCP port of the pods' servers.
 const POLICY: &str = "
@@ -51,12 +52,11 @@ fn one_node_invites_configures_and_revokes_a_fleet() {
         switch_multicast_on(&hub.host, &circle)?;
         between_sites.into_iter().try_for_each(ensure_lasted)?;
 
+        [&hub, &plant, &home].into_iter().try_for_each(|node| shop.wait_reaches(node))?;
         home.host.power_off()?;
         let printed = change_without(&hub.host, &home.host, &["revoke", "--yes", "--no-wait", "shop"])?;
         ensure!(printed.split("Not yet").nth(1).is_some_and(|rest| rest.contains("home")), "{printed}");
-        for node in [&hub, &plant] {
-            eventually("the shop is cut off", || shop.ensure_cut_off_from(node))?;
-        }
+        eventually("the shop is cut off", || shop.ensure_cut_off_from(&[&hub, &plant]))?;
 
         // The home must meet the hub first. Otherwise the shop may learn of its removal there, and replace its key.
         shop.host.signal(Signal::STOP)?;
@@ -67,9 +67,11 @@ fn one_node_invites_configures_and_revokes_a_fleet() {
         let home = Node::new(&home.host)?;
         home.wait_reaches(&plant)?;
         let _server = Server::start(home.pod.ns(), "closed", CLOSED_PORT)?;
-        ensure!(ask_closed_port(&hub, &home).is_err(), "the home has forgotten the policy");
+        let open_port = Probe::tcp(hub.pod.ns(), home.pod.service());
+        eventually("the allowed port is open", || open_port.reply())?;
+        closed_port(&hub, &home).with_control(open_port).ensure_dropped()?;
         wait_refused_at(&shop.host, home_site.public_address())?;
-        shop.ensure_cut_off_from(&home)?;
+        shop.ensure_cut_off_from(&[&home])?;
         [&hub, &plant, &home].into_iter().try_for_each(|node| wait_no_problems(&node.host))?;
 
         shop.host.kill_agent()?;
@@ -87,23 +89,23 @@ fn one_node_invites_configures_and_revokes_a_fleet() {
     });
 }
 
-fn ask_closed_port(from: &Node, to: &Node) -> Result<()> {
-    probe::ask_tcp(from.pod.ns(), (to.pod.address(), CLOSED_PORT).into()).map(drop)
+fn closed_port<'a>(from: &'a Node, to: &Node) -> Probe<'a> {
+    Probe::tcp(from.pod.ns(), (to.pod.address(), CLOSED_PORT).into())
 }
 
 fn apply_policy(admin: &Host, pairs: &[(&Node, &Node)]) -> Result<()> {
     let mut servers = Vec::new();
     for (from, to) in pairs {
         servers.push(Server::start(to.pod.ns(), "closed", CLOSED_PORT)?);
-        eventually("the port is open without a policy", || ask_closed_port(from, to))?;
+        eventually("the port is open without a policy", || closed_port(from, to).reply())?;
     }
     let folder = admin.folder().join("policies");
     std::fs::create_dir(&folder)?;
     std::fs::write(folder.join("port.yaml"), POLICY)?;
     let printed = admin.weave(&["policy", "apply", "--yes", &folder.display().to_string()])?;
     ensure!(printed.contains("All 4 nodes have applied"), "{printed}");
+    ensure_all_dropped(&Vec::from_iter(pairs.iter().map(|(from, to)| closed_port(from, to))))?;
     for (from, to) in pairs {
-        ensure!(ask_closed_port(from, to).is_err(), "{} does not enforce the policy", to.host.name());
         eventually("the allowed port is open", || probe::ask_tcp(from.pod.ns(), to.pod.service()))?;
     }
     Ok(())
@@ -113,12 +115,9 @@ fn switch_multicast_on(admin: &Host, pairs: &[(&Node, &Node)]) -> Result<()> {
     let printed = admin.weave(&["set", "multicast=true"])?;
     ensure!(printed.contains("All 4 nodes have applied"), "{printed}");
     for (from, to) in pairs {
-        let socket = to.open_socket()?;
-        socket.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
-        eventually("multicast arrives", || {
-            ensure!(from.delivers(GROUP, &socket)?, "not from {} at {}", from.pod.name(), to.pod.name());
-            Ok(())
-        })?;
+        let delivery = Delivery::open(from.pod.ns(), to.pod.ns(), GROUP.into())?;
+        delivery.receiver.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
+        delivery.wait()?;
     }
     Ok(())
 }

@@ -23,10 +23,11 @@ fn invite(admin: &Host, option: &str) -> Result<Invitation> {
 }
 
 fn check_default_invitation(admin: &Host) -> Result<()> {
+    let tomorrow = || UNIX_EPOCH.elapsed().map(|now| now.as_secs() + 24 * 3600);
+    let earliest = tomorrow()?;
     let printed: Value = serde_json::from_str(&admin.weave(&["invite", "--json"])?)?;
-    let tomorrow = UNIX_EPOCH.elapsed()?.as_secs() + 24 * 3600;
     let expires_at = printed["expires_at"].as_u64().context("no time")?;
-    ensure!(printed["uses"] == 1 && expires_at.abs_diff(tomorrow) < 60, "{printed}");
+    ensure!(printed["uses"] == 1 && (earliest..=tomorrow()? + 1).contains(&expires_at), "{printed}");
     Ok(())
 }
 

@@ -4,8 +4,9 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3};
-use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
+use weave_netns::probe::{self, Probe};
+use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3, V0_4};
+use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use super::{Node, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
 
@@ -25,7 +26,7 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
         let outside = neighbour.ns()?;
         for Node { host, pod, .. } in &nodes {
             outside.ip(&format!("route add {} via {}", pod.address(), host.address()))?;
-            ensure!(probe::ask_tcp(&outside, pod.service()).is_err(), "{} is a gateway", host.name());
+            Probe::tcp(&outside, pod.service()).ensure_dropped()?;
         }
         admin.weave(&["set", "no-gateway=false"])?;
         for Node { pod, .. } in &nodes {
@@ -39,6 +40,12 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
 #[ignore = "needs an older release: make test-system"]
 fn lock_unlock_and_going_back_lose_no_connection() {
     check_lock_and_unlock(Released);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_lock_and_unlock_with_0_4_lose_no_connection() {
+    check_lock_and_unlock(V0_4);
 }
 
 #[test]
@@ -104,6 +111,12 @@ fn locked_mesh_keeps_its_list_through_update_and_going_back() {
 
 #[test]
 #[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_locked_mesh_of_0_4_keeps_its_list_and_backup() {
+    check_list_through_update(V0_4);
+}
+
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
 fn long_locked_mesh_of_0_3_keeps_its_list_and_backup() {
     check_list_through_update(V0_3);
 }
@@ -127,13 +140,13 @@ fn check_list_through_update(release: Version) {
         replace_member(&member, Today, &admin)?;
         new.join(&admin.invite(&[])?, &[])?;
         allow_only(&admin, &["TCP"])?;
-        eventually("the policy applies", || client.ensure_cut_off_from(&server))?;
+        eventually("the policy applies", || client.ensure_cut_off_from(&[&server]))?;
 
         // Today's agent signs them, and the release follows.
         replace_member(&admin, Today, &member)?;
         replace_member(&member, release, &admin)?;
         connection.wait_echoes(2)?;
-        client.ensure_cut_off_from(&server)?;
+        client.ensure_cut_off_from(&[&server])?;
         old.join(&admin.invite(&[])?, &[])?;
         admin.weave(&["set", "flow-readers=all"])?;
         allow_only(&admin, &["TCP", "UDP"])?;

@@ -1,13 +1,13 @@
 //! The admin node shows what is wrong on the other nodes, and takes no normal state for a fault.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::browser::Browser;
 use weave_netns::lab::OUTSIDE;
-use weave_netns::probe::ping;
+use weave_netns::probe::Probe;
 use weave_netns::wait::pause;
 use weave_netns::{Host, eventually, run_in_lab};
 
@@ -70,10 +70,16 @@ fn long_temporary_node_is_revoked_only_by_a_connected_admin_node() {
         shop.stop_agent()?;
         runner.stop_agent()?;
         pause(Duration::from_secs(75));
-        shop.resume()?;
-        pause(Duration::from_secs(40));
         wait_members(&hub, &["hub", "shop", "runner"])?;
+        let start = Instant::now();
+        shop.resume()?;
         wait_members(&hub, &["hub", "shop"])?;
+        // A busy machine can only make this longer.
+        let took = start.elapsed();
+        ensure!(
+            took >= Duration::from_secs(45),
+            "the node is revoked {took:?} after the admin node has a peer again"
+        );
         wait_owners(&shop, &["hub", "shop"])?;
         lab.host("next")?.join(&token, &[])
     });
@@ -85,16 +91,16 @@ fn long_container_with_lost_labels_stays_confined_and_is_named() {
     run_in_lab(|lab| {
         let [hub, shop, other] = lab.locked_mesh(["hub", "shop", "other"], &[])?;
         let pod = shop.pod("job")?;
-        let gets_out = || ping(pod.ns(), OUTSIDE.parse::<std::net::Ipv4Addr>()?);
+        let way_out = Probe::ping(pod.ns(), OUTSIDE.parse::<std::net::Ipv4Addr>()?);
         shop.stop_agent()?;
         fs::remove_dir_all(shop.data_dir())?;
         shop.join(&hub.invite(&[])?, &[])?;
         let policy = confinement(&hub, "lab")?;
         wait_output(&hub, &["policy", "apply", "--dry-run", &policy], "the first policy would isolate")?;
-        eventually("the container has its network", gets_out)?;
+        eventually("the container has its network", || way_out.reply())?;
         let applied = hub.try_weave(&["policy", "apply", "--yes", &policy])?;
         ensure!(applied.success() && applied.stderr.contains(" on shop. For podman"), "{applied:?}");
-        ensure!(gets_out().is_err(), "the container has escaped its policy");
+        way_out.ensure_dropped()?;
 
         wait_output(&hub, &["nodes"], "warning on shop: network policies isolate")?;
         wait_output(&hub, &["check", "shop"], "its labels were lost")?;

@@ -1,14 +1,13 @@
 //! An operator sees who can reach what, and what a change opens.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::command::Finished;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, PORT, Server};
+use weave_netns::probe::{self, PORT, Probe, Server, ensure_all_dropped};
 use weave_netns::program::Version;
 use weave_netns::{Host, eventually, run_in_lab};
 
@@ -66,19 +65,6 @@ fn admit(admin: &Host, peers: &[Value]) -> Result<String> {
     Ok(applied.output())
 }
 
-/// Waits until the agent has recorded what a new policy refers to. On a busy node, that takes up to 10 s.
-fn wait_saved_references(host: &Host, texts: &[&str]) -> Result<()> {
-    eventually(&format!("the saved references have {texts:?}"), || {
-        let saved = std::fs::read_to_string(host.data_dir().join("policy-references.json"))?;
-        ensure!(texts.iter().all(|text| saved.contains(text)), "{saved}");
-        Ok(())
-    })
-}
-
-fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
-    from.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(250)).is_ok())
-}
-
 fn wait_reaches(from: &Netns, to: SocketAddr) -> Result<()> {
     eventually(&format!("{} reaches {to}", from.name()), || probe::ask_tcp(from, to).map(drop))
 }
@@ -96,7 +82,7 @@ fn no_node_inherits_the_access_of_a_named_one() {
         admit(&hub, &[named_node("laptop")])?;
         wait_reaches(&*laptop.ns()?, db.service)?;
         wait_reaches(&*impostor.ns()?, open.service)?;
-        ensure!(!connects(&*impostor.ns()?, db.service)?, "a namesake has the laptop's access");
+        Probe::tcp(&*impostor.ns()?, db.service).ensure_dropped().context("a namesake of the laptop")?;
 
         let peer_name =
             |host: &Host| anyhow::Ok(host.status(&[])?["name"].as_str().context("no name")?.to_owned());
@@ -105,7 +91,7 @@ fn no_node_inherits_the_access_of_a_named_one() {
         let output = hub.try_weave(&["revoke", "--yes", "--no-wait", &revoked])?.output();
         ensure!(output.contains("NetworkPolicy shop/access names laptop"), "{output}");
         wait_output(&hub, &["status"], "shop/access names the node laptop")?;
-        ensure!(!connects(&*impostor.ns()?, db.service)?, "a namesake inherits the access");
+        Probe::tcp(&*impostor.ns()?, db.service).ensure_dropped().context("after the revocation")?;
 
         let again = apply_object(
             &hub,
@@ -133,7 +119,6 @@ fn lost_references_are_reported_also_after_a_restart() {
         let output = admit(&hub, &[json!({"ipBlock": {"cidr": format!("{address}/32")}})])?;
         ensure!(output.contains("has the address of laptop"), "{output}");
         hub.weave(&["set", "flow-readers=laptop"])?;
-        wait_saved_references(&hub, &["laptop"])?;
         laptop.stop_agent()?;
         hub.weave(&["revoke", "--yes", "--no-wait", "laptop"])?;
         hub.kill_agent()?;
@@ -150,7 +135,6 @@ fn lost_references_are_reported_also_after_a_restart() {
         let openings = &serde_json::from_str::<Value>(&tried.stdout)?["openings"];
         ensure!(openings.to_string().contains("loses its isolation"), "{tried:?}");
 
-        wait_saved_references(&hub, &["Nodes", "kubernetes.io/hostname", "[Container]"])?;
         let output = attach(&hub, &db.netns, "backup=daily")?.output();
         ensure!(output.contains("shop/access no longer applies"), "{output}");
         wait_output(&hub, &["status"], "runs without a policy")?;
@@ -184,7 +168,7 @@ fn apply_shows_what_it_opens_and_the_fleet_what_is_isolated() {
             let refused = apply_object(&hub, object, &["--fail-on-opening"])?;
             ensure!(!refused.success() && refused.stdout.contains(text), "{refused:?}");
         }
-        ensure!(!connects(&web.netns, db.service)?, "a refused policy applies");
+        Probe::tcp(&web.netns, db.service).ensure_dropped()?;
         eventually("the dry run names the denied flow", || {
             let tried = apply_object(&hub, &extra_dash, &["--dry-run"])?;
             ensure!(tried.stdout.contains("would allow these denied flows"), "{tried:?}");
@@ -248,14 +232,16 @@ fn why_agrees_with_connections_of_containers_nodes_and_outside_hosts() {
         }
         routes.iter().try_for_each(|route| wait_reaches(route.from, route.to))?;
 
-        // This host routes through the hub, which is no gateway.
+        // After a control through the gateway, this host routes through the hub, which is none.
         let stranger = lab.host("stranger")?;
         let behind_hub = stranger.ns()?;
-        behind_hub.ip(&format!("route add 10.32.0.0/12 via {}", hub.address()))?;
         let to = targets[0].service;
+        behind_hub.ip(&format!("route add 10.32.0.0/12 via {}", office.address()))?;
+        wait_reaches(&behind_hub, to)?;
+        behind_hub.ip(&format!("route replace 10.32.0.0/12 via {}", hub.address()))?;
         let question = format!("policy why --via=hub {} {to}", stranger.address());
         let closed = Route { from: &behind_hub, to, question };
-        compare(&hub, &closed)?;
+        compare(&hub, std::slice::from_ref(&closed))?;
         routes.push(closed);
 
         let guest_cidr = format!("{}/32", guest.address());
@@ -273,37 +259,39 @@ fn why_agrees_with_connections_of_containers_nodes_and_outside_hosts() {
             let drawn = BuildHasherDefault::<DefaultHasher>::new().hash_one((&seed, round)) as usize;
             let admitted = [first.clone(), peers[drawn % peers.len()].clone()];
             admit(&hub, &admitted)?;
-            for route in &routes {
-                compare(&hub, route)
-                    .with_context(|| format!("{} with {}", route.question, json!(admitted)))?;
-            }
+            compare(&hub, &routes).with_context(|| format!("with {}", json!(admitted)))?;
         }
         Ok(())
     });
 }
 
-fn compare(admin: &Host, route: &Route<'_>) -> Result<()> {
-    let answer = admin.try_weave(&Vec::from_iter(route.question.split(' ')))?;
-    if answer.success() {
-        return wait_reaches(route.from, route.to);
+fn compare(admin: &Host, routes: &[Route<'_>]) -> Result<()> {
+    let mut denied = Vec::new();
+    for route in routes {
+        let answer = admin.try_weave(&Vec::from_iter(route.question.split(' ')))?;
+        if answer.success() {
+            wait_reaches(route.from, route.to).context(answer.stdout)?;
+        } else {
+            ensure!(answer.stdout.contains("is denied"), "{}: {answer:?}", route.question);
+            denied.push(Probe::tcp(route.from, route.to));
+        }
     }
-    ensure!(answer.stdout.contains("is denied") && !connects(route.from, route.to)?, "{answer:?}");
-    Ok(())
+    ensure_all_dropped(&denied)
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
-fn last_release_admits_no_node_by_its_name() {
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_agent_of_0_4_admits_no_node_by_its_name() {
     run_in_lab(|lab| {
         let [hub] = lab.locked_mesh(["hub"], &[])?;
         let old = lab.host("old")?;
-        old.install(Version::Released, Version::Released)?;
+        old.install(Version::V0_4, Version::V0_4)?;
         old.join(&hub.invite(&[])?, &[])?;
         let db = Container::start(&old, "shop", "db")?;
         wait_reaches(&*hub.ns()?, db.service)?;
         let output = admit(&hub, &[named_node("hub")])?;
         ensure!(output.contains("the agents of old admit no node"), "{output}");
-        ensure!(!connects(&*hub.ns()?, db.service)?);
+        Probe::tcp(&*hub.ns()?, db.service).ensure_dropped()?;
         wait_output(&hub, &["status"], "the agents of old admit none of them")?;
 
         let rule =

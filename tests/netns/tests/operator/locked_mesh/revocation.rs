@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
-use weave_netns::wait::within;
+use weave_netns::wait::{ensure_at_most, until};
 use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{
@@ -41,7 +41,8 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
         for node in &nodes {
             lost.host.wait_path_alive(&node.host, node.host.name())?;
             lost.wait_reaches(node)?;
-            ensure!(resolves(&node.host, &lost)?, "{} lacks the pod's name", node.host.name());
+            let expected = format!("{} has the pod's name", node.host.name());
+            until(&expected, || resolves(&node.host, &lost), |has_name| *has_name)?;
         }
         // Only the logs of other nodes have the connection.
         wait_output(&lost.host, &["flows"], "TCP 7000")?;
@@ -49,12 +50,14 @@ fn timed_revocation_ends_all_methods_names_and_queries() {
         let start = Instant::now();
         let printed = admin.weave(&["revoke", "--yes", "--no-wait", "lost"])?;
         ensure!(printed.contains("All 4 nodes know"), "{printed}");
-        for node in &nodes {
-            within(REVOCATION_TIMEOUT.saturating_sub(start.elapsed()), "the node is cut off", || {
+        let took = eventually("the node is cut off", || {
+            for node in &nodes {
                 ensure!(!resolves(&node.host, &lost)?, "{} still has the pod's name", node.host.name());
-                lost.ensure_cut_off_from(node)
-            })?;
-        }
+            }
+            let took = start.elapsed();
+            lost.ensure_cut_off_from(&Vec::from_iter(&nodes)).map(|()| took)
+        })?;
+        ensure_at_most(REVOCATION_TIMEOUT, "the revocation", took)?;
         let flows = lost.host.try_weave(&["flows"])?;
         ensure!(!flows.stdout.contains("TCP 7000"), "{flows:?}");
         lost.host.wait_not_ready("revoked")?;
@@ -93,12 +96,12 @@ fn absent_node_learns_a_revocation_from_an_ordinary_member() {
         admin.power_off()?;
         informed.host.kill_agent()?;
         informed.host.resume()?;
-        lost.ensure_cut_off_from(&informed)?;
+        lost.ensure_cut_off_from(&[&informed])?;
         lost.wait_reaches(&absent)?;
 
         absent.host.resume()?;
         wait_members(&absent.host, &remaining)?;
-        eventually("the node is cut off", || lost.ensure_cut_off_from(&absent))?;
+        eventually("the node is cut off", || lost.ensure_cut_off_from(&[&absent]))?;
         lost.host.relaunch()?;
         wait_refused_at(&lost.host, absent.host.address())?;
 

@@ -4,6 +4,7 @@
 use weave_netns::lab::BRIDGE;
 use weave_netns::program::Version;
 use weave_netns::recording::{self, Recording};
+use weave_netns::wait::until;
 
 use super::*;
 
@@ -113,7 +114,8 @@ fn check_update_and_reboot(release: Version) {
     run_in_lab(|lab| {
         let hosts = [lab.host("first")?, lab.host("second")?, lab.host("third")?];
         let packages = build_both_packages(lab, &hosts[0], release)?;
-        let wire = Recording::start(lab.underlay(), BRIDGE, "ip or ip6", &lab.scratch().join("wire.pcap"))?;
+        let file = lab.scratch().join("wire.pcap");
+        let wire = Recording::start(lab.underlay(), BRIDGE, "ip or ip6", &file)?;
         let mut nodes =
             hosts.iter().map(|host| SystemdNode::start(host, &packages)).collect::<Result<Vec<_>>>()?;
         nodes.iter().try_for_each(|node| install(node, release.number()))?;
@@ -157,10 +159,11 @@ fn check_update_and_reboot(release: Version) {
             Ok(())
         })?;
 
-        // These packets of a node show that the capture finds readable bytes. tcpdump writes them within a second.
-        nodes[1].run(&format!("ping -c 3 -p 4e4f444542595445 {}", hosts[2].address()))?;
+        // This packet of a node shows that the capture is complete, and finds readable bytes.
+        nodes[1].run(&format!("ping -c 1 -p 4e4f444542595445 {}", hosts[2].address()))?;
+        let count = || Ok(recording::count(&std::fs::read(&file)?, b"NODEBYTE"));
+        until("the capture has the node's packet", count, |count| *count > 0)?;
         let bytes = wire.finish()?;
-        ensure!(recording::count(&bytes, b"NODEBYTE") > 0, "the capture is incomplete");
         ensure!(recording::count(&bytes, b"PODBYTES") == 0, "packets of containers were readable");
         follow_advice(&nodes[0])
     });

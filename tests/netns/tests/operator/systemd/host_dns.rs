@@ -80,7 +80,7 @@ fn reboot(node: SystemdNode, host: &Host, packages: &Path) -> Result<SystemdNode
 
 #[test]
 #[ignore = "needs systemd: make test-system"]
-fn node_finds_names_through_resolv_conf() {
+fn timed_node_finds_names_through_resolv_conf() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
         let (node, packages) = start(lab, &host, RENEW_LEASE)?;
@@ -116,7 +116,7 @@ fn node_finds_names_through_resolv_conf() {
 
 #[test]
 #[ignore = "needs systemd: make test-system"]
-fn node_finds_names_through_systemd_resolved() {
+fn timed_node_finds_names_through_systemd_resolved() {
     const IS_UNDONE: &str = "resolvectl status > /run/shown && ! grep -e weave.local -e 10.32.0.1 /run/shown";
     run_in_lab(|lab| {
         let host = lab.host("node")?;

@@ -22,7 +22,7 @@ fn rpm_installs_updates_and_removes_the_agent() {
 
         let output = node.run("rpm -e weave > /run/advice 2>&1 && cat /run/advice")?;
         ensure!(
-            node.run("pidof weave").is_err() && !host.ns()?.has_link("weave")?,
+            node.run("pidof weave || test $? = 1")?.is_empty() && !host.ns()?.has_link("weave")?,
             "the agent remains: {output}"
         );
         node.run("test ! -e /usr/bin/weave && test ! -e /opt/cni/bin/weave-net")?;
