@@ -9,8 +9,10 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::containerd::IMAGE;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{Server, ping, reach};
+use weave_netns::probe::{Probe, Server, ensure_all_dropped, ping, reach};
 use weave_netns::{Docker, Host, eventually, run_in_lab};
+
+use crate::docker::one_echo;
 
 /// Runs a command that prints an address.
 fn address(host: &Host, arguments: &[&str]) -> Result<Ipv4Addr> {
@@ -39,7 +41,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
         let near = address(a, &["attach", name])?;
         ping(&named, near).context("the namespace does not reach itself")?;
         ensure!(address(a, &["attach", &path])? == near, "the same namespace got a second address");
-        let process = ChildGuard(b.ns()?.start(command::line("unshare --net sleep 60"))?);
+        let process = ChildGuard(b.ns()?.start(command::line("unshare --net sleep 1000"))?);
         let pid = process.0.id().to_string();
         // Until `unshare` has created the namespace, the process is in that of the node.
         let far = eventually("the process is attached", || address(b, &["attach", &pid]))?;
@@ -69,7 +71,7 @@ fn attached_namespaces_reach_each_other_until_they_are_detached_or_end() {
 
         // A process keeps the first namespace with this name.
         let first = address(a, &["attach", name])?;
-        let _process = ChildGuard(named.start(command::line("sleep 60"))?);
+        let _process = ChildGuard(named.start(command::line("sleep 1000"))?);
         drop(named);
         let _named = Netns::create(name)?;
         ensure!(address(a, &["attach", name])? != first, "two namespaces have the same address");
@@ -96,7 +98,7 @@ fn docker_container_is_attached_and_keeps_its_own_network() {
         let web = attach()?;
         eventually("the container is reached", || ping(far.ns(), web))?;
         for address in [&far.address().to_string(), OUTSIDE] {
-            run(&format!("docker exec web ping -c1 -W5 {address}"))?;
+            run(&format!("docker exec web ping {} {address}", one_echo()))?;
         }
         run(&format!("{weave} attach 10.44.3.9 web"))?;
         run(&format!("{weave} detach {web} web"))?;
@@ -233,8 +235,8 @@ fn containers_reach_the_node_unless_it_is_hidden() {
 
         ensure!(address(a, &["hide"])? == exposed, "another address was hidden");
         expect_error(a, &["hide"], 0, "resolve no names now; `weave expose`")?;
+        ensure_all_dropped(&[&near, &far].map(|pod| Probe::ping(pod.ns(), exposed)))?;
         for pod in [&near, &far] {
-            ensure!(ping(pod.ns(), exposed).is_err(), "{} still reaches the node", pod.name());
             ping(&node, pod.address())?;
         }
         ping(near.ns(), far.address())?;
@@ -244,7 +246,7 @@ fn containers_reach_the_node_unless_it_is_hidden() {
         a.stop_agent()?;
         a.relaunch()?;
         a.wait_ready()?;
-        ensure!(ping(near.ns(), exposed).is_err(), "the restart has exposed the node");
+        Probe::ping(near.ns(), exposed).ensure_dropped().context("after the restart")?;
         ensure!(a.weave(&["status"])?.contains("hidden from containers"), "the status does not show it");
         address(a, &["expose", "net:default"])?;
         ping(near.ns(), exposed)

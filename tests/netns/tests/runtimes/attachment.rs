@@ -1,6 +1,5 @@
 //! Attaching and detaching pods with the shim: speed, durability, CNI versions and cleanup.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,11 +13,9 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::fingerprint::difference;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow};
-use weave_netns::wait::within;
+use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
 
-/// How late the agent's status may show a change.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of pods on a full Kubernetes node.
 const FULL_NODE: usize = 110;
 const FULL_NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,7 +45,7 @@ fn timed_node_attaches_110_pods_in_three_seconds() {
                 pod.detach(&host)?;
             }
         }
-        Err(anyhow!("it took {best:?}"))
+        ensure_at_most(FULL_NODE_TIMEOUT, "the best attempt", best)
     });
 }
 
@@ -111,12 +108,11 @@ fn long_timed_only_pod_of_a_busy_node_replies_after_add() {
     run_in_lab(|lab| {
         let host = lab.single_node()?;
         let node = host.ns()?;
-        let lost = while_busy(|| {
-            let mut lost = Vec::new();
+        while_busy(|| {
             for turn in 0..TURNS {
                 let pod = host.pod("only")?;
-                // Only one echo request: a second one would hide the loss of the first.
-                lost.extend(probe::ping(&node, pod.address()).err().map(|_| turn));
+                probe::ping(&node, pod.address())
+                    .with_context(|| format!("the first ping of turn {turn}"))?;
                 pod.detach(&host)?;
                 eventually("the bridge has no carrier", || {
                     let bridge = node.ip("link show dev weave")?;
@@ -124,10 +120,8 @@ fn long_timed_only_pod_of_a_busy_node_replies_after_add() {
                     Ok(())
                 })?;
             }
-            Ok(lost)
-        })?;
-        ensure!(lost.is_empty(), "{} of {TURNS} pods did not reply at first: {lost:?}", lost.len());
-        Ok(())
+            Ok(())
+        })
     });
 }
 
@@ -167,7 +161,7 @@ fn check_detects_missing_objects_and_del_can_be_repeated() {
             pod.call(&host, "DEL")?;
         }
         ensure!(!pod.ns().has_link(INTERFACE)?, "DEL left the interface");
-        wait_freed(&host, &pod)
+        ensure_freed(&host, &pod)
     });
 }
 
@@ -267,7 +261,7 @@ fn shim_supports_all_cni_versions() {
         let namespace = host.bare_pod("future")?;
         let error = shim(&host, "ADD", &namespace, &cni::weave_conf("9.0.0", &host)).fail(&node)?;
         ensure!(error["code"] == 1, "the error for an unknown version is {error}");
-        host.wait_allocations(&BTreeMap::new())
+        ensure_no_allocations(&host)
     });
 }
 
@@ -283,7 +277,7 @@ fn gc_detaches_pods_that_are_not_listed_as_valid() {
         conf["cni.dev/valid-attachments"] =
             json!([{ "containerID": valid.container(), "ifname": INTERFACE }]);
         shim(&host, "GC", valid.ns(), &conf).succeed(&node)?;
-        wait_freed(&host, &stale)?;
+        ensure_freed(&host, &stale)?;
         let left = host.allocations()?;
         ensure!(left.contains_key(valid.container()), "GC freed the address of a valid attachment: {left:?}");
         probe::ping(&node, valid.address())?;
@@ -304,12 +298,12 @@ fn del_succeeds_without_namespace_or_agent_and_frees_the_address() {
         let conf = cni::weave_conf("1.0.0", &host);
         let call = shim(&host, "DEL", without_namespace.ns(), &conf);
         Call { netns: Some(PathBuf::new()), ..call }.succeed(&*host.ns()?)?;
-        wait_freed(&host, &without_namespace)?;
+        ensure_freed(&host, &without_namespace)?;
         host.kill_agent()?;
         without_agent.call(&host, "DEL")?;
         host.relaunch()?;
         host.wait_ready()?;
-        wait_freed(&host, &without_agent)
+        eventually("the agent performs the DEL", || ensure_freed(&host, &without_agent))
     });
 }
 
@@ -323,7 +317,7 @@ fn failed_add_leaves_no_device_and_no_address() {
         namespace.ip(&format!("link add {INTERFACE} type veth peer name peer0"))?;
         let conf = cni::weave_conf("1.0.0", &host);
         shim(&host, "ADD", &namespace, &conf).fail(&*host.ns()?)?;
-        host.wait_allocations(&BTreeMap::new())?;
+        ensure_no_allocations(&host)?;
         host.wait_fingerprint(&before)
     });
 }
@@ -403,13 +397,17 @@ fn start_strace(pid: u32, output: &Path) -> Result<ChildGuard> {
     Ok(tracer)
 }
 
-/// Waits until the pod's address is free.
-fn wait_freed(host: &Host, pod: &Pod) -> Result<()> {
-    within(STATUS_TIMEOUT, &format!("the address of {} is free", pod.container()), || {
-        let left = host.allocations()?;
-        ensure!(!left.contains_key(pod.container()), "{left:?}");
-        Ok(())
-    })
+/// Checks that the pod's address is free. The status shows that as soon as the shim has ended.
+fn ensure_freed(host: &Host, pod: &Pod) -> Result<()> {
+    let left = host.allocations()?;
+    ensure!(!left.contains_key(pod.container()), "{} still has an address: {left:?}", pod.container());
+    Ok(())
+}
+
+fn ensure_no_allocations(host: &Host) -> Result<()> {
+    let left = host.allocations()?;
+    ensure!(left.is_empty(), "addresses are left: {left:?}");
+    Ok(())
 }
 
 #[test]

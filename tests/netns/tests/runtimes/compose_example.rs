@@ -3,7 +3,7 @@
 mod two_days;
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use weave_netns::browser::Browser;
 use weave_netns::map::{Arrows, map_url};
 use weave_netns::settings::Settings;
 use weave_netns::tutorial::is_same_output;
+use weave_netns::wait::pause;
 use weave_netns::{Docker, Host, Lab, eventually, run_in_lab};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/examples/compose");
@@ -21,9 +22,6 @@ const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
 const VISIT_INTERVAL: Duration = Duration::from_millis(20);
 /// With ten faults and two projects, this makes 1,000 connections that reach a database.
 const VISITS_PER_FAULT: usize = 50;
-/// Makes the blog's `api` connect to the shop's database.
-const INTRUSION: &str = "exec -T api nc -w 1 db.shop 6379";
-const REVERSE_INTRUSION: &str = "exec -T api nc -w 1 db.blog 6379";
 
 struct Node {
     host: Arc<Host>,
@@ -72,6 +70,17 @@ impl Node {
 
     fn compose(&self, project: &str, command: &str) -> Result<()> {
         self.run(&format!("docker compose --project-name {project} {command}")).map(drop)
+    }
+
+    /// Connects the `api` of a project to a database.
+    fn connect_api(&self, project: &str, database: &str) -> Result<()> {
+        self.compose(project, &format!("exec -T api nc -w 1 {database} 6379"))
+    }
+
+    /// Returns the address of a service. With it, a timeout of `nc` cannot come from a slow DNS query.
+    fn address(&self, name: &str) -> Result<String> {
+        let address: Ipv4Addr = self.host.weave(&["dns-lookup", name])?.trim().parse()?;
+        Ok(address.to_string())
     }
 
     fn restart_agent(&self) -> Result<()> {
@@ -135,7 +144,7 @@ impl Visitor {
             ensure!(!body.contains(other), "a visitor of {own} has read: {body}");
             let counter = if body.contains(&format!("{own}.rdb")) { &self.counted } else { &self.failed };
             counter.fetch_add(1, Ordering::Relaxed);
-            thread::sleep(VISIT_INTERVAL);
+            pause(VISIT_INTERVAL);
         }
         Ok(())
     }
@@ -193,11 +202,17 @@ fn visit_during_faults([node1, node2]: &[Node; 2]) -> Result<()> {
     })
 }
 
+/// Checks that `nc` has got no response at all.
+fn ensure_timed_out<T: std::fmt::Debug>(nc: Result<T>) -> Result<()> {
+    let outcome = nc.map_err(|error| format!("{error:#}"));
+    ensure!(outcome.as_ref().is_err_and(|error| error.contains("nc: timed out")), "{outcome:?}");
+    Ok(())
+}
+
 fn close_database(nodes: &[Node; 2]) -> Result<()> {
     follow("## Close the shop's database", nodes)?;
     eventually("the policies of node1 are in force", || {
-        ensure!(nodes[0].compose("blog", INTRUSION).is_err(), "the blog reaches db.shop");
-        Ok(())
+        ensure_timed_out(nodes[0].connect_api("blog", &nodes[0].address("db.shop")?))
     })
 }
 
@@ -205,8 +220,8 @@ fn open_database(nodes: &[Node; 2]) -> Result<()> {
     nodes[0].run("rm /etc/weave/policies/shop.yaml")?;
     nodes[0].run("weave policy apply /etc/weave/policies --allow-empty --yes")?;
     eventually("no policy is in force", || {
-        nodes[0].compose("blog", INTRUSION)?;
-        nodes[1].compose("shop", REVERSE_INTRUSION)
+        nodes[0].connect_api("blog", "db.shop")?;
+        nodes[1].connect_api("shop", "db.blog")
     })
 }
 
@@ -242,11 +257,10 @@ fn two_copies_of_the_example_never_reach_each_other() {
         // No policy is in force, so only the names keep the projects apart.
         visit_during_faults(&nodes)?;
 
-        nodes[0].compose("blog", INTRUSION)?;
+        eventually("the blog still reaches db.shop", || nodes[0].connect_api("blog", "db.shop"))?;
         close_database(&nodes)?;
         eventually("the policies of node2 are in force", || {
-            ensure!(nodes[1].compose("shop", REVERSE_INTRUSION).is_err(), "the shop reaches db.blog");
-            Ok(())
+            ensure_timed_out(nodes[1].connect_api("shop", &nodes[1].address("db.blog")?))
         })?;
         follow("## Start the shop", &nodes)?;
         for node in &nodes {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use weave_netns::containerd::image;
 use weave_netns::lab::error_chain;
-use weave_netns::probe;
+use weave_netns::probe::{self, Probe};
 use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
@@ -136,7 +136,7 @@ fn host_ports_and_bandwidth_limits_work() {
         ensure!(limits.lines().any(is_limited), "no limit for packets to the pod:\n{limits}");
         ensure!(limits.matches("tbf").count() == 2, "no limit for packets from the pod:\n{limits}");
         one.stop_and_remove(&web)?;
-        ensure!(probe::ask_tcp(&far, port).is_err(), "the host port replies without the pod");
+        Probe::tcp(&far, port).ensure_refused()?;
         two.stop_and_remove(&client)?;
         one.wait_empty()?;
         two.wait_empty()

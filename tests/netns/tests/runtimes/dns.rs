@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::net::{TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,10 +11,13 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::ns::Netns;
-use weave_netns::wait::{throughout, within};
+use weave_netns::probe::ping;
+use weave_netns::wait::{deadline, throughout, within};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
 const NOTHING: [&str; 0] = [];
+/// The option of `dig` for a query that the caller repeats, because it may be lost.
+const RETRY: &str = "+timeout=3";
 
 /// A client, and the address of the server that it asks.
 pub(crate) struct Client<'a> {
@@ -29,8 +32,9 @@ impl<'a> Client<'a> {
         Ok(Self { ns, server: server.to_owned() })
     }
 
+    /// Asks once, and waits for a slow answer. The option `+timeout` in the query shortens that wait.
     fn dig(&self, query: &str) -> Result<String> {
-        self.ns.run(&format!("dig -r +tries=1 +timeout=3 @{} {query}", self.server))
+        self.ns.run(&format!("dig -r +tries=1 +timeout={} @{} {query}", deadline().as_secs(), self.server))
     }
 
     pub(crate) fn check(&self, query: &str, expected: &BTreeSet<String>) -> Result<()> {
@@ -41,7 +45,7 @@ impl<'a> Client<'a> {
 
     pub(crate) fn wait(&self, query: &str, expected: &[impl Display]) -> Result<()> {
         let expected = expected.iter().map(ToString::to_string).collect();
-        eventually(&format!("{query} is {expected:?}"), || self.check(query, &expected))
+        eventually(&format!("{query} is {expected:?}"), || self.check(&format!("{RETRY} {query}"), &expected))
     }
 
     fn ensure_shows(&self, query: &str, text: &str) -> Result<()> {
@@ -140,7 +144,7 @@ fn namespace_keeps_its_name_while_its_container_and_node_are_gone() {
         b.stop_agent()?;
         a.stop_agent()?;
         a.relaunch()?;
-        let first_answer = eventually("the server answers", || web.dig("db"))?;
+        let first_answer = eventually("the server answers", || web.dig(&format!("{RETRY} db")))?;
         ensure!(first_answer.contains("NXDOMAIN"), "{first_answer}");
         web.wait("db.blog", &[&of_blog])
     });
@@ -296,7 +300,7 @@ fn busy_container_uses_only_its_share_and_is_named() {
                 client.ensure_shows("+tcp other.weave.local", &other.address().to_string())?;
             }
             // When this query has failed, so have all of the flood.
-            client.ensure_shows("+timeout=15 dead.example", "SERVFAIL")?;
+            client.ensure_shows("dead.example", "SERVFAIL")?;
             ensure!(!host.try_weave(&["status", "--json"])?.output().contains("no resolver"));
             Ok(())
         })
@@ -311,7 +315,9 @@ fn only_the_node_and_its_containers_get_answers() {
         let (near, far) = (hosts[0].pod("near")?, hosts[1].pod("far")?);
         let (node, outside) = (hosts[0].ns()?, outsider.ns()?);
         for ns in [near.ns(), &node] {
-            Client::new(ns, &hosts[0])?.wait("far.weave.local", &[far.address()])?;
+            let client = Client::new(ns, &hosts[0])?;
+            client.wait("far.weave.local", &[far.address()])?;
+            client.wait("+tcp far.weave.local", &[far.address()])?;
         }
         outside.ip(&format!("route add 10.32.0.0/12 via {}", hosts[0].address()))?;
         let shared = Client::new(&outside, &hosts[0])?;
@@ -319,11 +325,19 @@ fn only_the_node_and_its_containers_get_answers() {
         let own_address = hosts[0].weave(&["expose"])?;
         let at_bridge = |ns| Client { ns, server: own_address.trim().to_owned() };
         at_bridge(near.ns()).wait("far.weave.local", &[far.address()])?;
+        at_bridge(near.ns()).wait("+tcp far.weave.local", &[far.address()])?;
+        let bridge: Ipv4Addr = own_address.trim().parse()?;
+        for (from, to) in [(&*outside, bridge), (far.ns(), bridge), (&outside, hosts[0].address())] {
+            eventually("the client reaches the node", || ping(from, to))?;
+        }
         let at_uplink = Client { ns: &outside, server: hosts[0].address().to_string() };
         for client in [shared, at_bridge(&outside), at_bridge(far.ns()), at_uplink] {
             for transport in ["+notcp", "+tcp"] {
                 let answer = client.dig(&format!("+timeout=1 {transport} far.weave.local"));
-                ensure!(answer.is_err(), "{} got {answer:?}", client.ns.name());
+                // `dig` exits with 9 if the server does not reply.
+                let has_no_reply =
+                    answer.as_ref().is_err_and(|error| format!("{error:#}").contains("(Some(9))"));
+                ensure!(has_no_reply, "{} got {answer:?}", client.ns.name());
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use weave_netns::containerd::IMAGE;
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::ping;
-use weave_netns::wait::{deadline, within};
+use weave_netns::wait::{deadline, until, within};
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, run_in_lab};
 
 use crate::dns::Client;
@@ -20,6 +21,11 @@ use crate::printed_names::Database;
 
 const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
 const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
+
+/// Returns the options with which `ping` sends one request, and waits for a slow reply.
+pub(crate) fn one_echo() -> String {
+    format!("-c1 -W{}", deadline().as_secs())
+}
 
 /// A node with Docker, and one with a pod.
 struct Scene {
@@ -88,13 +94,17 @@ impl Scene {
             [("one", "far"), ("one", OUTSIDE), ("both", &far.ipv6_service()?.ip().to_string())]
         {
             docker.run(&format!(
-                "{RUN} --rm --network {network} {dns} --entrypoint ping {IMAGE} -c1 -W5 {target}"
+                "{RUN} --rm --network {network} {dns} --entrypoint ping {IMAGE} {} {target}",
+                one_echo()
             ))?;
         }
         for job in ["job1", "job2"] {
             let options = format!("--rm --network one --name {job} --label works.weave.namespace=batch");
-            self.docker
-                .run(&format!("{RUN} {options} --entrypoint ping {IMAGE} -c1 -W5 {}", self.far.ip()))?;
+            self.docker.run(&format!(
+                "{RUN} {options} --entrypoint ping {IMAGE} {} {}",
+                one_echo(),
+                self.far.ip()
+            ))?;
         }
         eventually("the other node has logged both", || {
             let flows = self.other.weave(&["flows"])?;
@@ -115,10 +125,8 @@ impl Scene {
         // Some hosts save their firewall in this way.
         self.host.bare_pod("saved")?.nft(&self.host.ns()?.run("nft list table inet weave")?)?;
         self.docker.run("docker network disconnect another db")?;
-        eventually("the address is not translated", || {
-            ensure!(!self.host.ns()?.run("nft list map inet weave translations")?.contains("elements"));
-            Ok(())
-        })
+        let translations = || self.host.ns()?.run("nft list map inet weave translations");
+        until("the address is not translated", translations, |map| !map.contains("elements")).map(drop)
     }
 
     fn check_names_of_db(&self) -> Result<()> {
@@ -129,12 +137,14 @@ impl Scene {
 
     fn wait_empty(&self) -> Result<()> {
         self.host.wait_allocations(&BTreeMap::new())?;
-        let (links, names) = (self.host.links()?, self.host.weave(&["status", "dns"])?);
-        ensure!(!links.iter().any(|it| it.starts_with("vethwe")), "{links:?}");
-        eventually("only the pod has a name", || {
-            ensure!(self.host.weave(&["status", "dns"])?.lines().all(|it| it.starts_with("far ")), "{names}");
-            Ok(())
-        })
+        until(
+            "no veth is left",
+            || self.host.links(),
+            |links| !links.iter().any(|it| it.starts_with("vethwe")),
+        )?;
+        let names = || self.host.weave(&["status", "dns"]);
+        until("only the pod has a name", names, |names| names.lines().all(|it| it.starts_with("far ")))
+            .map(drop)
     }
 }
 
@@ -149,10 +159,8 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
         // Docker does this if it starts before the agent.
         docker.run("iptables -P FORWARD DROP")?;
-        eventually("the agent has opened the firewall", || {
-            ensure!(docker.run("iptables -S FORWARD")?.contains("weave-forward-accept"));
-            Ok(())
-        })?;
+        let rules = || docker.run("iptables -S FORWARD");
+        until("the agent has opened the firewall", rules, |rules| rules.contains("weave-forward-accept"))?;
 
         scene.check_short_jobs()?;
 
@@ -192,7 +200,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
                 from.run(&format!("curl -fs --noproxy * -m 2 http://{server}/hostname"))
             })?;
         }
-        docker.run(&format!("docker exec db ping -c1 -W5 {web}"))?;
+        docker.run(&format!("docker exec db ping {} {web}", one_echo()))?;
         ping(far.ns(), db6).context("the fixed address has lost its IPv6 route")?;
         docker.run("docker rm --force web db")?;
         docker.run("docker network rm one both")?;
@@ -237,9 +245,14 @@ fn containers_outlast_restarts_of_the_agent_and_of_docker() {
         // As after a reboot, Docker starts the container before the agent runs.
         scene.docker.stop_daemon("TERM")?;
         scene.host.stop_agent()?;
+        // This socket only shows when Docker calls the plugin.
+        let socket = scene.host.run_dir().join("docker.sock");
+        let _ = std::fs::remove_file(&socket);
+        let plugin = UnixListener::bind(socket)?;
+        plugin.set_nonblocking(true)?;
         std::thread::scope(|scope| {
             let started = scope.spawn(|| scene.docker.start_daemon());
-            weave_netns::wait::pause(Duration::from_secs(3));
+            eventually("Docker calls the plugin", move || Ok(plugin.accept().map(drop)?))?;
             scene.host.relaunch()?;
             started.join().ok().context("the thread has panicked")?
         })?;
@@ -301,7 +314,7 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
         let replicas =
             [scene.wait_found("shop-web-1", "shop-web-1")?, scene.wait_found("shop-web-2", "shop-web-2")?];
         Client::new(scene.far.ns(), &scene.other)?.wait("web.weave.local", &replicas)?;
-        compose("exec -T web ping -c1 -W5 db")?;
+        compose(&format!("exec -T web ping {} db", one_echo()))?;
 
         // Docker's own resolver knows this name too, but the agent must be asked first.
         let (dns, networks) =
@@ -309,16 +322,16 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
         scene.docker.run("docker network create plain")?;
         let replies = scene
             .docker
-            .run(&format!("{RUN} --rm {networks} {dns} --entrypoint ping {IMAGE} -c1 -W5 far"))?;
+            .run(&format!("{RUN} --rm {networks} {dns} --entrypoint ping {IMAGE} {} far", one_echo()))?;
         ensure!(replies.contains(&format!("from {}:", scene.far.address())), "{replies}");
 
         // A second project has created its `db`, but has not started it.
         compose("--project-name blog create")?;
         scene.docker.run("docker start blog-web-1")?;
         scene.wait_found("web.blog", "blog-web-1")?;
-        scene.docker.run("docker exec blog-web-1 ping -c1 -W5 db.shop")?;
+        scene.docker.run(&format!("docker exec blog-web-1 ping {} db.shop", one_echo()))?;
         let unstarted = scene.docker.try_run("docker exec blog-web-1 ping -c1 -W5 db")?;
-        ensure!(!unstarted.success() && unstarted.stdout.is_empty(), "{unstarted:?}");
+        ensure!(!unstarted.success() && unstarted.stderr.contains("bad address"), "{unstarted:?}");
         compose("--project-name blog down")?;
         compose("down")?;
         scene.wait_empty()

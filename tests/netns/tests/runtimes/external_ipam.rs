@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use weave_netns::cni::{self, Call, INTERFACE};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, Flow, PORT, Server};
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
 use weave_netns::{Host, eventually, run_in_lab};
 
 /// Debian's folder of the standard plugins.
@@ -103,8 +103,8 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
         ensure_weave_ipam_leaves_alone(&pod)?;
 
         pod.namespace.ip(&format!("addr add 10.22.9.9/32 dev {INTERFACE}"))?;
-        let forged = pod.namespace.run(&format!("ping -n -q -c 1 -W 1 -I 10.22.9.9 {}", near.address()));
-        ensure!(forged.is_err(), "a packet with a forged source address passed");
+        Probe::ping_with(&pod.namespace, near.address(), "-I 10.22.9.9")
+            .ensure_counted(|| hosts[0].drops("forged_address"))?;
 
         // Only fastdp works without an agent.
         hosts[0].wait_path_alive(&hosts[1], "fastdp")?;

@@ -12,6 +12,7 @@ use weave_netns::probe::{self, Server};
 use weave_netns::{Host, Podman, eventually, run_in_lab};
 
 use crate::dns::Client;
+use crate::docker::one_echo;
 
 /// An address that the operator chooses.
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
@@ -85,7 +86,7 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
     probe::reach(&podmans[1].ns("right")?, (left, probe::PORT).into(), "left")?;
     Client::new(&namespace, one)?.wait("right.weave.local", &[right])?;
     // The network has named the DNS server, and the container has no options for it.
-    podmans[0].exec("left", &["ping", "-c1", "-W5", "right"])?;
+    podmans[0].exec("left", &Vec::from_iter(format!("ping {} right", one_echo()).split(' ')))?;
     let response = eventually("the published port responds", || {
         probe::ask_tcp(&*two.ns()?, (one.address(), 8080).into())
     })?;

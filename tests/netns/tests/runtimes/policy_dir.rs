@@ -16,8 +16,9 @@ use weave_netns::containerd::{IMAGE, image};
 use weave_netns::dns::{self, Client, IPV4_HOSTS, Resolver};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{Flow, PORT, Server, ask_tcp};
+use weave_netns::probe::{Flow, PORT, Probe, Server, ask_tcp, ensure_all_dropped};
 use weave_netns::program::Version;
+use weave_netns::wait::until;
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, Podman, eventually, run_in_lab};
 
 use crate::dns::wait_warning;
@@ -121,8 +122,7 @@ fn wait_allowed(from: &Netns, to: SocketAddr) -> Result<()> {
 }
 
 fn ensure_denied(from: &Netns, to: SocketAddr) -> Result<()> {
-    ensure!(ask_tcp(from, to).is_err(), "{} reaches {to}", from.name());
-    Ok(())
+    Probe::tcp(from, to).ensure_dropped()
 }
 
 fn wait_denied(from: &Netns, to: SocketAddr) -> Result<()> {
@@ -167,8 +167,10 @@ fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
         let server = resolve(sandbox, &format!("{number}.crates.io"))?;
         ask_tcp(sandbox, server).map(|_| server)
     })?;
-    ensure_denied(sandbox, resolve(sandbox, &format!("{}.example.org", number + 1))?)?;
-    ensure_denied(sandbox, (dns::address(number + 2, false), HTTPS_PORT).into())?;
+    let other_domain = resolve(sandbox, &format!("{}.example.org", number + 1))?;
+    let unresolved = (dns::address(number + 2, false), HTTPS_PORT).into();
+    let denied = |to| Probe::tcp(sandbox, to).with_control(Probe::tcp(sandbox, allowed));
+    ensure_all_dropped(&[other_domain, unresolved].map(denied))?;
     Ok(allowed)
 }
 
@@ -177,10 +179,8 @@ fn check_confined(sandbox: &Netns, number: u16) -> Result<SocketAddr> {
 fn check_cluster_policy(host: &Host, sandbox: &Netns, allowed_before: SocketAddr) -> Result<()> {
     let (node, start) = (host.ns()?, Instant::now());
     write_policy(host, "other-domains.yaml", OTHER_DOMAINS)?;
-    eventually("the kernel has the rules", || {
-        ensure!(node.run("nft list table inet weave_policy")?.contains(IPV4_HOSTS));
-        Ok(())
-    })?;
+    let rules = || node.run("nft list table inet weave_policy");
+    until("the kernel has the rules", rules, |rules| rules.contains(IPV4_HOSTS))?;
     println!("the changed folder applies after {:.2?}", start.elapsed());
     ask_tcp(sandbox, resolve(sandbox, "50.example.org")?)?;
     ensure_denied(sandbox, allowed_before)
@@ -264,8 +264,8 @@ fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual
         let with_names = start_sandbox_with_names(&b, &docker_b)?;
         wait_allowed(&web.ns, db.address)?;
         wait_allowed(&db.ns, web.address)?;
-        ensure_denied(&blog.ns, db.address)?;
-        ensure_denied(&web.ns, blog.address)?;
+        let across = |from, to| Probe::tcp(from, to).with_control(Probe::tcp(&web.ns, db.address));
+        ensure_all_dropped(&[across(&blog.ns, db.address), across(&web.ns, blog.address)])?;
 
         check_commands(&a, &b, &docker_b, db.address)?;
         // The blog has published a port, too, but has no policy for egress.
@@ -279,7 +279,9 @@ fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual
         a.stop_agent()?;
         b.kill_agent()?;
         wait_allowed(&job.ns, known)?;
-        ensure_denied(&job.ns, resolve(&job.ns, "20.example.org")?)?;
+        Probe::tcp(&job.ns, resolve(&job.ns, "20.example.org")?)
+            .with_control(Probe::tcp(&job.ns, known))
+            .ensure_dropped()?;
         ask_tcp(&with_names.ns, resolve(&with_names.ns, "40.crates.io")?)?;
         b.relaunch()?;
         b.wait_ready()?;
@@ -288,7 +290,7 @@ fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual
         check_confined(&job.ns, 30)?;
         wait_allowed(&job.ns, known)?;
         wait_allowed(&web.ns, db.address)?;
-        ensure_denied(&blog.ns, db.address)?;
+        across(&blog.ns, db.address).ensure_dropped()?;
         check_cluster_policy(&b, &job.ns, known)
     });
 }
@@ -383,8 +385,9 @@ fn check_names_open_nothing(sandbox: &Pod, free: &Pod, addresses: &[IpAddr]) -> 
     let check = |address| {
         let name = dns::name_at(address, "crates.io");
         ensure!(Client::new(sandbox.ns(), OUTSIDE.parse()?)?.resolve(&name)? == address);
-        wait_allowed(free.ns(), (address, HTTPS_PORT).into())?;
-        ensure_denied(sandbox.ns(), (address, HTTPS_PORT).into())
+        let server = (address, HTTPS_PORT).into();
+        wait_allowed(free.ns(), server)?;
+        Probe::tcp(sandbox.ns(), server).with_control(Probe::tcp(free.ns(), server)).ensure_dropped()
     };
     std::thread::scope(|scope| {
         let checks = Vec::from_iter(addresses.iter().map(|&address| scope.spawn(move || check(address))));
@@ -421,14 +424,14 @@ fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
         // The job asks a server that is not the host's.
         let fetch = || {
             let address = Client::new(job.ns(), OUTSIDE.parse()?)?.resolve("1.crates.io")?;
-            ask_tcp(job.ns(), (address, HTTPS_PORT).into())
+            anyhow::Ok(Probe::tcp(job.ns(), (address, HTTPS_PORT).into()))
         };
-        ensure!(fetch().is_err());
+        fetch()?.ensure_dropped()?;
         wait_warning(&host, "domain names allow nothing for sandbox/job yet", true)?;
         host.stop_agent()?;
         host.launch(&options(&host, 1, &[]).flag(&format!("--policy-resolvers={OUTSIDE}")))?;
         host.wait_ready()?;
-        eventually("the sandbox reaches an allowed domain", fetch)?;
+        eventually("the sandbox reaches an allowed domain", || fetch()?.reply())?;
 
         let (first, second) = manifests.split_at(manifests.find("---").context("one document")?);
         let mut slow = fs::File::create(folder(&host).join("sandbox.yaml"))?;
@@ -475,7 +478,7 @@ fn container_of_podman_is_isolated_until_its_labels_are_known() {
 
         let _api = podman.serve_api(&host.folder().join("podman.sock"))?;
         wait_allowed(client.ns(), address)?;
-        ensure_denied(stranger.ns(), address)?;
+        Probe::tcp(stranger.ns(), address).with_control(Probe::tcp(client.ns(), address)).ensure_dropped()?;
         host.weave(&["policy", "why", "lab/client", "shop/db", "80"])?;
         wait_warning(&host, "podman.socket", false)?;
         identities::check_pods_of_podman(&host, &podman)?;

@@ -83,7 +83,8 @@ impl Database<'_> {
         for (command, is_listed) in [("dns-add", true), ("dns-remove", false)] {
             docker.run(&format!("{weave} {command} {name} -h further"))?;
             eventually("the name has changed", || {
-                ensure!(run(home, "status dns")?.contains("further ") == is_listed, "{command} {name}");
+                let listed = run(home, "status dns")?;
+                ensure!(listed.contains("further ") == is_listed, "{command} {name}: {listed}");
                 Ok(())
             })?;
         }

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weave_netns::eventually;
 
-use super::Node;
+use super::{Node, ensure_timed_out};
 use crate::dns::wait_warning;
 
 /// The address of the agents' DNS servers.
@@ -32,7 +32,7 @@ fn wait_flow(node: &Node, filter: &str, text: &str) -> Result<()> {
 
 /// Runs the job, and returns the suggested policies. The blog must have had a visitor.
 pub(super) fn suggest_policies([node1, _]: &[Node; 2]) -> Result<String> {
-    run_backup(node1, "nc -w 10 db 6379 -e true")?;
+    run_backup(node1, "nc db 6379 -e true")?;
     for (from, to) in [("web", "api"), ("api", "db"), ("backup", "db")] {
         wait_flow(node1, &format!("--from=blog/{from} --to=blog/{to}"), "allowed")?;
     }
@@ -60,14 +60,14 @@ pub(super) fn check_second_day([node1, node2]: &[Node; 2], policies: &str) -> Re
         Ok(())
     })?;
 
-    run_backup(node2, "nc -w 10 db 6379 -e true && ! nc -w 1 api 8000 -e true")?;
+    let (api, db) = (node2.address("api.blog")?, node1.address("db.blog")?);
+    run_backup(node2, &format!("nc db 6379 -e true && ! nc -w 1 {api} 8000 -e true"))?;
     wait_flow(node1, "--from=blog/backup --to=blog/api", "denied by NetworkPolicy blog/backup-observed")?;
     // The shop's `web` has no policy, so only that of the new database can stop it.
     for (node, project, policy) in [(node1, "blog", "web"), (node2, "shop", "db")] {
-        let intrusion = format!(
-            "docker run --rm --network=container:{project}-web-1 busybox nc -w 1 db.blog 6379 -e true"
-        );
-        ensure!(node.run(&intrusion).is_err(), "{project}/web reaches blog/db");
+        let intrusion =
+            format!("docker run --rm --network=container:{project}-web-1 busybox nc -w 1 {db} 6379 -e true");
+        ensure_timed_out(node.run(&intrusion)).with_context(|| format!("from {project}/web to blog/db"))?;
         let verdict = format!("denied by NetworkPolicy blog/{policy}-observed");
         wait_flow(node1, &format!("--from={project}/web --to=blog/db"), &verdict)?;
     }

@@ -11,10 +11,12 @@ use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{PORT, Server, ping};
 use weave_netns::program::Version;
+use weave_netns::wait::deadline;
 use weave_netns::{AgentOptions, Docker, Host, Podman, eventually, run_in_lab};
 
 use super::{ensure_denied, options, wait_allowed, write_policy};
 use crate::dns::wait_warning;
+use crate::docker::one_echo;
 
 const DOCKER_RUN: &str = "docker run --security-opt apparmor=unconfined --entrypoint /bin/busybox";
 
@@ -46,12 +48,13 @@ pub(super) fn check_first_packets(docker: &Docker, web: IpAddr) -> Result<()> {
             "{DOCKER_RUN} --rm --network blog_default --label works.weave.namespace={namespace} {IMAGE} {command}"
         )
     };
-    docker.run(&line("blog", &format!("ping -c 1 -W 20 {web}")))?;
+    docker.run(&line("blog", &format!("ping {} {web}", one_echo())))?;
     // This is the node's first container whose policies have domain names, so their chains are added while its question waits.
-    docker.run(&line("sandbox", &format!("nslookup -type=a -retry=1 -timeout=20 5.crates.io {OUTSIDE}")))?;
+    let nslookup = format!("nslookup -type=a -retry=1 -timeout={}", deadline().as_secs());
+    docker.run(&line("sandbox", &format!("{nslookup} 5.crates.io {OUTSIDE}")))?;
     let denied = docker.try_run(&line("sandbox", &format!("ping -c 1 -W 1 {OUTSIDE}")))?;
     ensure!(denied.stdout.contains("1 packets transmitted, 0 packets received"), "{denied:?}");
-    Ok(())
+    docker.run(&line("blog", &format!("ping {} {OUTSIDE}", one_echo()))).map(drop)
 }
 
 /// Checks a container of an image that Compose has built for `shop`, and one that uses the network of that container.
@@ -92,7 +95,8 @@ pub(super) fn check_pods_of_podman(host: &Host, podman: &Podman) -> Result<()> {
     join("new", "first", "closed")?;
     join("new", "second", "open")?;
     wait_identity(host, "closed new new")?;
-    ensure!(gets_out("first").is_err(), "the member of the pod is not confined");
+    let confined = format!("{:?}", gets_out("first"));
+    ensure!(confined.contains("1 packets transmitted, 0 packets received"), "{confined}");
     wait_identity(host, "open running running")?;
     eventually("the other pod gets out", || gets_out("late"))?;
     wait_warning(
@@ -206,7 +210,7 @@ fn check_identities_after_update(release: Version) {
         ping(&task, IpAddr::from([127, 0, 0, 1]))?;
         wait_allowed(&task, server)?;
         eventually("DNS and the flow log know the job", || {
-            ensure!(!host.weave(&["dns-lookup", "pay-web-1"])?.trim().is_empty());
+            ensure!(!host.weave(&["dns-lookup", "pay-web-1"])?.trim().is_empty(), "the job has no name");
             let flows = host.weave(&["flows", "--namespace=shop"])?;
             ensure!(flows.contains("closed/pay-web-1 ") && flows.contains(backup.name()), "{flows}");
             Ok(())
@@ -222,6 +226,7 @@ fn check_identities_after_update(release: Version) {
         wait_identity(&host, "closed pay-web-1 pay-web-1-3e0f5669")?;
         eventually("the job is confined", || ensure_denied(&task, server))?;
         let suggested = host.weave(&["policy", "suggest", "shop"])?;
+        wait_allowed(&plain, server)?;
         write_policy(&host, "shop.yaml", &suggested)?;
         eventually("the suggested policies apply", || ensure_denied(&plain, server))?;
         wait_allowed(&backup, server)
