@@ -22,7 +22,7 @@ use weave_netns::ns::Netns;
 use weave_netns::pair::BLOCK_SLEEVE;
 use weave_netns::probe::{self, Flow, PORT};
 use weave_netns::raw_link::RawLink;
-use weave_netns::wait::{deadline, pause, throughout, within};
+use weave_netns::wait::{deadline, pause, until, within};
 use weave_netns::{
     AgentOptions, Family, Host, Lab, Pair, Pod, eventually, in_both_families, packet, run_in_lab,
 };
@@ -32,6 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(2);
 /// So many echoes are compared with the packets that take the ordinary way meanwhile.
 const SAMPLE: u64 = 200;
 const BACKEND_PORT: u16 = 4000;
+/// Two leases. The kernel's clock ends them, so they last no longer on a busy machine.
+const END_OF_LEASES: Duration = Duration::from_millis(200);
 
 /// Counts the packets that take the ordinary way. Drops invalid ones, as kube-proxy does.
 const COUNTERS: &str = "table inet other {
@@ -83,11 +85,30 @@ fn wait_cached(host: &Host, flow: &Flow) -> Result<()> {
     })
 }
 
-/// Returns whether a flow gets an echo within three leases.
-fn has_echoes(flow: &Flow) -> bool {
-    let before = flow.echoes();
-    pause(Duration::from_millis(300));
-    flow.echoes() > before
+/// Runs a new UDP flow for so many echoes, and checks that at least `per_echo` packets of each take the ordinary way.
+fn ensure_uncached(pair: &Pair, host: &Host, echoes: u64, per_echo: u64) -> Result<()> {
+    let before = counter(host, "ordinary")?;
+    let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+    flow.wait_echoes(echoes)?;
+    let report = flow.finish()?;
+    let (ordinary, echoes) = (counter(host, "ordinary")? - before, report.sent - report.lost);
+    ensure!(
+        ordinary >= per_echo * echoes,
+        "with {echoes} echoes, only {ordinary} packets take the ordinary way"
+    );
+    Ok(())
+}
+
+/// Checks that the first pod goes on sending its UDP flow after the current leases, and that `receiver` gets nothing of it.
+fn ensure_flow_stops(pair: &Pair, receiver: &Pod) -> Result<()> {
+    pause(END_OF_LEASES);
+    let filter = format!("udp port {PORT}");
+    let arrived = Capture::inbound(receiver.ns(), "eth0", &filter)?;
+    let sent = Capture::start(pair.one.ns(), "eth0", &filter)?;
+    until("the pod sends more datagrams", || Ok(sent.lines().len() as u64), |sent| *sent >= SAMPLE / 2)?;
+    let arrived = arrived.finish()?;
+    ensure!(arrived.is_empty(), "{} still receives the flow: {:?}", receiver.name(), arrived.first());
+    Ok(())
 }
 
 /// Adds a Service that leads to a pod, and returns its address. `masks` hides the client, as kube-proxy does for some Services.
@@ -173,17 +194,12 @@ fn rules_of_other_programs_apply_to_cached_flows() {
         let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         wait_cached(a, &flow)?;
         add_rule(a, "meta l4proto udp drop")?;
-        within(Duration::from_secs(2), "the rule stops the flow", || {
-            (!has_echoes(&flow)).then_some(()).context("echoes")
-        })?;
+        ensure_flow_stops(&pair, &pair.other)?;
         drop(flow);
         for rule in ["meta mark set 1", "ip dscp set af11", "ip ttl set 9", "ct mark set 1"] {
             node.nft(&format!("flush chain inet other forward\n{COUNTERS}"))?;
             add_rule(a, &format!("udp dport {PORT} {rule}"))?;
-            let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
-            flow.wait_echoes(2 * SAMPLE)?;
-            let share = ordinary_per_echo(a, &flow)?;
-            ensure!(share >= 0.95, "with `{rule}`, only {share} packets per echo take the ordinary way");
+            ensure_uncached(&pair, a, 3 * SAMPLE, 1).context(rule)?;
         }
         Ok(())
     });
@@ -207,12 +223,16 @@ fn flow_to_a_host_port_is_cached_and_a_trace_passes_beside_it() {
         ensure!(flow.finish()?.lost == 0);
 
         let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
-        let trace =
-            || a.weave(&["trace", &pair.one.address().to_string(), &pair.other.service().to_string()]);
+        let ensure_trace = |code, text: &str| {
+            let ends = [pair.one.address().to_string(), pair.other.service().to_string()];
+            let trace = a.try_weave(&["trace", &ends[0], &ends[1]])?;
+            ensure!(trace.code == Some(code) && trace.output().contains(text), "{trace:?}");
+            Ok(())
+        };
         pair.hosts.iter().try_for_each(|host| wait_cached(host, &flow))?;
-        trace()?;
+        ensure_trace(0, "answer")?;
         add_rule(b, "ct state new drop")?;
-        ensure!(trace().is_err(), "the trace misses a rule that the cached flow does not meet");
+        ensure_trace(1, "b drops the packet").context("a rule that the cached flow does not meet")?;
         wait_cached(b, &flow)
     });
 }
@@ -226,14 +246,10 @@ fn pod_with_a_limit_of_its_bandwidth_is_not_cached() {
         let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         wait_cached(a, &flow)?;
         a.ns()?.run(&format!("tc qdisc add dev {} ingress", pair.one.host_interface()?))?;
-        let passes_qdisc = || {
-            let share = ordinary_per_echo(a, &flow)?;
-            ensure!(share >= 0.95, "{share} packets per echo take the ordinary way");
-            Ok(())
-        };
-        eventually("the permit ends", passes_qdisc)?;
-        throughout(Duration::from_secs(2), "there is no new permit", passes_qdisc)?;
-        wait_cached(b, &flow)
+        until("the permit ends", || ordinary_per_echo(a, &flow), |share| *share >= 0.95)?;
+        wait_cached(b, &flow)?;
+        flow.finish()?;
+        ensure_uncached(&pair, a, 5 * SAMPLE, 1).context("there is a new permit")
     });
 }
 
@@ -356,8 +372,11 @@ fn packets_unlike_the_witnessed_one_take_the_ordinary_way() {
             ensure!(ordinary < SAMPLE / 4, "{ordinary} packets take the ordinary way");
             Ok(())
         })?;
+        // The capture must show this datagram, which is allowed. Its frame has 169 bytes.
+        sender.send_to(&[1; 77], to)?;
+        wrong.wait()?;
         let wrong = wrong.finish()?;
-        ensure!(wrong.is_empty(), "{wrong:?}");
+        ensure!(wrong.iter().all(|frame| frame.contains("length 169:")), "{wrong:?}");
         Ok(())
     });
 }
@@ -386,7 +405,8 @@ fn bypass_tracking(pair: &Pair, mebibytes: u64) -> Result<(TcpStream, TcpStream)
         for host in &pair.hosts {
             let before = counter(host, "ordinary")?;
             send(SAMPLE)?;
-            ensure!(counter(host, "ordinary")? - before < SAMPLE / 4);
+            let ordinary = counter(host, "ordinary")? - before;
+            ensure!(ordinary < SAMPLE / 4, "{ordinary} packets take the ordinary way on {}", host.name());
         }
         Ok(())
     })?;
@@ -489,11 +509,12 @@ fn cached_flow_follows_to_another_method() {
         let pair = pair(lab)?;
         let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         wait_cached(&pair.hosts[0], &flow)?;
+        // The first byte of the inner source tells pods from the probes of offloads.
+        let of_pods = "udp dst port 6784 and udp[28:2] = 0x800 and udp[42] = 10";
+        Capture::start(&*pair.hosts[0].ns()?, UPLINK, of_pods)?.wait()?;
         lab.add_rules("no-vxlan", "udp dport 6784 drop")?;
         pair.wait_methods(["sleeve"; 2])?;
         flow.wait_echoes(SAMPLE)?;
-        // The first byte of the inner source tells pods from the probes of offloads.
-        let of_pods = "udp dst port 6784 and udp[28:2] = 0x800 and udp[42] = 10";
         let plain = Capture::start(&*pair.hosts[0].ns()?, UPLINK, of_pods)?;
         flow.wait_echoes(SAMPLE)?;
         ensure!(plain.finish()?.is_empty(), "packets of pods still take VXLAN");
@@ -514,6 +535,8 @@ fn counters_include_cached_packets() {
         let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         wait_cached(b, &flow)?;
         flow.wait_echoes(5 * SAMPLE)?;
+        let cached = || Ok((2 * flow.echoes()).saturating_sub(counter(b, "ordinary")?));
+        until("enough packets are cached", cached, |cached| *cached >= 10 * SAMPLE)?;
         let sent = flow.finish()?.sent;
         eventually("the counters have the flow", || {
             let (received, cache) = (received()?, cache_status(b)?);
@@ -527,20 +550,18 @@ fn counters_include_cached_packets() {
     });
 }
 
+/// After a minute, the agent loads them without traffic.
 #[test]
 #[ignore = "needs root: make test"]
-fn programs_are_loaded_when_a_pod_has_traffic() {
+fn timed_programs_are_loaded_when_a_pod_has_traffic() {
     run_in_lab(|lab| {
         let pair = pair(lab)?;
         let check_loaded = |is_expected: bool| {
             pair.hosts.iter().try_for_each(|host| {
                 let open = std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?;
                 let mut targets = open.filter_map(|entry| entry.ok()?.path().read_link().ok());
-                ensure!(
-                    targets.any(|it| it.ends_with("anon_inode:bpf-prog")) == is_expected,
-                    "on {}",
-                    host.name()
-                );
+                let is_loaded = targets.any(|it| it.ends_with("anon_inode:bpf-prog"));
+                ensure!(is_loaded == is_expected, "{} has programs: {is_loaded}", host.name());
                 Ok(())
             })
         };
@@ -550,7 +571,7 @@ fn programs_are_loaded_when_a_pod_has_traffic() {
         let to = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
         let _receiver = pair.other.ns().enter(|| UdpSocket::bind(to))??;
         (0..SAMPLE).try_for_each(|_| probe::send_udp(pair.one.ns(), to, b"x"))?;
-        eventually("both agents load their programs", || check_loaded(true))
+        within(Duration::from_secs(30), "both agents load their programs", || check_loaded(true))
     });
 }
 
@@ -562,15 +583,13 @@ fn without_the_capability_or_the_option_all_packets_take_the_ordinary_way() {
         a.launch(&AgentOptions::founder(2, &[&b]).capabilities(&["net_admin", "net_raw", "dac_override"]))?;
         b.launch(&AgentOptions::founder(2, &[&a]).flag("--accelerate=never"))?;
         let pair = Pair::from_hosts(vec![a, b])?;
-        let flow = Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?;
         let lines = [
             "FlowCache: unavailable: the agent lacks the capability BPF",
             "FlowCache: off (--accelerate=never)",
         ];
         for (host, line) in pair.hosts.iter().zip(lines) {
             host.ns()?.nft(COUNTERS)?;
-            flow.wait_echoes(3 * SAMPLE)?;
-            ensure!(ordinary_per_echo(host, &flow)? > 1.9);
+            ensure_uncached(&pair, host, 4 * SAMPLE, 2)?;
             let shown = host.weave(&["status"])?;
             ensure!(shown.contains(line), "{shown}");
         }

@@ -132,10 +132,10 @@ impl Cluster {
 }
 
 in_both_families!(
-    long_cached_flows_agree_with_the_evaluator_after_random_changes,
+    long_timed_cached_flows_agree_with_the_evaluator_after_random_changes,
     ignore = "needs root: make test STAGE=long"
 );
-fn long_cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
+fn long_timed_cached_flows_agree_with_the_evaluator_after_random_changes(family: Family) {
     family.run_in_lab(|lab| {
         let (mut cluster, mut rng) = (Cluster::start(lab)?, SeededRng::from_settings(lab.settings(), 1));
         let mut below = |bound: usize| rng.below(bound as u64) as usize;
@@ -200,7 +200,9 @@ fn timed_forbidden_connection_ends_within_a_second() {
             cluster.hosts.iter().try_for_each(|host| wait_cached(host, &flow))?;
             cluster.restrict(is_ingress, colours("blue"))?;
             pause(Duration::from_secs(1));
-            ensure!(!has_echoes(&flow), "the connection continues");
+            let before = flow.echoes();
+            pause(Duration::from_millis(300));
+            ensure!(flow.echoes() == before, "the connection continues");
             cluster.restrict(is_ingress, colours(if is_ingress { "red" } else { "green" }))?;
             flow.wait_echoes(1)?;
         }

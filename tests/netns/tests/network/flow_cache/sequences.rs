@@ -17,6 +17,16 @@ const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 /// Connections from this port and above get a mark, so they are never cached.
 const MARKED_PORT: u16 = 6000;
+/// Counts the packets of the connections from port 5000 that take the ordinary way: the client's, then the server's.
+const FLOW_COUNTERS: &str = "table inet flows {
+    chain forward {
+        type filter hook forward priority 10;
+        udp sport 5000 counter
+        udp dport 5000 counter
+        tcp sport 5000 counter
+        tcp dport 5000 counter
+    }
+}";
 
 /// The fields of a packet that do not follow from its connection.
 #[derive(Debug, Clone)]
@@ -197,6 +207,14 @@ fn ordinary_on_both(pair: &Pair) -> Result<u64> {
     pair.hosts.iter().map(|host| counter(host, "ordinary")).sum()
 }
 
+/// Returns the [`FLOW_COUNTERS`] of a node.
+fn ordinary_by_flow(host: &Host) -> Result<[u64; 4]> {
+    let listed: Value = serde_json::from_str(&host.ns()?.run("nft -j list chain inet flows forward")?)?;
+    let rules = listed["nftables"].as_array().into_iter().flatten();
+    let packets = rules.filter_map(|it| it["rule"]["expr"][1]["counter"]["packets"].as_u64());
+    Vec::from_iter(packets).try_into().ok().with_context(|| listed.to_string())
+}
+
 in_both_families!(cached_and_ordinary_way_deliver_the_same_bytes);
 fn cached_and_ordinary_way_deliver_the_same_bytes(family: Family) {
     family.run_in_lab(|lab| {
@@ -205,11 +223,13 @@ fn cached_and_ordinary_way_deliver_the_same_bytes(family: Family) {
         let twins = |next| anyhow::Ok([ends.connect(5000, next)?, ends.connect(MARKED_PORT, next)?]);
         // The client's sequence numbers wrap around.
         let mut protocols = [twins(None)?, twins(Some([u32::MAX - 200_000, rng.next() as u32]))?];
-        let mut cached_rounds = 0;
-        for _ in 0..200 {
-            let before = ordinary_on_both(&pair)?;
+        pair.hosts.iter().try_for_each(|host| host.ns()?.nft(FLOW_COUNTERS).map(drop))?;
+        let mut sent = [0_u64; 2];
+        // Returns how many packets the cache has forwarded so far, for each node and each flow without a mark.
+        let mut compare_more = || -> Result<Vec<u64>> {
             for _ in 0..SAMPLE {
                 let packet = Packet::random(&mut rng);
+                sent[packet.sender] += 1;
                 let expiring =
                     (rng.below(16) == 0).then(|| Packet { ttl: 1 + rng.below(2) as u8, ..packet.clone() });
                 for [cached, marked] in &mut protocols {
@@ -219,14 +239,16 @@ fn cached_and_ordinary_way_deliver_the_same_bytes(family: Family) {
                     ensure!(one == other, "{packet:?} arrives as {one:?} instead of {other:?}");
                 }
             }
-            // Four connections pass two nodes. Each of the two without a mark must save packets on both.
-            cached_rounds += u32::from(ordinary_on_both(&pair)? - before < 5 * SAMPLE);
-            if cached_rounds == 5 {
-                return Ok(());
+            let mut cached = Vec::new();
+            for host in &pair.hosts {
+                let flows = ordinary_by_flow(host)?.into_iter().zip(sent.iter().cycle());
+                cached.extend(flows.map(|(ordinary, sent)| sent.saturating_sub(ordinary)));
             }
-            pause(Duration::from_millis(100));
-        }
-        anyhow::bail!("the connections are not cached")
+            Ok(cached)
+        };
+        // The share of cached packets falls on a busy machine, so only their number counts. An error ends the wait.
+        let is_done = |cached: &Result<Vec<u64>>| cached.iter().flatten().all(|cached| *cached >= 2 * SAMPLE);
+        until("both nodes have cached enough packets of each flow", || Ok(compare_more()), is_done)?.map(drop)
     });
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use weave_netns::HostOptions;
 use weave_netns::host::wire;
+use weave_netns::probe::Probe;
 use weave_netns::wait::{deadline, within};
 
 use super::*;
@@ -161,24 +162,32 @@ fn captures_are_equal_with_and_without_the_shortcut(family: Family) {
     });
 }
 
-/// Waits until most packets of short connections take the shortcut on both nodes, while their inner packets pass the firewalls.
+/// Waits until short connections use each other's leases on both nodes, while their inner packets pass the firewalls.
 fn wait_short_connections_take_it(pair: &Pair) -> Result<()> {
-    /// The handshake, a greeting and a FIN.
+    /// The handshake, a byte and a FIN.
     const MIN_PACKETS: u64 = 5;
+    let server = SocketAddr::new(pair.other.ip(), BACKEND_PORT);
+    let listener = pair.other.ns().enter(|| TcpListener::bind(server))??;
+    // One thread serves both ends. On a busy machine, a switch to another thread can outlast a lease.
+    let connect = || -> Result<()> {
+        let mut client = TcpStream::connect_timeout(&server, deadline())?;
+        client.set_read_timeout(Some(deadline()))?;
+        listener.accept()?.0.write_all(&[0])?;
+        Ok(client.read_to_end(&mut Vec::new()).map(drop)?)
+    };
     eventually("short connections take the shortcut", || {
         for host in &pair.hosts {
             host.ns()?.run("nft reset counters")?;
         }
-        for _ in 0..SAMPLE {
-            probe::ask_tcp(pair.one.ns(), pair.other.service())?;
-        }
+        pair.one.ns().enter(|| (0..SAMPLE).try_for_each(|_| connect()))??;
         for host in &pair.hosts {
             let inner = counter(host, "ordinary")?;
             ensure!(inner >= MIN_PACKETS * SAMPLE, "only {inner} inner packets pass the firewall");
             for direction in ["input", "output"] {
                 let outer = counter(host, direction)?;
+                // A connection that begins its own lease has at least one such packet.
                 ensure!(
-                    outer < inner / 4,
+                    outer < SAMPLE,
                     "{outer} of {inner} packets pass {direction}: {}",
                     cache_status(host)?
                 );
@@ -195,18 +204,21 @@ fn short_connections_take_the_shortcut_and_meet_all_rules(family: Family) {
         // The receivers then verify all checksums.
         set_offloads(&pair, "tx off gro on")?;
         let node = pair.hosts[1].ns()?;
+        // The rules look at an inner port. If they dropped the agents' probes, an agent could turn the offloads of VXLAN off.
+        let inner_ports = INNER_IP - OUTER_UDP + if family == Family::Ipv4 { 20 } else { 40 };
+        let dropping = |port_at: usize| format!("udp dport {VXLAN_PORT} @th,{},16 {PORT} drop", 8 * port_at);
         for (hook, rule, delay) in [
-            ("forward", "ct state new drop", Duration::ZERO),
-            ("input", "udp dport 6784 @th,224,16 != 0x88b5 drop", Duration::from_millis(200)),
-            ("output", "udp dport 6784 @th,224,16 != 0x88b5 drop", Duration::from_millis(200)),
+            ("forward", "ct state new drop".to_owned(), Duration::ZERO),
+            ("input", dropping(inner_ports + 2), END_OF_LEASES),
+            ("output", dropping(inner_ports), END_OF_LEASES),
         ] {
             wait_short_connections_take_it(&pair)?;
             node.nft(&format!(
                 "table inet late {{ chain late {{ type filter hook {hook} priority 0; {rule}; }}; }}"
             ))?;
             pause(delay);
-            let answer = probe::ask_tcp(pair.one.ns(), pair.other.service());
-            ensure!(answer.is_err(), "a connection passes `{rule}` in {hook}");
+            let connection = Probe::tcp(pair.one.ns(), pair.other.service());
+            connection.ensure_dropped().with_context(|| format!("`{rule}` in {hook}"))?;
             node.nft("delete table inet late")?;
         }
         for ns in [pair.one.ns(), pair.other.ns(), &*pair.hosts[0].ns()?, &*node] {
@@ -371,7 +383,8 @@ fn ipsec_ends_the_shortcut_and_gets_no_plain_packet() {
         ))?;
         wait_shown(a, "the node has IPsec policies")?;
         let before = counter(b, "input")?;
-        ensure!(!has_echoes(&flow) && counter(b, "input")? == before, "plain packets arrive");
+        ensure_flow_stops(&pair, &pair.other)?;
+        ensure!(counter(b, "input")? == before, "plain packets arrive");
         Ok(())
     });
 }
@@ -389,19 +402,19 @@ fn long_rules_and_neighbours_of_the_uplink_apply_within_a_lease() {
                 "nft add table ip late {{ chain late {{ type filter hook {hook} priority 0; udp dport {VXLAN_PORT} drop; }}; }}"
             )
         };
-        for (change, undo) in [
-            (dropping("input"), "nft delete table ip late".to_owned()),
-            (dropping("output"), "nft delete table ip late".to_owned()),
-            (format!("ip route add blackhole {peer}"), format!("ip route delete {peer}")),
+        for (change, undo, receiver) in [
+            (dropping("input"), "nft delete table ip late".to_owned(), &pair.one),
+            (dropping("output"), "nft delete table ip late".to_owned(), &pair.other),
+            (format!("ip route add blackhole {peer}"), format!("ip route delete {peer}"), &pair.other),
             (
                 format!("ip neigh replace {peer} dev {UPLINK} lladdr 02:00:00:00:00:01"),
                 format!("ip neigh delete {peer} dev {UPLINK}"),
+                &pair.other,
             ),
         ] {
             wait_outer_per_echo(a, &flow, 0)?;
             a.ns()?.run(&change)?;
-            pause(Duration::from_millis(300));
-            ensure!(!has_echoes(&flow), "the flow continues after `{change}`");
+            ensure_flow_stops(&pair, receiver).context(change)?;
             a.ns()?.run(&undo)?;
         }
         wait_outer_per_echo(a, &flow, 0)?;
@@ -503,7 +516,7 @@ fn long_streams_arrive_whole_and_merged_with_each_offload_off(family: Family) {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_revoked_peer_loses_its_shortcut() {
+fn long_timed_revoked_peer_loses_its_shortcut() {
     run_in_lab(|lab| {
         let [admin, lost] = lab.locked_mesh(["admin", "lost"], &["--encrypt=false"])?;
         admin.ns()?.nft(OUTER_COUNTERS)?;
