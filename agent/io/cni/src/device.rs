@@ -11,6 +11,7 @@ use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::LinkUnspec;
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime};
@@ -160,11 +161,9 @@ pub(super) fn devices_with_alias(host: &Netlink) -> Result<Vec<FoundDevice>, Ker
 
 /// Removes a device, and so both ends of its pair. Succeeds if it no longer exists.
 pub(super) fn remove_device(netlink: &Netlink, device: &FoundDevice) -> Result<(), KernelError> {
-    let mut message = LinkMessage::default();
-    message.header.index = device.index;
     let step = ChangeRequest::modify(
         format!("remove the device {}", device.name),
-        RouteNetlinkMessage::DelLink(message),
+        RouteNetlinkMessage::DelLink(LinkUnspec::new_with_index(device.index).build()),
     );
     match netlink.apply(vec![step]) {
         Err(error) if error.errno() == Some(Errno::NODEV) => Ok(()),

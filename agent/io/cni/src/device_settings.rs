@@ -2,21 +2,14 @@
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, LinkAttribute, LinkFlags, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InetDevConf, LinkAttribute,
 };
+use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use weave_proto::ipv6::IPV6_MIN_MTU;
 
-/// Returns the request that changes attributes of a device and sets flags.
-pub(super) fn set_device(
-    name: &str,
-    attributes: impl IntoIterator<Item = LinkAttribute>,
-    flags: LinkFlags,
-) -> RouteNetlinkMessage {
-    let mut message = LinkMessage::default();
-    message.header.flags = flags;
-    message.header.change_mask = flags;
-    message.attributes = [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes).collect();
-    RouteNetlinkMessage::SetLink(message)
+/// Returns the request that changes an existing device.
+pub(super) fn set_device(link: LinkMessageBuilder<LinkUnspec>) -> RouteNetlinkMessage {
+    RouteNetlinkMessage::SetLink(link.build())
 }
 
 /// Returns the setting that disables automatic IPv6 addresses. `None` if the device cannot have IPv6.

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use netlink_packet_route::link::LinkAttribute;
+use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use rustix::io::Errno;
 use weave_kernel::{KernelError, Netlink};
 
@@ -61,8 +62,9 @@ const fn leads_out(device: &FoundDevice) -> bool {
 
 /// Returns the devices in the namespace with this ID, or none if the namespace has ended.
 fn devices_in(host: &Netlink, netns: i32) -> Result<Vec<FoundDevice>, KernelError> {
-    let mut request = LinkMessage::default();
-    request.attributes.push(LinkAttribute::IfNetnsId(netns));
+    let request = LinkMessageBuilder::<LinkUnspec>::new()
+        .append_extra_attribute(LinkAttribute::IfNetnsId(netns))
+        .build();
     let messages = match host.list_objects("devices of a container", RouteNetlinkMessage::GetLink(request)) {
         // The kernel reports an unknown `IFLA_TARGET_NETNSID` as EINVAL.
         Err(error) if error.errno() == Some(Errno::INVAL) => Vec::new(),

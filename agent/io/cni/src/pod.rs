@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
-use netlink_packet_route::link::LinkFlags;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
+use rtnetlink::LinkUnspec;
 use rustix::io::Errno;
 use weave_kernel::netlink::route::family_of;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
@@ -52,21 +52,22 @@ pub(super) fn configure(pod: &PodNetns, plan: &PodPlan) -> Result<Vec<Route>, Ke
 
     let mut changes = Vec::new();
     if let Some(setting) = no_ipv6_addresses(plan.mtu) {
-        let message = set_device(name, Some(setting), LinkFlags::empty());
+        let message = set_device(LinkUnspec::new_with_name(name).append_extra_attribute(setting));
         changes.push(ChangeRequest::modify(format!("disable IPv6 addresses on {name} of the pod"), message));
     }
     // Most container runtimes do this themselves, but Nomad and `ip netns` do not.
-    changes.push(ChangeRequest::modify("set lo of the pod up", set_device("lo", None, LinkFlags::Up)));
-    let up = set_device(name, None, LinkFlags::Up);
+    let loopback_up = set_device(LinkUnspec::new_with_name("lo").up());
+    changes.push(ChangeRequest::modify("set lo of the pod up", loopback_up));
+    let up = set_device(LinkUnspec::new_with_name(name).up());
     changes.push(ChangeRequest::modify(format!("set {name} of the pod up"), up));
 
     if let Some(address) = plan.broadcast {
-        changes.push(routes::broadcast(index, address));
+        changes.push(routes::broadcast(index, address)?);
     }
     changes.push(add_address(index, plan));
 
     // This comes after the interface is up, because with `arp_notify` going up would send ARP too.
-    let notify = set_device(name, Some(arp_notify()), LinkFlags::empty());
+    let notify = set_device(LinkUnspec::new_with_name(name).append_extra_attribute(arp_notify()));
     changes.push(ChangeRequest::modify(format!("set arp_notify on {name} of the pod"), notify));
     apply_with_routes(pod, plan, index, changes)
 }
@@ -96,7 +97,7 @@ pub(super) fn add_multicast_routes(
         if is_attached_interface(interface) && leaves_by_other_interface(pod, groups, index)? {
             continue;
         }
-        match pod.netlink.apply(vec![routes::multicast(index, groups)]) {
+        match pod.netlink.apply(vec![routes::multicast(index, groups)?]) {
             // An earlier interface keeps the route.
             Err(error) if error.errno() == Some(Errno::EXIST) => {}
             result => result?,
@@ -124,7 +125,7 @@ fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
 
 /// Routes the agent's DNS address through an interface that does not have the default route.
 pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) -> Result<(), KernelError> {
-    match pod.netlink.apply(vec![routes::dns(interface_index(pod, interface)?, gateway)]) {
+    match pod.netlink.apply(vec![routes::dns(interface_index(pod, interface)?, gateway)?]) {
         // A further interface of `weave attach` already has a copy of the first one's route.
         Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
         result => result,
@@ -141,7 +142,7 @@ fn apply_with_routes(
 ) -> Result<Vec<Route>, KernelError> {
     let step = format!("add the neighbour {} on {}", plan.gateway, plan.interface);
     changes.push(ChangeRequest::create(step, neighbour(index, plan.gateway, plan.gateway_mac)));
-    let planned = routes::plan(plan, index, routes::list(&pod.netlink)?);
+    let planned = routes::plan(plan, index, routes::list(&pod.netlink)?)?;
     changes.extend(planned.changes);
     pod.netlink.apply(changes).map(|()| planned.main_table)
 }

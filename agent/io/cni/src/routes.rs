@@ -18,13 +18,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
-};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMetric, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::RouteMessageBuilder;
 use rustix::io::Errno;
-use weave_kernel::netlink::route::{family_of, ip_of, output_index_of};
+use weave_kernel::netlink::route::{family_of, invalid_route, ip_of, output_index_of, route_query};
 use weave_kernel::uapi::{RT_TABLE_LOCAL, RTAX_MTU};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
 use weave_proto::addr::family_bits;
@@ -76,25 +75,25 @@ pub(super) struct RoutePlan {
 
 /// Returns the unicast routes of all tables of a pod.
 pub(super) fn list(pod: &Netlink) -> Result<Vec<FoundRoute>, KernelError> {
-    let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
+    let request = RouteNetlinkMessage::GetRoute(route_query().build());
     Ok(pod.list_objects("the pod's routes", request)?.iter().filter_map(parse).collect())
 }
 
 /// Plans the routes of the interface with this index. `existing` are the pod's routes.
-pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> RoutePlan {
+pub(super) fn plan(plan: &PodPlan, index: u32, existing: Vec<FoundRoute>) -> Result<RoutePlan, KernelError> {
     let others = of_other_networks(existing, index, plan.gateway);
     if !others.is_empty() {
         return plan_next_to_others(plan, index, &others);
     }
     let to_gateway = Route { dst: Cidr::host(plan.gateway), gw: None };
     let routes = std::iter::once(&to_gateway).chain(&plan.routes);
-    let changes = routes.map(|route| create(plan, route, message(index, route))).collect();
-    RoutePlan { changes, main_table: plan.routes.clone() }
+    let changes = routes.map(|route| create(plan, route, |message| message.output_interface(index)));
+    Ok(RoutePlan { changes: changes.collect::<Result<_, _>>()?, main_table: plan.routes.clone() })
 }
 
 /// Plans the routes of a pod that already has other networks, with the routes `others`.
-fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePlan {
-    let standby = standby_routes(plan, index, others);
+fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> Result<RoutePlan, KernelError> {
+    let standby = standby_routes(plan, index, others)?;
     // With standby routes, an earlier interface reaches the same destinations already.
     let main_table = if standby.is_empty() {
         additional_routes(&plan.routes, plan.subnet, plan.gateway, others)
@@ -102,18 +101,20 @@ fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> RoutePla
         Vec::new()
     };
 
-    let mut changes: Vec<_> =
-        main_table.iter().map(|route| create(plan, route, on_link(index, route))).collect();
+    let mut changes = Vec::new();
+    for route in &main_table {
+        changes.push(create(plan, route, |message| on_link(message, index))?);
+    }
     changes.extend(standby);
-    changes.extend(own_table(plan, index));
-    RoutePlan { changes, main_table }
+    changes.extend(own_table(plan, index)?);
+    Ok(RoutePlan { changes, main_table })
 }
 
 /// Returns the changes that copy the routes through the same gateway to a further interface of
 /// `weave attach`. Other interfaces get none.
-fn standby_routes(plan: &PodPlan, index: u32, others: &[Route]) -> Vec<ChangeRequest> {
+fn standby_routes(plan: &PodPlan, index: u32, others: &[Route]) -> Result<Vec<ChangeRequest>, KernelError> {
     if !is_attached_interface(&plan.interface) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let gw = Some(plan.gateway);
     let destinations: BTreeSet<_> =
@@ -121,36 +122,36 @@ fn standby_routes(plan: &PodPlan, index: u32, others: &[Route]) -> Vec<ChangeReq
     // A later interface has a higher index, so the routes of earlier ones take precedence.
     let metric = if plan.gateway.is_ipv6() { IPV6_METRIC + index } else { index };
 
-    let mut changes = Vec::new();
-    for dst in destinations {
-        let route = Route { dst, gw };
-        let mut message = on_link(index, &route);
-        message.attributes.push(RouteAttribute::Priority(metric));
-        changes.push(create(plan, &route, message));
-    }
-    changes
+    destinations
+        .into_iter()
+        .map(|dst| create(plan, &Route { dst, gw }, |message| on_link(message, index).priority(metric)))
+        .collect()
 }
 
 /// Returns the changes that create the interface's own table, and the rule that selects it for packets from
 /// the interface's address.
-fn own_table(plan: &PodPlan, index: u32) -> [ChangeRequest; 2] {
+fn own_table(plan: &PodPlan, index: u32) -> Result<[ChangeRequest; 2], KernelError> {
     let gateway = plan.gateway;
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
-    let mut in_own_table = on_link(index, &default);
-    // The header has only eight bits for the table, so an attribute carries the number.
-    in_own_table.header.table = RouteHeader::RT_TABLE_UNSPEC;
-    in_own_table.attributes.push(RouteAttribute::Table(FIRST_TABLE + index));
+    let in_own_table =
+        create(plan, &default, |message| on_link(message, index).table_id(FIRST_TABLE + index))?;
 
     let mut rule = rule_from(plan.address);
     rule.header.action = RuleAction::ToTable;
     rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
     let step = format!("route packets from {} through {}", plan.address, plan.interface);
-    [create(plan, &default, in_own_table), ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule))]
+    Ok([in_own_table, ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule))])
 }
 
-fn create(plan: &PodPlan, route: &Route, message: RouteMessage) -> ChangeRequest {
+/// Returns the change that adds a route of the plan. `finish` adds the interface and further settings.
+fn create(
+    plan: &PodPlan,
+    route: &Route,
+    finish: impl FnOnce(RouteMessageBuilder) -> RouteMessageBuilder,
+) -> Result<ChangeRequest, KernelError> {
     let step = format!("add a route to {} on {}", route.dst, plan.interface);
-    ChangeRequest::create(step, RouteNetlinkMessage::NewRoute(message))
+    let message = finish(message(&step, route)?);
+    Ok(ChangeRequest::create(step, RouteNetlinkMessage::NewRoute(message.build())))
 }
 
 /// Returns the unicast routes of the main table that belong to other interfaces, in the family of `gateway`.
@@ -172,10 +173,11 @@ fn of_other_networks(existing: Vec<FoundRoute>, index: u32, gateway: IpAddr) -> 
 
 /// Returns the change that routes the agent's DNS address through the interface with this index. Each
 /// interface has its own metric, so a route remains if another interface is removed.
-pub(super) fn dns(index: u32, gateway: IpAddr) -> ChangeRequest {
-    let mut route = on_link(index, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) });
-    route.attributes.push(RouteAttribute::Priority(index));
-    ChangeRequest::create(format!("add a route to {DNS_ADDRESS}"), RouteNetlinkMessage::NewRoute(route))
+pub(super) fn dns(index: u32, gateway: IpAddr) -> Result<ChangeRequest, KernelError> {
+    let step = format!("add a route to {DNS_ADDRESS}");
+    let route = message(&step, &Route { dst: Cidr::host(DNS_ADDRESS.into()), gw: Some(gateway) })?;
+    let route = on_link(route, index).priority(index);
+    Ok(ChangeRequest::create(step, RouteNetlinkMessage::NewRoute(route.build())))
 }
 
 /// Returns the destinations of multicast and broadcast in the family of `address`.
@@ -190,16 +192,14 @@ pub(super) fn groups(address: IpAddr) -> impl Iterator<Item = Cidr> {
 /// The route for IPv6 precedes the kernel's own, and has the smallest MTU. So the pod fragments large packets
 /// itself. Encrypted or narrow paths need fragments, and a VXLAN device in a bridge makes them only for IPv4
 /// multicast.
-pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
-    let mut route = message(index, &Route { dst, gw: None });
+pub(super) fn multicast(index: u32, dst: Cidr) -> Result<ChangeRequest, KernelError> {
+    let step = format!("add a route to {dst}");
+    let mut route = message(&step, &Route { dst, gw: None })?.output_interface(index);
     if dst.first().is_ipv6() {
-        route.header.table = RT_TABLE_LOCAL;
-        route.attributes.extend([
-            RouteAttribute::Priority(IPV6_MULTICAST_METRIC),
-            RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]),
-        ]);
+        route = route.table_id(RT_TABLE_LOCAL.into()).priority(IPV6_MULTICAST_METRIC);
+        route.get_mut().attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(IPV6_MIN_MTU)]));
     }
-    ChangeRequest::create(format!("add a route to {dst}"), RouteNetlinkMessage::NewRoute(route))
+    Ok(ChangeRequest::create(step, RouteNetlinkMessage::NewRoute(route.build())))
 }
 
 /// Returns the change that routes the range's broadcast address. It must come before the interface's address,
@@ -207,12 +207,14 @@ pub(super) fn multicast(index: u32, dst: Cidr) -> ChangeRequest {
 ///
 /// With a locked MTU, packets do not have the flag "don't fragment". A VXLAN device in a bridge treats this
 /// destination as unicast, and would drop packets with that flag if they exceed the path's MTU.
-pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> ChangeRequest {
-    let mut route = message(index, &Route { dst: Cidr::host(address.into()), gw: None });
-    route.header.table = RT_TABLE_LOCAL;
-    route.header.kind = RouteType::Broadcast;
-    route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Lock(LOCK_MTU)]));
-    ChangeRequest::append(format!("add a route to {address}"), RouteNetlinkMessage::NewRoute(route))
+pub(super) fn broadcast(index: u32, address: Ipv4Addr) -> Result<ChangeRequest, KernelError> {
+    let step = format!("add a route to {address}");
+    let mut route = message(&step, &Route { dst: Cidr::host(address.into()), gw: None })?
+        .output_interface(index)
+        .table_id(RT_TABLE_LOCAL.into())
+        .kind(RouteType::Broadcast);
+    route.get_mut().attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Lock(LOCK_MTU)]));
+    Ok(ChangeRequest::append(step, RouteNetlinkMessage::NewRoute(route.build())))
 }
 
 /// Removes the rules for packets from a pod's IPv4 address and from its IPv6 address. Errors are only
@@ -253,28 +255,22 @@ fn rule_from(address: IpAddr) -> RuleMessage {
     rule
 }
 
-/// Returns the message for a route whose gateway has no route itself. The kernel accepts it with
+/// Sets the interface of a route whose gateway has no route itself. The kernel accepts it with
 /// `RTNH_F_ONLINK`.
-fn on_link(index: u32, route: &Route) -> RouteMessage {
-    let mut message = message(index, route);
-    message.header.flags = RouteFlags::Onlink;
-    message
+fn on_link(message: RouteMessageBuilder, index: u32) -> RouteMessageBuilder {
+    message.output_interface(index).onlink()
 }
 
-fn message(index: u32, route: &Route) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = family_of(route.dst.first());
-    message.header.destination_prefix_length = route.dst.prefix();
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.protocol = RouteProtocol::Static;
-    message.header.kind = RouteType::Unicast;
-    message.header.scope = if route.gw.is_some() { RouteScope::Universe } else { RouteScope::Link };
-    if route.dst.prefix() > 0 {
-        message.attributes.push(RouteAttribute::Destination(route.dst.first().into()));
-    }
-    message.attributes.extend(route.gw.map(|gateway| RouteAttribute::Gateway(gateway.into())));
-    message.attributes.push(RouteAttribute::Oif(index));
-    message
+/// Starts the message for a route. By default, it is a static unicast route in the main table. An error names
+/// the `step`.
+fn message(step: &str, route: &Route) -> Result<RouteMessageBuilder, KernelError> {
+    RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(route.dst.first(), route.dst.prefix())
+        .and_then(|message| match route.gw {
+            Some(gateway) => message.gateway(gateway),
+            None => Ok(message.scope(RouteScope::Link)),
+        })
+        .map_err(|error| KernelError::Step { step: step.to_owned(), error: invalid_route(error) })
 }
 
 fn parse(message: &RouteNetlinkMessage) -> Option<FoundRoute> {

@@ -10,9 +10,8 @@
 use std::os::fd::AsRawFd;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
-};
+use netlink_packet_route::link::{InfoData, InfoVeth, LinkMessage};
+use rtnetlink::{LinkUnspec, LinkVeth};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_proto::local::cni::{AttachmentKey, BootTime};
@@ -94,44 +93,35 @@ pub(super) fn create_veth(host: &Netlink, pod_end: PodEnd<'_>, plan: &VethPlan) 
 fn changes(plan: &VethPlan, pod_end: PodEnd<'_>) -> Vec<ChangeRequest> {
     let name = &plan.host_interface;
     let alias = DeviceAlias::new(&plan.key, &plan.network, &plan.begun).to_string();
-    let mut settings = vec![LinkAttribute::IfAlias(alias)];
+    let mut settings = LinkUnspec::new_with_name(name).alias(alias);
     if let Some(setting) = no_ipv6_addresses(plan.mtu) {
-        settings.push(setting);
+        settings = settings.append_extra_attribute(setting);
     }
     vec![
         ChangeRequest::create(
             format!("create the device {name} for {}", plan.key),
             RouteNetlinkMessage::NewLink(veth(plan, pod_end)),
         ),
+        ChangeRequest::modify(format!("set the alias of the device {name}"), set_device(settings)),
         ChangeRequest::modify(
-            format!("set the alias of the device {name}"),
-            set_device(name, settings, LinkFlags::empty()),
+            format!("set the device {name} up"),
+            set_device(LinkUnspec::new_with_name(name).up()),
         ),
-        ChangeRequest::modify(format!("set the device {name} up"), set_device(name, None, LinkFlags::Up)),
     ]
 }
 
 fn veth(plan: &VethPlan, pod_end: PodEnd<'_>) -> LinkMessage {
-    let mut peer = LinkMessage::default();
-    peer.attributes = vec![
-        LinkAttribute::IfName(plan.pod_interface.clone()),
-        LinkAttribute::Address(plan.pod_mac.to_vec()),
-        LinkAttribute::Mtu(plan.mtu),
-    ];
+    let mut peer =
+        LinkUnspec::new_with_name(&plan.pod_interface).address(plan.pod_mac.to_vec()).mtu(plan.mtu);
     if let PodEnd::InPod(pod) = pod_end {
-        peer.attributes.push(LinkAttribute::NetNsFd(pod.namespace().as_raw_fd()));
+        peer = peer.setns_by_fd(pod.namespace().as_raw_fd());
     }
 
-    let mut message = LinkMessage::default();
-    message.attributes = vec![
-        LinkAttribute::IfName(plan.host_interface.clone()),
-        LinkAttribute::Address(plan.key.host_mac().to_vec()),
-        LinkAttribute::Mtu(plan.mtu),
-        LinkAttribute::Controller(plan.bridge),
-        LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
-        ]),
-    ];
-    message
+    LinkVeth::new(&plan.host_interface, &plan.pod_interface)
+        .address(plan.key.host_mac().to_vec())
+        .mtu(plan.mtu)
+        .controller(plan.bridge)
+        // The builder's own description of the peer has only a name.
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+        .build()
 }

@@ -9,9 +9,12 @@ use netlink_packet_core::{
     NetlinkPayload,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
+use rtnetlink::{LinkUnspec, RouteMessageBuilder};
 use rustix::io::Errno;
 use rustix::net::sockopt::{socket_domain, socket_protocol};
 use weave_proto::addr::family_bits;
@@ -105,25 +108,19 @@ impl Netlink {
     /// Returns the index of the device by which packets to `to` leave. Without a route, the kernel answers
     /// with an error. `None` if the route has no device.
     pub fn output_index(&self, from: Option<IpAddr>, to: IpAddr) -> io::Result<Option<u32>> {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family_of(to);
-        request.header.destination_prefix_length = family_bits(to);
-        request.attributes.push(RouteAttribute::Destination(to.into()));
+        let mut request = route_query().destination_prefix(to, family_bits(to)).map_err(invalid_route)?;
         if let Some(from) = from {
-            request.header.source_prefix_length = family_bits(from);
-            request.attributes.push(RouteAttribute::Source(from.into()));
+            request = request.source_prefix(from, family_bits(from)).map_err(invalid_route)?;
         }
 
-        let reply = self.find(RouteNetlinkMessage::GetRoute(request))?;
+        let reply = self.find(RouteNetlinkMessage::GetRoute(request.build()))?;
         let RouteNetlinkMessage::NewRoute(route) = reply else { return Err(unexpected_reply()) };
         Ok(output_index_of(&route))
     }
 
     /// Returns the device with this name. `None` if there is none.
     pub fn device(&self, name: &str) -> Result<Option<LinkMessage>, KernelError> {
-        let mut request = LinkMessage::default();
-        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
-        request.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+        let request = LinkUnspec::new_with_name(name).append_extra_attribute(skip_statistics()).build();
         let error = match self.find(RouteNetlinkMessage::GetLink(request)) {
             Ok(RouteNetlinkMessage::NewLink(device)) => return Ok(Some(device)),
             Err(error) if errno(&error) == Some(Errno::NODEV) => return Ok(None),
@@ -132,6 +129,26 @@ impl Netlink {
         };
         Err(KernelError::Step { step: format!("look up the device {name}"), error })
     }
+}
+
+/// Starts a request that lists or looks up routes. It clears the builder's default table, protocol and type.
+/// With strict checking, the kernel filters a list by them, and refuses a lookup that has them.
+pub fn route_query() -> RouteMessageBuilder {
+    RouteMessageBuilder::<IpAddr>::new()
+        .table_id(RouteHeader::RT_TABLE_UNSPEC.into())
+        .protocol(RouteProtocol::Unspec)
+        .kind(RouteType::Unspec)
+}
+
+/// Converts the error of a route's builder, which refuses addresses of different families. `rtnetlink` does not
+/// export the error's type.
+pub fn invalid_route(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, error)
+}
+
+/// Returns the attribute that requests devices without their statistics, which are most of the data.
+pub fn skip_statistics() -> LinkAttribute {
+    LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])
 }
 
 /// Returns whether [`Netlink::output_index`] has failed because there is no route, or one of the type

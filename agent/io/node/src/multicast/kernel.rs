@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
-use netlink_packet_route::link::{
-    BridgeMulticastRouterType, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVxlan,
-    LinkAttribute, LinkInfo, LinkMessage,
-};
+use netlink_packet_route::link::{BridgeMulticastRouterType, LinkMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::{LinkBridgePort, LinkUnspec};
 use weave_kernel::names::{MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
 use weave_kernel::uapi::{MDBA_MDB, MDBA_MDB_ENTRY, MDBA_MDB_ENTRY_INFO, RTM_GETMDB};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, read_u32};
@@ -17,7 +15,7 @@ use weave_proto::Names;
 
 use super::entries::ForwardingEntries;
 use crate::firewall::elements::{IPV4, IPV6};
-use crate::net::messages::{by_name, device_info, no_ipv6_addresses, tunnel, up, vxlan_settings};
+use crate::net::messages::{no_ipv6_addresses, tunnel, vxlan};
 use crate::net::observe::{self, ObservedDevice};
 
 /// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when
@@ -131,19 +129,17 @@ fn is_set_up(device: &ObservedDevice, bridge: u32) -> bool {
 
 /// Returns the request that creates the VXLAN device.
 fn new_device(names: &Names) -> LinkMessage {
-    let mut settings = vxlan_settings(names, MULTICAST_VXLAN_ID);
-    settings.push(InfoVxlan::Ttl(MULTICAST_VXLAN_TTL));
-    by_name(MULTICAST_VXLAN, [device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))])
+    vxlan(names, MULTICAST_VXLAN, MULTICAST_VXLAN_ID).ttl(MULTICAST_VXLAN_TTL).build()
 }
 
 /// Returns the requests that make the existing device a port of the bridge, in order.
 fn device_settings(bridge: u32) -> Vec<LinkMessage> {
-    let into_bridge = [LinkAttribute::Mtu(DEVICE_MTU), LinkAttribute::Controller(bridge)];
-    let mut messages = vec![by_name(MULTICAST_VXLAN, into_bridge)];
+    let device = || LinkUnspec::new_with_name(MULTICAST_VXLAN);
+    let mut messages = vec![device().mtu(DEVICE_MTU).controller(bridge).build()];
     // With a link-local address, the device would send its own neighbour discovery to the other nodes.
     let kernel_has_ipv6 = std::path::Path::new("/proc/net/if_inet6").exists();
     if kernel_has_ipv6 {
-        messages.push(by_name(MULTICAST_VXLAN, [no_ipv6_addresses()]));
+        messages.push(device().append_extra_attribute(no_ipv6_addresses()).build());
     }
     messages.push(port_settings());
     messages
@@ -152,13 +148,14 @@ fn device_settings(bridge: u32) -> Vec<LinkMessage> {
 /// Returns the request that sets the VXLAN device up as a port of the bridge. It is marked as a multicast
 /// router's port, so it gets the packets of all groups. It gets no unicast.
 fn port_settings() -> LinkMessage {
-    let flags = InfoPortData::BridgePort(vec![
-        InfoBridgePort::Learning(false),
-        InfoBridgePort::UnicastFlood(false),
-        InfoBridgePort::MulticastRouter(BridgeMulticastRouterType::Permanent),
-    ]);
-    let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(flags)];
-    up(by_name(MULTICAST_VXLAN, [LinkAttribute::LinkInfo(info)]))
+    // The index 0 makes the kernel look for the name.
+    LinkBridgePort::new(0)
+        .name(MULTICAST_VXLAN)
+        .learning(false)
+        .flood(false)
+        .mcast_router(BridgeMulticastRouterType::Permanent)
+        .up()
+        .build()
 }
 
 /// Changes the forwarding entries from `found` to `desired`. Removals come first, so that no node gets a

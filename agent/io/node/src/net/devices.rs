@@ -1,11 +1,12 @@
 //! Lists the node's devices, and finds the kinds of devices that the kernel lacks.
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
+use netlink_packet_route::link::InfoKind;
+use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use rustix::io::Errno;
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 
-use super::{messages, observe};
+use super::observe;
 
 /// The kinds of devices without which no pod can be attached or reached.
 const KINDS: [(&str, InfoKind); 3] =
@@ -21,11 +22,12 @@ pub fn missing_devices() -> Result<Vec<&'static str>, KernelError> {
     let route = Netlink::open_route()?;
     let mut missing = Vec::new();
     for (name, kind) in KINDS {
-        let mut message =
-            messages::by_name("weavedoctor", [LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)])]);
         // This MAC address of one byte makes the request fail, so no device is created. The error shows whether the kernel
         // knows the kind: EINVAL if it does, EOPNOTSUPP if not.
-        message.attributes.push(LinkAttribute::Address(vec![0]));
+        let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
+            .name("weavedoctor")
+            .address(vec![0])
+            .build();
         let step = format!("ask the kernel for devices of the kind {name}");
         match route.apply(vec![ChangeRequest::create(step, RouteNetlinkMessage::NewLink(message))]) {
             Err(error) if error.errno() == Some(Errno::OPNOTSUPP) => missing.push(name),

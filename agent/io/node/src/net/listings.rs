@@ -2,23 +2,22 @@
 //! decodes the replies.
 
 use netlink_packet_route::address::AddressMessage;
-use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol};
+use netlink_packet_route::route::{RouteHeader, RouteProtocol};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use weave_kernel::names::ROUTE_PROTOCOL;
-use weave_kernel::netlink::route::decode;
+use weave_kernel::netlink::route::{decode, route_query, skip_statistics};
 use weave_kernel::uapi::RT_TABLE_LOCAL;
 use weave_nftables::IpFamily;
 
 /// The kernel's table with the node's own addresses.
 pub(super) const LOCAL_TABLE: u32 = RT_TABLE_LOCAL as u32;
 
-/// Requests all devices, without their statistics, which are most of the data.
+/// Requests all devices, without their statistics.
 pub(super) fn list_devices() -> RouteNetlinkMessage {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-    RouteNetlinkMessage::GetLink(message)
+    let request = LinkMessageBuilder::<LinkUnspec>::new().append_extra_attribute(skip_statistics());
+    RouteNetlinkMessage::GetLink(request.build())
 }
 
 pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessage {
@@ -30,19 +29,22 @@ pub(super) fn list_addresses(index: u32, family: IpFamily) -> RouteNetlinkMessag
 
 /// Requests the agent's routes in the main table.
 pub(super) fn list_own_routes(family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(family);
-    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    RouteNetlinkMessage::GetRoute(message)
+    let request = routes_of(family)
+        .table_id(RouteHeader::RT_TABLE_MAIN.into())
+        .protocol(RouteProtocol::Other(ROUTE_PROTOCOL));
+    RouteNetlinkMessage::GetRoute(request.build())
 }
 
 /// Requests the routes of one table, or with `None` those of all tables.
 pub(super) fn list_routes(table: Option<u32>, family: IpFamily) -> RouteNetlinkMessage {
-    let mut message = RouteMessage::default();
-    message.header.address_family = address_family(family);
-    message.attributes.extend(table.map(RouteAttribute::Table));
-    RouteNetlinkMessage::GetRoute(message)
+    let table = table.unwrap_or_else(|| RouteHeader::RT_TABLE_UNSPEC.into());
+    RouteNetlinkMessage::GetRoute(routes_of(family).table_id(table).build())
+}
+
+fn routes_of(family: IpFamily) -> RouteMessageBuilder {
+    let mut request = route_query();
+    request.get_mut().header.address_family = address_family(family);
+    request
 }
 
 /// Requests the neighbours on all devices. Each pod's neighbour is on its own port, so this saves one request

@@ -11,20 +11,22 @@ use netlink_packet_route::RouteNetlinkMessage::{
 };
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridge,
-    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
-    LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridgePort,
+    InfoKind, LinkAttribute,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::{
+    LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+};
 use weave_kernel::names::{
     MAX_GROUPS_PER_POD, MAX_PORTS, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS,
 };
-use weave_kernel::netlink::route::{self, family_of};
+use weave_kernel::netlink::route::{self, family_of, invalid_route};
 use weave_kernel::uapi::RTAX_MTU;
 use weave_proto::{Cidr, Names};
 
@@ -56,6 +58,8 @@ pub(super) enum EncodeError {
     TunDevice,
     #[error("the agent adds no route of this form")]
     UnsupportedRoute,
+    #[error(transparent)]
+    InvalidRoute(#[from] io::Error),
 }
 
 impl From<EncodeError> for io::Error {
@@ -109,7 +113,7 @@ pub(super) fn encode_step(
 pub(super) fn encode_deletion(step: &Step, indices: &Indices) -> Result<Vec<u8>, EncodeError> {
     let index = |device: &str| index_of(indices, device);
     let message = match step {
-        Step::DeleteDevice { name, .. } => DelLink(by_index(index(name)?, [])),
+        Step::DeleteDevice { name, .. } => DelLink(LinkUnspec::new_with_index(index(name)?).build()),
         Step::DeleteAddress { device, address, prefix } => {
             let mut message = address_message(index(device)?, *address);
             message.header.prefix_len = *prefix;
@@ -117,12 +121,12 @@ pub(super) fn encode_deletion(step: &Step, indices: &Indices) -> Result<Vec<u8>,
         }
         Step::DeleteRoute { key, route } => {
             // In a deletion, this type and this scope match any route.
-            let mut message = route_by_key(*key, RouteType::Unspec, RouteScope::NoWhere);
+            let mut message = route_by_key(*key)?.kind(RouteType::Unspec).scope(RouteScope::NoWhere);
             // Another pod may have the address now. Its route uses another device.
             if let Some(device) = route.device() {
-                message.attributes.push(RouteAttribute::Oif(index(device)?));
+                message = message.output_interface(index(device)?);
             }
-            DelRoute(message)
+            DelRoute(message.build())
         }
         Step::DeleteRule { destination, priority } => DelRule(rule(*destination, *priority)),
         Step::DeleteNeighbour { device, address } => DelNeighbour(neighbour(index(device)?, *address, None)),
@@ -139,14 +143,13 @@ fn index_of(indices: &Indices, device: &str) -> Result<u32, EncodeError> {
 
 /// Returns the requests that create a veth pair and set both ends up.
 pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>> {
-    let veth = device_info(InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(by_name(peer, []))));
-    let mut requests = vec![create(NewLink(up(by_name(name, [veth]))))];
+    let mut requests = vec![create(NewLink(LinkVeth::new(name, peer).up().build()))];
     if has_ipv6 {
         // The kernel would announce a link-local address, and the firewall would count these packets as
         // dropped.
-        requests.push(set_link(by_name(peer, [no_ipv6_addresses()])));
+        requests.push(set_link(LinkUnspec::new_with_name(peer).append_extra_attribute(no_ipv6_addresses())));
     }
-    requests.push(set_link(up(by_name(peer, []))));
+    requests.push(set_link(LinkUnspec::new_with_name(peer).up()));
     requests
 }
 
@@ -165,45 +168,20 @@ fn delete(message: RouteNetlinkMessage) -> Vec<u8> {
 }
 
 pub(super) fn set_alias(index: u32, alias: String) -> Vec<u8> {
-    set_link(by_index(index, [LinkAttribute::IfAlias(alias)]))
+    set_link(LinkUnspec::new_with_index(index).alias(alias))
 }
 
 /// Encodes a request that changes an existing device, as `ip link set` does.
-fn set_link(message: LinkMessage) -> Vec<u8> {
-    route::encode(NewLink(message), NLM_F_ACK)
+fn set_link<T>(link: LinkMessageBuilder<T>) -> Vec<u8> {
+    route::encode(NewLink(link.build()), NLM_F_ACK)
 }
 
-/// Starts a message about the device with this index.
-fn by_index(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
-    let mut message = LinkMessage::default();
-    message.header.index = index;
-    message.attributes.extend(attributes);
-    message
-}
-
-/// Starts a message about the device with this name.
-pub(crate) fn by_name(name: &str, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
-    // The index 0 makes the kernel look for the name.
-    by_index(0, [LinkAttribute::IfName(name.to_owned())].into_iter().chain(attributes))
-}
-
-/// Makes the message set its device up.
-pub(crate) const fn up(mut message: LinkMessage) -> LinkMessage {
-    message.header.flags = LinkFlags::Up;
-    message.header.change_mask = LinkFlags::Up;
-    message
-}
-
-pub(crate) fn device_info(kind: InfoKind, data: InfoData) -> LinkAttribute {
-    LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind), LinkInfo::Data(data)])
-}
-
-/// Returns the request that creates a device with the settings of its kind, and sets it up.
-fn new_link(name: &str, device: &Device, info: LinkAttribute, mtu: u32) -> Vec<u8> {
-    let mac = device.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec()));
-    let group = LinkAttribute::Group(device.kind.group());
-    let attributes = mac.into_iter().chain([LinkAttribute::Mtu(mtu), group, info]);
-    create(NewLink(up(by_name(name, attributes))))
+/// Returns the request that creates a device and sets it up. `link` has its name and the settings of its kind.
+fn new_link<T>(mut link: LinkMessageBuilder<T>, device: &Device, mtu: u32) -> Vec<u8> {
+    if let Some(mac) = device.mac {
+        link = link.address(mac.0.to_vec());
+    }
+    create(NewLink(link.mtu(mtu).link_group(device.kind.group()).up().build()))
 }
 
 /// Returns all requests that create one of the agent's devices.
@@ -212,23 +190,17 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Result<Vec<Vec<u
         // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation,
         // or to the current value, does not count. So create the bridge with another MTU, and then change it.
         DeviceKind::Bridge => {
-            let info =
-                device_info(InfoKind::Bridge, InfoData::Bridge(bridge_settings(BridgeMode::of(device))));
-            let set_mtu = set_link(by_name(name, [LinkAttribute::Mtu(device.mtu)]));
-            vec![new_link(name, device, info, device.mtu - 1), set_mtu]
+            let bridge = with_bridge_mode(LinkBridge::new(name), BridgeMode::of(device));
+            let set_mtu = set_link(LinkUnspec::new_with_name(name).mtu(device.mtu));
+            vec![new_link(bridge, device, device.mtu - 1), set_mtu]
         }
         DeviceKind::Vxlan => {
-            let source_ports = InfoVxlan::PortRange(VXLAN_SOURCE_PORTS.into_inner());
-            vec![new_link(name, device, vxlan_info(names, source_ports), device.mtu)]
+            let (min, max) = VXLAN_SOURCE_PORTS.into_inner();
+            vec![new_link(vxlan(names, name, VXLAN_ID).port_range(min, max), device, device.mtu)]
         }
         // The local address `::` makes the device use an IPv6 socket.
         DeviceKind::Vxlan6 => {
-            vec![new_link(
-                name,
-                device,
-                vxlan_info(names, InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED)),
-                device.mtu,
-            )]
+            vec![new_link(vxlan(names, name, VXLAN_ID).local6(Ipv6Addr::UNSPECIFIED), device, device.mtu)]
         }
         DeviceKind::Tun => return Err(EncodeError::TunDevice),
     })
@@ -237,39 +209,24 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Result<Vec<Vec<u
 /// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the
 /// pods for their groups. VLAN filtering is off by default. Kernels without it refuse the attribute, so
 /// [`set_attributes`] sends it only to a bridge that filters.
-fn bridge_settings(mode: BridgeMode) -> Vec<InfoBridge> {
+fn with_bridge_mode(
+    bridge: LinkMessageBuilder<LinkBridge>,
+    mode: BridgeMode,
+) -> LinkMessageBuilder<LinkBridge> {
     let has_multicast = mode == BridgeMode::Multicast;
-    let mut settings = vec![
-        InfoBridge::StpState(BridgeStpState::Disabled),
-        InfoBridge::MulticastSnooping(has_multicast),
-        InfoBridge::MulticastQuerier(has_multicast),
-    ];
-    if has_multicast {
-        settings.push(InfoBridge::MulticastHashMax(MAX_BRIDGE_GROUPS));
-    }
-    settings
+    let bridge =
+        bridge.stp_state(BridgeStpState::Disabled).mcast_snooping(has_multicast).mcast_querier(has_multicast);
+    if has_multicast { bridge.mcast_hash_max(MAX_BRIDGE_GROUPS) } else { bridge }
 }
 
-/// Sets a VXLAN device to use only the agent's forwarding entries. Entries learned from packets could be
-/// forged.
+/// Describes a VXLAN device that uses only the agent's forwarding entries. Entries learned from packets could
+/// be forged.
 ///
 /// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner
 /// packet. The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a
 /// checksum are dropped by default.
-pub(crate) fn vxlan_settings(names: &Names, id: u32) -> Vec<InfoVxlan> {
-    vec![
-        InfoVxlan::Id(id),
-        InfoVxlan::Port(names.vxlan_port),
-        InfoVxlan::Learning(false),
-        InfoVxlan::UDPCsum(true),
-        InfoVxlan::Tos(TOS_INHERIT),
-    ]
-}
-
-fn vxlan_info(names: &Names, further_setting: InfoVxlan) -> LinkAttribute {
-    let mut settings = vxlan_settings(names, VXLAN_ID);
-    settings.push(further_setting);
-    device_info(InfoKind::Vxlan, InfoData::Vxlan(settings))
+pub(crate) fn vxlan(names: &Names, name: &str, id: u32) -> LinkMessageBuilder<LinkVxlan> {
+    LinkVxlan::new(name, id).port(names.vxlan_port).learning(false).udp_csum(true).tos(TOS_INHERIT)
 }
 
 /// Returns the requests for a change of an existing device.
@@ -283,31 +240,35 @@ fn adjustments(index: u32, change: &DeviceChange) -> Vec<Vec<u8>> {
 
 /// Lets an existing VXLAN device copy the DSCP. The kernel refuses this change in one message with an MTU.
 fn inherit_tos(index: u32) -> Vec<u8> {
-    let info = device_info(InfoKind::Vxlan, InfoData::Vxlan(vec![InfoVxlan::Tos(TOS_INHERIT)]));
-    set_link(by_index(index, [info]))
+    set_link(
+        LinkMessageBuilder::<LinkVxlan>::new_with_info_kind(InfoKind::Vxlan).index(index).tos(TOS_INHERIT),
+    )
 }
 
 /// Changes attributes of an existing device, and sets it up.
 fn set_attributes(index: u32, change: &DeviceChange) -> Vec<u8> {
-    let mut bridge = change.bridge_mode.map(bridge_settings).unwrap_or_default();
-    if change.disable_vlan_filter {
-        bridge.push(InfoBridge::VlanFiltering(false));
+    // Without a kind, the message applies to any device.
+    let mut link = if change.bridge_mode.is_some() || change.disable_vlan_filter {
+        LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
+    } else {
+        LinkMessageBuilder::default()
+    };
+    if let Some(mode) = change.bridge_mode {
+        link = with_bridge_mode(link, mode);
     }
-
-    let mut message = up(by_index(index, []));
-    if !bridge.is_empty() {
-        message.attributes.push(device_info(InfoKind::Bridge, InfoData::Bridge(bridge)));
+    if change.disable_vlan_filter {
+        link = link.vlan_filtering(false);
     }
     if let Some(mac) = change.mac {
-        message.attributes.push(LinkAttribute::Address(mac.0.to_vec()));
+        link = link.address(mac.0.to_vec());
     }
     if let Some(mtu) = change.mtu {
-        message.attributes.push(LinkAttribute::Mtu(mtu));
+        link = link.mtu(mtu);
     }
     if let Some(group) = change.group {
-        message.attributes.push(LinkAttribute::Group(group));
+        link = link.link_group(group);
     }
-    set_link(message)
+    set_link(link.index(index).up())
 }
 
 /// The host's end of a pod's veth pair.
@@ -319,12 +280,11 @@ struct Port {
 /// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because
 /// the kernel would send router solicitations from it to the pod.
 fn enslave(port: Port, bridge: u32) -> Vec<u8> {
-    let mut message =
-        up(by_index(port.index, [LinkAttribute::Controller(bridge), LinkAttribute::Group(PORT_GROUP)]));
+    let mut link = LinkUnspec::new_with_index(port.index).controller(bridge).link_group(PORT_GROUP).up();
     if port.has_ipv6 {
-        message.attributes.push(no_ipv6_addresses());
+        link = link.append_extra_attribute(no_ipv6_addresses());
     }
-    set_link(message)
+    set_link(link)
 }
 
 /// Returns the attribute that keeps the kernel from giving a device IPv6 addresses.
@@ -338,23 +298,20 @@ pub(crate) fn no_ipv6_addresses() -> LinkAttribute {
 /// `bridge-nf-call-iptables`, the kernel bridges packets that DNAT redirects to a pod on the same bridge, and
 /// isolation would drop them.
 fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
-    let mut flags = vec![
-        InfoBridgePort::HairpinMode(true),
-        InfoBridgePort::Learning(false),
-        InfoBridgePort::UnicastFlood(false),
-        InfoBridgePort::MulticastFlood(has_multicast),
-        InfoBridgePort::BroadcastFlood(has_multicast),
-        InfoBridgePort::Isolated(false),
-    ];
+    let mut link = LinkBridgePort::new(port)
+        .hairpin(true)
+        .learning(false)
+        .flood(false)
+        .mcast_flood(has_multicast)
+        .bcast_flood(has_multicast)
+        .isolated(false);
     if has_multicast {
         // Kernels before 6.3 ignore this limit.
-        flags.push(InfoBridgePort::MulticastMaxGroups(MAX_GROUPS_PER_POD));
+        link = link.append_info_data(InfoBridgePort::MulticastMaxGroups(MAX_GROUPS_PER_POD));
         // Otherwise a pod that sends PIM gets all groups.
-        flags.push(InfoBridgePort::MulticastRouter(BridgeMulticastRouterType::Disabled));
+        link = link.mcast_router(BridgeMulticastRouterType::Disabled);
     }
-    let info =
-        vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(InfoPortData::BridgePort(flags))];
-    set_link(by_index(port, [LinkAttribute::LinkInfo(info)]))
+    set_link(link)
 }
 
 /// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds
@@ -374,34 +331,25 @@ fn address_message(index: u32, address: IpAddr) -> AddressMessage {
     message
 }
 
-/// Describes a route of the agent in the main table.
-fn route_by_key(key: RouteKey, kind: RouteType, scope: RouteScope) -> RouteMessage {
-    let mut message = RouteMessage::default();
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
-    message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
-    message.header.kind = kind;
-    message.header.scope = scope;
-    message.header.address_family = family_of(key.destination.first());
-    message.header.destination_prefix_length = key.destination.prefix();
-    message.attributes.push(RouteAttribute::Destination(key.destination.first().into()));
-    message.attributes.push(RouteAttribute::Priority(key.metric));
-    message
+/// Describes a route of the agent. By default, it is a unicast route of global scope in the main table.
+fn route_by_key(key: RouteKey) -> io::Result<RouteMessageBuilder> {
+    RouteMessageBuilder::<IpAddr>::new()
+        .protocol(RouteProtocol::Other(ROUTE_PROTOCOL))
+        .priority(key.metric)
+        .destination_prefix(key.destination.first(), key.destination.prefix())
+        .map_err(invalid_route)
 }
 
 fn route_message(key: RouteKey, route: &Route, indices: &Indices) -> Result<RouteMessage, EncodeError> {
+    let message = route_by_key(key)?;
     let mut message = match route {
         Route::Other(_) => return Err(EncodeError::UnsupportedRoute),
-        Route::Unreachable => route_by_key(key, RouteType::Unreachable, RouteScope::Universe),
-        Route::Direct { .. } => route_by_key(key, RouteType::Unicast, RouteScope::Link),
-        Route::Via { gateway, .. } => {
-            let mut message = route_by_key(key, RouteType::Unicast, RouteScope::Universe);
-            message.header.flags = RouteFlags::Onlink;
-            message.attributes.push(RouteAttribute::Gateway((*gateway).into()));
-            message
-        }
+        Route::Unreachable => message.kind(RouteType::Unreachable),
+        Route::Direct { .. } => message.scope(RouteScope::Link),
+        Route::Via { gateway, .. } => message.onlink().gateway(*gateway).map_err(invalid_route)?,
     };
     if let Some(device) = route.device() {
-        message.attributes.push(RouteAttribute::Oif(index_of(indices, device)?));
+        message = message.output_interface(index_of(indices, device)?);
     }
 
     let (source, mtu) = match route {
@@ -410,10 +358,12 @@ fn route_message(key: RouteKey, route: &Route, indices: &Indices) -> Result<Rout
         Route::Unreachable | Route::Other(_) => (None, None),
     };
     if let Some(mtu) = mtu {
-        message.attributes.push(mtu_metrics(key.destination, mtu));
+        message.get_mut().attributes.push(mtu_metrics(key.destination, mtu));
     }
-    message.attributes.extend(source.map(|source| RouteAttribute::PrefSource(source.into())));
-    Ok(message)
+    if let Some(source) = source {
+        message = message.pref_source(source).map_err(invalid_route)?;
+    }
+    Ok(message.build())
 }
 
 fn mtu_metrics(destination: Cidr, mtu: u32) -> RouteAttribute {
