@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use weave_netns::userland::Userland;
-use weave_netns::wait::eventually_true;
+use weave_netns::wait::until;
 
 /// Number of log lines in an error message.
 const LOG_LINES: usize = 25;
@@ -54,9 +54,8 @@ impl Daemon {
     /// Sends `signal`, such as `TERM`, and waits until the program has ended.
     pub(crate) fn stop(&mut self, userland: &Userland, signal: &str) -> Result<()> {
         self.signal(userland, signal)?;
-        let outer = &mut self.outer;
-        eventually_true("a daemon ends", || outer.try_wait().is_ok_and(|ended| ended.is_some()))
-            .with_context(|| self.name)
+        until(&format!("{} has an exit status", self.name), || Ok(self.outer.try_wait()?), Option::is_some)
+            .map(drop)
     }
 
     pub(crate) fn signal(&self, userland: &Userland, signal: &str) -> Result<()> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use weave_netns::command::{self, Finished};
 use weave_netns::ns::Netns;
@@ -86,6 +86,16 @@ impl Kubectl {
     /// Sends a PUT request to a path of the API.
     pub fn put(&self, path: &str, document: &Value) -> Result<Value> {
         self.raw("replace", path, document)
+    }
+
+    /// Checks that a pod's TCP connection to `HOST:PORT` gets no response. The test must also show that it works when it is allowed.
+    pub fn ensure_dropped(&self, pod: &str, server: &str) -> Result<()> {
+        let finished = self.finish(&["exec", pod, "--", "web", "connect", server])?;
+        ensure!(
+            finished.stderr.contains("Error: connection timed out"),
+            "{pod} to {server} should be dropped: {finished:?}"
+        );
+        Ok(())
     }
 
     /// Returns the Nodes, the pods, the Events and the ends of the agents' logs.

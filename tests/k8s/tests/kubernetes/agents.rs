@@ -10,9 +10,10 @@ use weave_k8s::agents::{Agents, RECLAIM_AFTER, condition, join_from_outside, pee
 use weave_k8s::cluster::manifest;
 use weave_k8s::control_plane::{API_SERVICE, SERVICE_RANGE};
 use weave_k8s::wait::eventually;
+use weave_netns::probe::{self, Probe};
 use weave_netns::program::Version;
-use weave_netns::wait::{eventually_true, throughout};
-use weave_netns::{Host, Lab, Pod, probe, run_in_lab};
+use weave_netns::wait::{throughout, until};
+use weave_netns::{Host, Lab, Pod, command, run_in_lab};
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
@@ -53,8 +54,7 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
         std::fs::remove_file(&other)?;
         std::fs::remove_file(cluster.hosts[0].cni_conf_dir().join("10-weave.conflist"))?;
         eventually("the conflist is restored", || {
-            ensure!(cluster.hosts[0].cni_conf_dir().join("10-weave.conflist").is_file(), "not there");
-            Ok(())
+            Ok(std::fs::read(cluster.hosts[0].cni_conf_dir().join("10-weave.conflist")).map(drop)?)
         })
     });
 }
@@ -78,14 +78,12 @@ fn check_shared_universe(release: Version) {
         cluster.launch(0)?;
         cluster.wait_ready(&cluster.hosts[0], 1)?;
         cluster.create_node(1)?;
-        let has_target_node2 = || -> Result<bool> {
+        let check_target_node2 = |is_expected: bool| {
             let targets = cluster.hosts[0].status(&[])?["router"]["targets"].to_string();
-            Ok(targets.contains(&cluster.hosts[1].address().to_string()))
-        };
-        eventually("the new Node is a target", || {
-            ensure!(has_target_node2()?, "not yet");
+            ensure!(targets.contains(&cluster.hosts[1].address().to_string()) == is_expected, "{targets}");
             Ok(())
-        })?;
+        };
+        eventually("the new Node is a target", || check_target_node2(true))?;
         cluster.hosts[1].install(release, release)?;
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
@@ -94,10 +92,7 @@ fn check_shared_universe(release: Version) {
         join_mixed_cluster(&cluster, &cluster.hosts[0].weave(&["token", &first, &last])?)?;
         cluster.hosts[1].stop_agent()?;
         cluster.plane.kubectl()?.run(&["delete", "node", "node2"])?;
-        eventually("the deleted Node is no target", || {
-            ensure!(!has_target_node2()?, "still");
-            Ok(())
-        })?;
+        eventually("the deleted Node is no target", || check_target_node2(false))?;
         check_outside_machines(&cluster)
     });
 }
@@ -183,19 +178,19 @@ fn check_policy_names_container(cluster: &Agents, named: &Pod, other: &Pod) -> R
     kubectl.post("/api/v1/namespaces/lab/pods", &object)?;
     let pod = cluster.hosts[2].pod("inside")?;
     let _servers = [pod.serve()?, named.serve()?, other.serve()?];
-    let both_directions = |container: &Pod| {
-        [probe::ask_tcp(pod.ns(), container.service()), probe::ask_tcp(container.ns(), pod.service())]
-    };
+    let [named_probes, other_probes] = [named, other].map(|container| {
+        [Probe::tcp(pod.ns(), container.service()), Probe::tcp(container.ns(), pod.service())]
+    });
     eventually("the pod and the containers reach each other", || {
-        [named, other].into_iter().flat_map(both_directions).try_for_each(|answer| answer.map(drop))
+        named_probes.iter().chain(&other_probes).try_for_each(|probe| probe.reply().map(drop))
     })?;
     let block = json!([{"ipBlock": {"cidr": format!("{}/32", named.address())}}]);
     let spec = json!({"podSelector": {}, "ingress": [{"from": block}], "egress": [{"to": block}]});
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec});
     kubectl.apply(&policy.to_string())?;
     eventually("the policy allows only the named container", || {
-        ensure!(both_directions(other).iter().all(Result::is_err), "the other container is allowed");
-        both_directions(named).into_iter().try_for_each(|answer| answer.map(drop))
+        probe::ensure_all_dropped(&other_probes)?;
+        named_probes.iter().try_for_each(|probe| probe.reply().map(drop))
     })
 }
 
@@ -306,7 +301,8 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
             })?;
             kubectl.apply(&manifest()?)?;
             eventually(&format!("{name} is filled again"), || {
-                ensure!(content(kind, name)? == before, "not the same");
+                let found = content(kind, name)?;
+                ensure!(found == before, "{found} instead of {before}");
                 Ok(())
             })?;
         }
@@ -316,7 +312,7 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
         for host in &cluster.hosts {
             eventually("the copy is the new secret", || {
                 let copy = std::fs::read_to_string(host.data_dir().join("cluster-secret"))?;
-                ensure!(copy.starts_with("another secret"), "the old secret");
+                ensure!(copy.starts_with("another secret"), "{copy}");
                 Ok(())
             })?;
         }
@@ -330,15 +326,15 @@ fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {
 /// Gives the Secret its earlier data, as a restore of etcd does.
 fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
     let host = &cluster.hosts[0];
-    eventually("the agent has retired the old secret", || {
-        let history = std::fs::read_to_string(host.data_dir().join("secret-history.json"))?;
-        ensure!(!history.contains("[]"), "{history}");
-        Ok(())
-    })?;
-    host.stop_agent()?;
+    // This is what `kubectl weave change-secret --wait-only` runs in an agent's pod.
+    let secret = cluster.plane.kubectl()?.get(&["-n", "kube-system", "secret", "weave-net-secret"])?;
+    let mut wait =
+        command::words(host.agent_program(), ["change-secret", "--wait-only", "--secret-of=kube-system"]);
+    wait.arg("--run-dir").arg(host.run_dir());
+    command::succeed(wait, &secret.to_string())?;
+
     let patch = format!("--patch={}", json!({ "data": backup }));
     cluster.plane.kubectl()?.run(&["-n", "kube-system", "patch", "secret", "weave-net-secret", &patch])?;
-    host.relaunch()?;
     let wait_warning = |text: &str, is_shown: bool| {
         eventually(text, || {
             let warnings = host.status(&[])?["warnings"].to_string();
@@ -346,6 +342,9 @@ fn check_restored_secret(cluster: &Agents, backup: &Value) -> Result<()> {
             Ok(())
         })
     };
+    wait_warning("a retired mesh secret", true)?;
+    host.stop_agent()?;
+    host.relaunch()?;
     wait_warning("a retired mesh secret", true)?;
 
     // No file can replace a folder.
@@ -416,7 +415,7 @@ fn forged_first_split_is_refused_by_old_and_new_agents() {
             "an agent has changed its name or its universe: {:?}",
             identities()?
         );
-        probe::ping(&*old[1].ns()?, pod.address()).context("the pod has lost its address")?;
+        eventually("the pod has kept its address", || probe::ping(&*old[1].ns()?, pod.address()))?;
 
         kubectl.run(&["-n", "kube-system", "delete", "configmap", "weave-net-universe"])?;
         kubectl.apply(&manifest()?)?;
@@ -463,9 +462,11 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     let paused = is_api_late.then(|| cluster.plane.pause_api()).transpose()?;
     gone.relaunch()?;
     if paused.is_some() {
-        eventually_true("the agent starts without the API server", || {
-            gone.status(&[]).is_ok_and(|status| status["ipam"].is_object())
-        })?;
+        until(
+            "the agent starts without the API server",
+            || Ok(gone.status(&[])?["ipam"].clone()),
+            Value::is_object,
+        )?;
     }
     drop(paused);
     eventually("the status says why pods get no address", || {
@@ -490,12 +491,12 @@ fn check_return_of_deleted_node(lab: &Lab, is_api_late: bool) -> Result<()> {
     // Another pod may have its address now, so its packets and those to it must be dropped.
     let new = gone.pod("new")?;
     eventually("a new pod has a network", || probe::ping(new.ns(), other.address()))?;
-    for to in [other.address(), new.address()] {
-        ensure!(probe::ping(pod.ns(), to).is_err(), "the pod without an address reaches {to}");
-    }
-    for from in [new.ns(), &*gone.ns()?] {
-        ensure!(probe::ping(from, pod.address()).is_err(), "{} reaches the former pod", from.name());
-    }
+    let node = gone.ns()?;
+    let (to_other, to_new) = (Probe::ping(new.ns(), other.address()), Probe::ping(&node, new.address()));
+    Probe::ping(pod.ns(), other.address()).ensure_blocked()?;
+    Probe::ping(pod.ns(), new.address()).with_control(to_new.clone()).ensure_blocked()?;
+    Probe::ping(new.ns(), pod.address()).with_control(to_other).ensure_blocked()?;
+    Probe::ping(&node, pod.address()).with_control(to_new).ensure_blocked()?;
     pod.detach(gone).context("the runtime removes the pod")
 }
 

@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
@@ -16,9 +15,10 @@ use weave_netns::capture::Capture;
 use weave_netns::containerd::IMAGE;
 use weave_netns::lab::BRIDGE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, PORT, Server};
+use weave_netns::probe::{self, PORT, Probe, Server};
 use weave_netns::proxy::{API_PORT, Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
+use weave_netns::wait::deadline;
 use weave_netns::{Docker, Host, Lab, run_in_lab};
 use weave_peer::{JoinToken, PeerEvent, PeerNet, Settings};
 use weave_proto::{PeerName, PeerUid};
@@ -165,7 +165,7 @@ fn check_policy(cluster: &Cluster, workloads: &[Workload]) -> Result<()> {
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "home"}, "spec": spec});
     cluster.kubectl().apply(&policy.to_string())?;
     eventually("the policy is enforced", || {
-        ensure!(shop.reach(home).is_err() && hub.reach(home).is_err(), "a denied pod connects");
+        probe::ensure_all_dropped(&[shop, hub].map(|denied| Probe::tcp(&denied.ns, home.service)))?;
         [docker, plant].iter().try_for_each(|allowed| allowed.reach(home))
     })
 }
@@ -213,7 +213,7 @@ fn pose(thief: &Host, token: &JoinToken, identity: Identity, name: PeerName) -> 
         let net = PeerNet::bind(settings, identity, token.secrets.clone(), hello_reader, sender).await?;
         net.dial(DialId(1), hub);
         loop {
-            match tokio::time::timeout(Duration::from_secs(20), events.recv()).await?.context("no event")? {
+            match tokio::time::timeout(deadline(), events.recv()).await?.context("no event")? {
                 PeerEvent::LinkDown { reason, .. } | PeerEvent::DialFailed { reason, .. } => {
                     return anyhow::Ok(reason.text);
                 }

@@ -3,16 +3,19 @@
 mod secret_change;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 use weave_k8s::cluster::{self, PROXY_MODES, container, join};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::node::ProxyMode;
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_k8s::{Cluster, image};
 use weave_netns::command::ChildGuard;
 use weave_netns::fingerprint::difference;
+use weave_netns::probe::Probe;
+use weave_netns::wait::deadline;
 use weave_netns::{Lab, run_in_lab};
 
 /// Host port of the web pods.
@@ -126,7 +129,8 @@ fn long_killed_agents_leave_nothing_and_the_manifest_can_be_reinstalled() {
         cluster.install()?;
         cluster.wait_ready()?;
         eventually("secret and first split are the same as before", || {
-            ensure!(object_contents(&cluster)? == before, "different or empty");
+            let found = object_contents(&cluster)?;
+            ensure!(found == before, "{found:?} instead of {before:?}");
             Ok(())
         })?;
         cluster.install()?;
@@ -207,7 +211,7 @@ fn create_web(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     cluster.kubectl().apply(&service.to_string())?;
     cluster
         .kubectl()
-        .run(&["rollout", "status", "daemonset/web", "--timeout=180s"])
+        .run(&["rollout", "status", "daemonset/web", &timeout_option()])
         .with_context(|| cluster.diagnosis())?;
     let pods = cluster.kubectl().list(&["pods", "-l", "app=web"])?;
     ensure!(pods.len() == NODES.len(), "{} web pods", pods.len());
@@ -363,22 +367,35 @@ fn check_network_policies(cluster: &Cluster, pods: &[(String, String)]) -> Resul
     let mut expected = vec![("default/alone", service, true), ("default/alone", other, false)];
     expected.extend([("guests/guest", service, true), (friend, web, true), (stranger, web, false)]);
     expect_connections(cluster, &expected)?;
-    let get = format!("curl -sS -m 1 http://{web}/hostname");
-    let nodes = cluster.nodes().iter().map(|node| node.host().ns()).collect::<Result<Vec<_>>>()?;
-    let count = nodes.iter().filter(|node| node.run(&get).is_ok()).count();
-    ensure!(count == 1, "{count} nodes reach the pod instead of only its own");
+    check_only_own_node_connects(cluster, server, web.parse()?)?;
 
     std::thread::scope(|scope| {
         let flow = scope.spawn(|| request_until_end(cluster, "alone", service));
-        eventually("the connection has responses", || cluster.shell("alone", "[ -s /tmp/responses ]"))?;
-        NODES.iter().try_for_each(|node| cluster.kill_agent(node))?;
-        eventually("the agents have restarted", || {
-            NODES.iter().try_for_each(|node| cluster.weave(node, &["status"]).map(drop))
-        })?;
-        allow(json!([pod]))?;
-        expect_connections(cluster, &[(friend, web, false)])?;
+        let checked = restart_agents_during_flow(cluster)
+            .and_then(|()| allow(json!([pod])))
+            .and_then(|_| expect_connections(cluster, &[(friend, web, false)]));
         cluster.shell("alone", "> /tmp/end")?;
-        join(flow).context("an allowed connection while the agents restart")
+        checked.and(join(flow).context("an allowed connection while the agents restart"))
+    })
+}
+
+fn check_only_own_node_connects(cluster: &Cluster, pod: &str, address: SocketAddr) -> Result<()> {
+    let object = cluster.kubectl().get(&["pod", pod])?;
+    let name = object["spec"]["nodeName"].as_str().context("no node")?;
+    let own = cluster.node(name)?.host().ns()?;
+    for other in cluster.nodes().iter().filter(|node| node.name() != name) {
+        let other = other.host().ns()?;
+        Probe::connect(&other, address).with_control(Probe::connect(&own, address)).ensure_dropped()?;
+    }
+    Ok(())
+}
+
+/// Kills all agents as soon as the pod `alone` has received responses, and waits until they run again.
+fn restart_agents_during_flow(cluster: &Cluster) -> Result<()> {
+    eventually("the connection has responses", || cluster.shell("alone", "[ -s /tmp/responses ]"))?;
+    NODES.iter().try_for_each(|node| cluster.kill_agent(node))?;
+    eventually("the agents have restarted", || {
+        NODES.iter().try_for_each(|node| cluster.weave(node, &["status"]).map(drop))
     })
 }
 
@@ -415,7 +432,8 @@ fn expect_connections(cluster: &Cluster, expected: &[(&str, &str, bool)]) -> Res
 fn request_until_end(cluster: &Cluster, pod: &str, server: &str) -> Result<()> {
     let script = format!(
         "until [ -e /tmp/end ]; do printf 'GET /hostname HTTP/1.1\\r\\nHost: web\\r\\n\\r\\n'; sleep 0.1; done | \
-         busybox timeout 120 nc {} > /tmp/responses && [ -e /tmp/end ]",
+         busybox timeout {} nc {} > /tmp/responses && [ -e /tmp/end ]",
+        deadline().as_secs(),
         server.replace(':', " ")
     );
     cluster.shell(pod, &script).map(drop)
@@ -441,7 +459,7 @@ fn check_exec_and_logs(cluster: &Cluster, pods: &[(String, String)]) -> Result<(
 fn update_agents(cluster: &Cluster) -> Result<()> {
     eventually("the server responds", || cluster.shell("client", "[ -s /tmp/echoed ] && [ -s /tmp/pings ]"))?;
     cluster.kubectl().run(&["-n", "kube-system", "rollout", "restart", "daemonset/weave-net"])?;
-    let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", "--timeout=180s"];
+    let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", &timeout_option()];
     cluster.kubectl().run(&wait).map(drop)
 }
 

@@ -15,7 +15,11 @@ fn api_server_keeps_its_state_after_a_restart() {
             .apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node1"}}).to_string())?;
         kubectl.run(&["create", "serviceaccount", "-n", "kube-system", "test-account"])?;
         plane.stop_api("TERM")?;
-        ensure!(!kubectl.finish(&["get", "nodes"])?.success(), "the API server responds after its end");
+        let stopped = kubectl.finish(&["get", "nodes"])?;
+        ensure!(
+            !stopped.success() && stopped.stderr.contains("refused"),
+            "after the API server's end: {stopped:?}"
+        );
         plane.start_api()?;
         ensure!(kubectl.list(&["nodes"])?.len() == 1, "the node is gone");
         check_account_token(&plane, lab)

@@ -7,7 +7,7 @@ use serde_json::json;
 use weave_k8s::cluster::{condition, manifest, pod};
 use weave_k8s::http_client::http_get_from_host;
 use weave_k8s::kubeadm::KubeadmCluster;
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_netns::program::Version;
 use weave_netns::run_in_lab;
 
@@ -72,8 +72,8 @@ fn check_manifest(cluster: &KubeadmCluster, pod_cidr: &str) -> Result<()> {
     for object in [server, pod("client", "control"), pod("stranger", "control")] {
         cluster.kubectl.apply(&object.to_string())?;
     }
-    kubectl(cluster, "wait pods --all --for=condition=Ready --timeout=180s")?;
-    kubectl(cluster, "-n kube-system rollout status daemonset/weave-net --timeout=180s")?;
+    kubectl(cluster, &format!("wait pods --all --for=condition=Ready {}", timeout_option()))?;
+    kubectl(cluster, &format!("-n kube-system rollout status daemonset/weave-net {}", timeout_option()))?;
     let settings = kubectl(cluster, "weave settings")?;
     ensure!(settings.contains(pod_cidr), "{settings}");
 
@@ -101,8 +101,7 @@ fn check_manifest(cluster: &KubeadmCluster, pod_cidr: &str) -> Result<()> {
     });
     cluster.kubectl.apply(&policy.to_string())?;
     eventually("the policy applies", || {
-        ensure!(request("stranger").is_err(), "the stranger connects");
-        Ok(())
+        cluster.kubectl.ensure_dropped("stranger", &format!("{service}:8080"))
     })?;
     request("client")?;
     kubectl(cluster, "weave check").map(drop)
@@ -128,8 +127,8 @@ fn check_other_cni_dirs(cluster: &mut KubeadmCluster) -> Result<()> {
         })?;
         edited = edited.replace(&format!(" path: {usual}"), &format!(" path: {other}"));
         cluster.kubectl.apply(&edited)?;
-        kubectl(cluster, &format!("wait pod {name} --for=condition=Ready --timeout=180s"))?;
-        kubectl(cluster, "wait node node1 --for=condition=WeaveReady --timeout=60s")?;
+        kubectl(cluster, &format!("wait pod {name} --for=condition=Ready {}", timeout_option()))?;
+        kubectl(cluster, &format!("wait node node1 --for=condition=WeaveReady {}", timeout_option()))?;
     }
     Ok(())
 }

@@ -6,12 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_k8s::agents::{Agents, condition};
 use weave_k8s::cluster;
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_netns::run_in_lab;
-use weave_netns::wait::{eventually_true, within};
+use weave_netns::wait::within;
 
-/// How long an agent may take to notice that what it knows or has written is out of date.
-const STALE_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long an agent may take to replace a dead connection. That takes about 20 s, and a watch ends by itself after 145 s or more.
+const MAX_RECONNECT_TIME: Duration = Duration::from_secs(90);
 
 /// Waits until the Node's condition and an Event have this reason.
 fn wait_for_report(agents: &Agents, node: &str, reason: &str, ready: &str) -> Result<()> {
@@ -21,7 +21,7 @@ fn wait_for_report(agents: &Agents, node: &str, reason: &str, ready: &str) -> Re
         let found = condition(&node, "WeaveReady").context("no WeaveReady")?;
         ensure!(found == (ready.to_owned(), reason.to_owned()), "{found:?}");
         let events = kubectl.list(&["-n", "default", "events"])?;
-        ensure!(events.iter().any(|event| event["reason"] == reason), "{} events", events.len());
+        ensure!(events.iter().any(|event| event["reason"] == reason), "{events:?}");
         Ok(())
     })
 }
@@ -100,9 +100,8 @@ fn pods_and_agents_start_while_the_api_server_is_paused() {
         let agents = Agents::start(lab, &["node1", "node2"])?;
         agents.launch_all()?;
         let host = &agents.hosts[0];
-        // An agent that is killed in its first second has saved no policies, and attaches no pod without them.
-        let saved = host.data_dir().join("network-policies.json");
-        eventually_true("the policies are saved", || saved.is_file())?;
+        // The first pod waits until the agent has listed and saved the policies.
+        host.pod("before-pause")?;
         let paused = agents.plane.pause_api()?;
         host.pod("during-pause").context("a pod needs the API server")?;
         host.kill_agent()?;
@@ -154,7 +153,7 @@ fn agent_lists_nodes_again_after_http_410() {
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
-fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
+fn timed_agent_notices_dead_connections_to_the_api_server() {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1", "node2"])?;
         agents.create_node(0)?;
@@ -169,7 +168,7 @@ fn agent_notices_that_its_connections_to_the_api_server_are_dead() {
         let ports = ports.join(", ");
         lab.add_rules("dead", &format!("tcp sport {{ {ports} }} drop\ntcp dport {{ {ports} }} drop"))?;
         agents.create_node(1)?;
-        within(STALE_TIMEOUT, "the new Node is a target", || check_target(&agents, 1, true))
+        within(MAX_RECONNECT_TIME, "the new Node is a target", || check_target(&agents, 1, true))
     });
 }
 
@@ -217,7 +216,8 @@ fn unwritten_conflist_makes_the_agent_unready() {
             !status.success() && status.stdout.contains("cannot write the network configuration"),
             "{status:?}"
         );
-        ensure!(host.ns()?.run("curl -sf http://127.0.0.1:6784/readyz").is_err(), "the agent is ready");
+        let answer = host.ns()?.run("curl -sS -w %{http_code} http://127.0.0.1:6784/readyz")?;
+        ensure!(answer.ends_with("503"), "{answer}");
         std::fs::remove_file(host.cni_conf_dir())?;
         wait_for_report(&agents, "node1", "WeaveIsUp", "True")
     });
@@ -281,7 +281,7 @@ fn launch_workers(agents: &Agents) -> Result<()> {
 }
 
 fn wait_all_up(agents: &Agents) -> Result<()> {
-    let wait = ["wait", "nodes", "--all", "--for=condition=WeaveReady", "--timeout=90s"];
+    let wait = ["wait", "nodes", "--all", "--for=condition=WeaveReady", &timeout_option()];
     agents.plane.kubectl()?.run(&wait)?;
     check_networks_available(agents)
 }
@@ -295,7 +295,7 @@ fn check_networks_available(agents: &Agents) -> Result<()> {
 }
 
 fn wait_for_condition(agents: &Agents, kind: &str, status: &str) -> Result<()> {
-    within(STALE_TIMEOUT, &format!("{kind} is {status}"), || {
+    eventually(&format!("{kind} is {status}"), || {
         let found = condition(&agents.plane.kubectl()?.get(&["node", "node1"])?, kind);
         ensure!(found.as_ref().is_some_and(|(found, _)| found == status), "{found:?}");
         Ok(())

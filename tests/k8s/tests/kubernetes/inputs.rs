@@ -8,12 +8,10 @@ use serde_json::{Value, json};
 use weave_k8s::agents::{Agents, cluster_policy_definition, condition};
 use weave_k8s::wait::eventually;
 use weave_netns::cni::{self, Call};
-use weave_netns::probe::{self, PORT};
-use weave_netns::wait::{pause, within};
+use weave_netns::probe::{self, PORT, Probe};
+use weave_netns::wait::pause;
 use weave_netns::{Lab, Pod, run_in_lab};
 
-/// How long an agent may take to name an input that is stale or not applied.
-const STALE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long policies may be off after another program has changed their table.
 const MAX_GAP: Duration = Duration::from_secs(1);
 /// Most ports of a Linux bridge.
@@ -84,8 +82,8 @@ fn timed_denied_connection_is_denied_again_within_a_second() {
             node.nft(change)?;
             // The pause is the limit itself. One attempt follows, and a delay of the test cannot make it fail.
             pause(MAX_GAP);
-            ensure!(probe::ask_tcp(stranger.ns(), server.service()).is_err(), "admitted after `{change}`");
-            probe::ask_tcp(client.ns(), server.service()).with_context(|| format!("after `{change}`"))?;
+            let [denied, allowed] = [&stranger, &client].map(|pod| Probe::tcp(pod.ns(), server.service()));
+            denied.with_control(allowed).ensure_dropped().with_context(|| format!("after `{change}`"))?;
         }
         Ok(())
     });
@@ -137,8 +135,10 @@ fn cluster_policies_stay_when_their_version_is_withdrawn() {
         let check_denied = || {
             let why = host.try_weave(&["policy", "why", "lab/client", "lab/server", "7000"])?;
             ensure!(why.stdout.contains("denied by ClusterNetworkPolicy all"), "{why:?}");
-            ensure!(probe::ask_tcp(client.ns(), server.service()).is_err(), "the client is admitted");
-            Ok(())
+            let node = host.ns()?;
+            Probe::tcp(client.ns(), server.service())
+                .with_control(Probe::tcp(&node, server.service()))
+                .ensure_dropped()
         };
         eventually("the policy is in force", check_denied)?;
 
@@ -181,8 +181,7 @@ fn sandbox_of_a_deleted_pod_gets_no_rights_of_its_successor() {
         let old = start_client()?;
         kubectl.run(&["-n", "lab", "delete", "pod", "client", "--force", "--grace-period=0"])?;
         let _new = start_client()?;
-        ensure!(probe::ask_tcp(&old, server.service()).is_err(), "the old sandbox is admitted");
-        Ok(())
+        Probe::tcp(&old, server.service()).ensure_dropped().context("the old sandbox")
     });
 }
 
@@ -247,7 +246,7 @@ fn apply_cluster_object(agents: &Agents, version: &str, kind: &str, spec: &Value
 /// Waits until the status names a problem, and the metrics count one.
 fn wait_named(agents: &Agents, text: &str) -> Result<()> {
     let host = &agents.hosts[0];
-    within(STALE_TIMEOUT, &format!("the status says {text:?}"), || {
+    eventually(&format!("the status says {text:?}"), || {
         let problems = host.status(&[])?["problems"].to_string();
         ensure!(problems.contains(text), "{problems}");
         Ok(())

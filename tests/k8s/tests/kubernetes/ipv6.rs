@@ -139,8 +139,10 @@ fn check_from_hosts(cluster: &Cluster, services: &[String]) -> Result<()> {
 fn check_policy(cluster: &Cluster, pods: &[Vec<String>]) -> Result<()> {
     let far = json!({"podSelector": {"matchLabels": {"app": "far"}}});
     let near = json!({"ipBlock": {"cidr": format!("{}/128", pods[1][0])}});
-    let connect =
-        |address: &String| format!("web connect {} && echo yes || echo no", with_port(address, HTTP_PORT));
+    let connect = |address: &String| {
+        let connect = format!("error=$(web connect {} 2>&1)", with_port(address, HTTP_PORT));
+        format!("{connect} && echo yes || case $error in *'timed out'*) echo no;; *) echo $error;; esac")
+    };
     let script = pods[0].iter().map(connect).collect::<Vec<_>>().join("; ");
     let answers = |ipv4, ipv6| cluster.plane().families().select(ipv4, ipv6).concat();
     let (none, ipv6, all) = (answers("no\n", "no\n"), answers("no\n", "yes\n"), answers("yes\n", "yes\n"));

@@ -12,7 +12,7 @@ use weave_k8s::Cluster;
 use weave_k8s::cluster::{PROXY_MODES, condition, name};
 use weave_k8s::http_client::HTTP_PORT;
 use weave_k8s::programs::{in_repository, program};
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_netns::probe::{Flow, PORT, Server};
 use weave_netns::{Lab, command, run_in_lab};
 
@@ -88,7 +88,7 @@ impl Migration {
         let mut render = command::words(in_repository("deploy/chart/manifest.sh"), [program("helm")?]);
         render.args(["--set", &format!("ipallocRange={NEW_RANGE},maxUnavailable=2"), "--set", values]);
         self.cluster.kubectl().apply(&command::succeed(render, "")?)?;
-        self.kubectl(&format!("-n kube-system rollout status --timeout=180s daemonset/{}", self.agents))
+        self.kubectl(&format!("-n kube-system rollout status {} daemonset/{}", timeout_option(), self.agents))
             .map(drop)
     }
 
@@ -169,10 +169,9 @@ impl Migration {
             self.cluster.responding_pod(from.0, &to.1, HTTP_PORT)
         };
         eventually("the policy selects old pods", || {
-            ensure!(
-                [(stranger, pod), (pod, stranger)].into_iter().all(|it| connect(it).is_err()),
-                "the stranger passes"
-            );
+            for (from, to) in [(stranger, pod), (pod, stranger)] {
+                self.cluster.kubectl().ensure_dropped(from.0, &format!("{}:{HTTP_PORT}", to.1))?;
+            }
             connect((friend, pod)).and_then(|_| connect((pod, friend)))
         })?;
         self.cluster.kubectl().delete(&policy.to_string()).map(drop)

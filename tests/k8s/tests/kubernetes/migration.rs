@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_k8s::cluster::{self, container, manifest};
 use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
-use weave_k8s::wait::eventually;
+use weave_k8s::wait::{eventually, timeout_option};
 use weave_k8s::{Cluster, Node, image};
 use weave_netns::run_in_lab;
 
@@ -92,7 +92,7 @@ fn long_cluster_migrates_from_weave_net_and_one_node_back() {
 /// Applies the manifest as if it were an update of Weave Net. Checks that the rollout stops, and that the pods keep their network.
 fn check_plain_manifest_is_refused(cluster: &Cluster) -> Result<()> {
     // A rollout replaces all pods at once that have not been ready for `minReadySeconds`.
-    let wait = "-n kube-system rollout status daemonset/weave-net --timeout=180s";
+    let wait = format!("-n kube-system rollout status daemonset/weave-net {}", timeout_option());
     cluster.kubectl().run(&wait.split(' ').collect::<Vec<_>>())?;
     cluster.install()?;
     eventually("the init container names the remedy", || {
@@ -162,12 +162,12 @@ fn with_on_delete_strategy(manifest: &str) -> Result<String> {
 }
 
 fn wait_for_web(cluster: &Cluster) -> Result<()> {
-    let wait = ["rollout", "status", "deployment/web", "--timeout=180s"];
+    let wait = ["rollout", "status", "deployment/web", &timeout_option()];
     cluster.kubectl().run(&wait).map(drop).with_context(|| cluster.diagnosis())
 }
 
 fn drain(cluster: &Cluster, node: &str) -> Result<()> {
-    let drain = ["drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=120s"];
+    let drain = ["drain", node, "--ignore-daemonsets", "--delete-emptydir-data", &timeout_option()];
     cluster.kubectl().run(&drain).map(drop).with_context(|| cluster.diagnosis())
 }
 

@@ -23,7 +23,7 @@ fn new_pool_takes_over_at_once_and_a_later_blocked_node_waits() {
         founder.power_off()?;
         kubectl.run(&["delete", "node", "founder"])?;
 
-        // These agents have the default grace period, which is ten times the timeout of this test.
+        // These agents have the default grace period, which is longer than the deadline of a wait.
         for index in [1, 2] {
             cluster.create_node(index)?;
             cluster.hosts[index].launch(&cluster.options_with_grace(index, "600")?)?;
@@ -92,7 +92,8 @@ fn reset_node_joins_the_mesh_of_its_new_cluster_when_its_pods_are_gone() {
         wait_for_refusal(worker)?;
         // The Node names the peer by now. That must not make it a member at its next start.
         eventually("the peer is registered", || {
-            ensure!(cluster.annotation("worker", "weave-net/peer")?.as_ref() == Some(&former), "not yet");
+            let peer = cluster.annotation("worker", "weave-net/peer")?;
+            ensure!(peer.as_ref() == Some(&former), "{peer:?}");
             Ok(())
         })?;
         worker.stop_agent()?;

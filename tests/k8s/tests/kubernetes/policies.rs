@@ -12,13 +12,13 @@ use weave_k8s::agents::{Agents, cluster_policy_definition};
 use weave_netns::cni::{self, Call};
 use weave_netns::lab::GATEWAY;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, Flow, PORT, Server};
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
 use weave_netns::rules::{self, Service, local_port};
-use weave_netns::wait::{eventually, pause, throughout, within};
-use weave_netns::{Lab, Pod, run_in_lab};
+use weave_netns::wait::{eventually, pause, throughout, until};
+use weave_netns::{Host, Lab, Pod, run_in_lab};
 
-/// How soon a change must have an effect. The machine may be busy, so inputs.rs tests the promised second alone.
-const SOON: Duration = Duration::from_secs(5);
+/// How soon a change must have an effect, as docs/reference/policies.md promises.
+const MAX_DELAY: Duration = Duration::from_secs(1);
 /// How long something must not happen.
 const WHILE: Duration = Duration::from_secs(2);
 
@@ -51,11 +51,13 @@ fn policies_decide_who_reaches_a_pod() {
         let stranger = pod(&cluster, 1, "stranger", &json!({}))?;
         let _servers = [server.serve()?, far.serve()?];
         for from in [&near, &far, &stranger] {
-            probe::reach(from.ns(), server.service(), "server")?;
+            eventually("all pods reach the server", || probe::reach(from.ns(), server.service(), "server"))?;
         }
+        probe::ping(near.ns(), cluster.hosts[0].address())?;
         let node = cluster.hosts[0].ns()?;
         let allowed = [far.ns(), &*node].map(|from| Flow::tcp(from, server.service(), FLOW_INTERVAL));
         let forbidden = Flow::udp(stranger.ns(), server.service(), FLOW_INTERVAL)?;
+        forbidden.wait_echoes(1)?;
 
         let client = json!([{"from": [{"podSelector": {"matchLabels": {"role": "client"}}}],
                              "ports": [{"port": 7000}]}]);
@@ -64,15 +66,24 @@ fn policies_decide_who_reaches_a_pod() {
             "server",
             &json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": client}),
         )?;
-        within(SOON, "the stranger is cut off", || blocked(&stranger, &server))?;
+        eventually("the stranger is cut off", || {
+            let before = forbidden.echoes();
+            blocked(&stranger, &server)?;
+            ensure!(
+                forbidden.echoes() == before,
+                "its connection has had {} more echoes",
+                forbidden.echoes() - before
+            );
+            Ok(())
+        })?;
         let report = forbidden.finish()?;
-        ensure!(report.lost > 10, "the stranger's connection continues: {report:?}");
-        ensure!(probe::ask_udp(near.ns(), server.service()).is_err(), "a port of another protocol is open");
+        ensure!(report.lost > 0, "the stranger's connection continues: {report:?}");
+        Probe::udp(near.ns(), server.service()).ensure_dropped().context("the port of another protocol")?;
         probe::ask_tcp(near.ns(), server.service())?;
         probe::ask_tcp(&node, server.service()).context("the node must reach its own pod")?;
         // Debian's nftables service does this at each reload.
         node.nft("flush ruleset")?;
-        within(SOON, "the rules are restored", || node.run("nft list table inet weave_policy"))?;
+        eventually("the rules are restored", || node.run("nft list table inet weave_policy"))?;
         blocked(&stranger, &server).context("after a flush of all rules")?;
         check_trace(&cluster, "far", "ok")?;
         check_trace(&cluster, "stranger", "FAILED")?;
@@ -83,6 +94,7 @@ fn policies_decide_who_reaches_a_pod() {
         cluster.hosts[0].relaunch()?;
         throughout(WHILE, "a restart opens no gap", || blocked(&stranger, &server))?;
         cluster.wait_ready(&cluster.hosts[0], 2)?;
+        blocked(&stranger, &server).context("after a restart")?;
         for flow in allowed {
             let report = flow?.finish().context("an allowed connection has ended")?;
             ensure!(report.lost == 0, "an allowed connection lost messages: {report:?}");
@@ -90,16 +102,16 @@ fn policies_decide_who_reaches_a_pod() {
 
         let none = json!({"podSelector": {"matchLabels": {"role": "client"}}, "policyTypes": ["Egress"]});
         apply(&cluster, "clients", &none)?;
-        within(SOON, "the clients may not open connections", || {
+        eventually("the clients may not open connections", || {
             blocked(&near, &server)?;
             blocked(&far, &server)
         })?;
-        ensure!(probe::ping(near.ns(), cluster.hosts[0].address()).is_err(), "a pod reaches its node");
+        Probe::ping(near.ns(), cluster.hosts[0].address()).ensure_dropped()?;
         probe::ask_tcp(stranger.ns(), far.service()).context("egress policies must not affect ingress")?;
         check_denials(&cluster)?;
 
         cluster.plane.kubectl()?.run(&["-n", NAMESPACE, "delete", "networkpolicy", "--all"])?;
-        within(SOON, "everybody reaches the server again", || {
+        eventually("everybody reaches the server again", || {
             [&near, &far, &stranger]
                 .into_iter()
                 .try_for_each(|from| probe::ask_tcp(from.ns(), server.service()).map(drop))
@@ -124,7 +136,7 @@ fn check_trace(cluster: &Agents, from: &str, result: &str) -> Result<()> {
 /// Checks that an agent with EXPECT_NPC=0 removes the rules of the agent before it. Both pods are on the first node.
 fn check_enforcement_can_be_switched_off(cluster: &Agents, client: &Pod, server: &Pod) -> Result<()> {
     apply(cluster, "closed", &json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}))?;
-    within(SOON, "all pods are isolated", || blocked(client, server))?;
+    eventually("all pods are isolated", || blocked(client, server))?;
     let host = &cluster.hosts[0];
     host.stop_agent()?;
     blocked(client, server).context("the rules must stay while no agent runs")?;
@@ -145,23 +157,29 @@ fn new_pod_is_isolated_from_its_first_packet_on_also_without_the_api_server() {
         let _serves = server.serve()?;
         let friends = json!([{"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}]}]);
         apply(&cluster, "friends", &json!({"podSelector": {}, "ingress": friends}))?;
+        wait_for_one_policy(&cluster)?;
         let early = cluster.hosts[1].pod("early")?;
-        within(SOON, "a pod whose labels are unknown is isolated", || blocked(&early, &server))?;
+        eventually("a pod whose labels are unknown is isolated", || blocked(&early, &server))?;
         let _serves = early.serve()?;
-        throughout(WHILE, "it stays isolated", || blocked(&server, &early))?;
+        throughout(WHILE, "it stays isolated", || only_node_reaches(&cluster.hosts[1], &server, &early))?;
         create_pod(&cluster, 1, "early", &json!({"role": "friend"}))?;
-        within(SOON, "it is allowed when its labels are known", || {
+        eventually("it is allowed when its labels are known", || {
             probe::ask_tcp(early.ns(), server.service())
         })?;
 
         create_pod(&cluster, 1, "friend", &json!({"role": "friend"}))?;
         let friend = cluster.hosts[1].pod("friend")?;
-        within(Duration::from_secs(1), "the address of a new pod is known at other nodes", || {
+        // The API server does not have the address yet, so only the agent can announce it.
+        eventually("the address of a new pod is known at other nodes", || {
             probe::ask_tcp(friend.ns(), server.service())
         })?;
 
         report_address(&cluster, &friend)?;
         let host = &cluster.hosts[0];
+        let saved = || Ok(std::fs::read_to_string(host.data_dir().join("network-policies.json"))?);
+        until("the friend's address is saved", saved, |saved| {
+            saved.contains(&format!("\"{}\"", friend.address()))
+        })?;
         let _paused = cluster.plane.pause_api()?;
         drop(server);
         host.power_off()?;
@@ -171,10 +189,38 @@ fn new_pod_is_isolated_from_its_first_packet_on_also_without_the_api_server() {
         let server = host.pod("server")?;
         let _serves = server.serve()?;
         let other = host.pod("other")?;
-        throughout(WHILE, "the last known policies are in force", || blocked(&other, &server))?;
-        probe::ask_tcp(friend.ns(), server.service())
-            .context("the friend's address is known from before")
-            .map(drop)
+        throughout(WHILE, "the last known policies are in force", || {
+            only_node_reaches(host, &other, &server)
+        })?;
+        eventually("the friend's address is known from before", || {
+            probe::ask_tcp(friend.ns(), server.service())
+        })
+        .map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
+fn timed_new_pod_and_changed_policy_take_effect_within_a_second() {
+    run_in_lab(|lab| {
+        let cluster = start(lab)?;
+        let server = pod(&cluster, 0, "server", &json!({}))?;
+        let _serves = server.serve()?;
+        let (friend, stranger) = (json!({"role": "friend"}), pod(&cluster, 1, "stranger", &json!({}))?);
+        eventually("the nodes have a path", || probe::ask_tcp(stranger.ns(), server.service()))?;
+        let friends = json!([{"from": [{"podSelector": {"matchLabels": friend}}]}]);
+        apply(&cluster, "friends", &json!({"podSelector": {}, "ingress": friends}))?;
+        // The first policy may take longer, because the agents must list all pods.
+        eventually("the first policy is in force", || blocked(&stranger, &server))?;
+
+        create_pod(&cluster, 1, "friend", &friend)?;
+        let friend = cluster.hosts[1].pod("friend")?;
+        // Each pause is the limit itself. One attempt follows, and a delay of the test cannot make it fail.
+        pause(MAX_DELAY);
+        probe::ask_tcp(friend.ns(), server.service()).context("a new pod of another node")?;
+        apply(&cluster, "friends", &json!({"podSelector": {}}))?;
+        pause(MAX_DELAY);
+        blocked(&friend, &server).context("after a change of the policy")
     });
 }
 
@@ -185,6 +231,7 @@ fn policies_see_pods_behind_services_and_the_addresses_of_clients() {
         let cluster = start(lab)?;
         cluster.plane.kubectl()?.apply(&cluster_policy_definition().to_string())?;
         let network = Network::new(lab, &cluster)?;
+        network.check_without_policies()?;
         network.check_services()?;
         network.check_clients_from_outside()?;
         network.check_ports()?;
@@ -205,7 +252,7 @@ struct Network<'a> {
 }
 
 /// A client, a server, and whether the client must reach it by TCP.
-type Probe<'a> = (&'a Netns, SocketAddr, bool);
+type Expectation<'a> = (&'a Netns, SocketAddr, bool);
 
 impl<'a> Network<'a> {
     fn new(lab: &'a Lab, cluster: &'a Agents) -> Result<Self> {
@@ -241,6 +288,22 @@ impl<'a> Network<'a> {
     fn restrict(&self, role: &str, mut spec: Value) -> Result<()> {
         spec["podSelector"] = json!({"matchLabels": {"role": role}});
         apply(self.cluster, role, &spec)
+    }
+
+    /// Opens the connections that no later policy allows, as controls.
+    fn check_without_policies(&self) -> Result<()> {
+        let [first, second] = &self.clients;
+        expect(
+            "pods reach each other without policies",
+            &[
+                (first.ns(), second.service(), true),
+                (second.ns(), first.service(), true),
+                (first.ns(), (self.near.address(), OTHER_PORT).into(), true),
+                (self.near.ns(), service_of(&self.far).cluster.into(), true),
+                (self.far.ns(), self.near.service(), true),
+            ],
+        )?;
+        probe::ask_udp(self.far.ns(), self.near.service()).map(drop)
     }
 
     /// Egress policies apply to the translated destination.
@@ -331,9 +394,9 @@ impl<'a> Network<'a> {
                 (client, (self.clients[1].address(), PORT).into(), false),
             ],
         )?;
-        ensure!(probe::ping(client, self.near.address()).is_err(), "a rule with ports allows ICMP");
+        Probe::ping(client, self.near.address()).ensure_dropped().context("with a rule that has ports")?;
         self.restrict("client", json!({"policyTypes": ["Egress"], "egress": [{}]}))?;
-        within(SOON, "a rule without ports allows ICMP", || probe::ping(client, self.near.address()))
+        eventually("a rule without ports allows ICMP", || probe::ping(client, self.near.address()))
     }
 
     /// Policies, labels and pods change all the time. This must not affect connections that they always allow or deny.
@@ -428,15 +491,11 @@ impl<'a> Network<'a> {
         create_pod(self.cluster, 1, &name, &json!({"role": if is_client { "client" } else { "guest" }}))?;
         let guest = self.cluster.hosts[1].pod(&name)?;
         if is_client {
-            within(Duration::from_secs(1), "a new pod is allowed", || {
-                probe::ask_tcp(guest.ns(), self.near.service())
-            })?;
+            eventually("a new pod is allowed", || probe::ask_tcp(guest.ns(), self.near.service()))?;
         } else {
-            ensure!(
-                probe::ask_udp(guest.ns(), self.near.service()).is_err(),
-                "{name} at {} is allowed",
-                guest.address()
-            );
+            let [guest, client] =
+                [&guest, &self.clients[1]].map(|pod| Probe::udp(pod.ns(), self.near.service()));
+            guest.with_control(client).ensure_dropped()?;
         }
         report_address(self.cluster, &guest)?;
         guest.detach(&self.cluster.hosts[1])?;
@@ -463,7 +522,7 @@ impl<'a> Network<'a> {
             |is_allowed| [&self.near, &self.far].map(|pod| (self.clients[0].ns(), pod.service(), is_allowed));
         set("Baseline", "Deny")?;
         set("Admin", "Deny")?;
-        eventually("tier Admin overrides NetworkPolicies", || expect("", &result(false)))?;
+        expect("tier Admin overrides NetworkPolicies", &result(false))?;
         set("Admin", "Pass")?;
         expect("NetworkPolicies override tier Baseline", &result(true))?;
         kubectl.run(&["-n", NAMESPACE, "delete", "networkpolicy", "--all"])?;
@@ -501,13 +560,12 @@ fn open_host_port(lab: &Lab, node: &Netns, pod: &Pod) -> Result<()> {
 }
 
 /// Waits until all probes have the expected results at the same time.
-fn expect(what: &str, probes: &[Probe<'_>]) -> Result<()> {
-    let check = |&(from, to, is_allowed): &Probe<'_>| {
-        let answer = probe::ask_tcp(from, to);
-        ensure!(answer.is_ok() == is_allowed, "{} to {to} should be {is_allowed}: {answer:?}", from.name());
-        Ok(())
+fn expect(what: &str, probes: &[Expectation<'_>]) -> Result<()> {
+    let check = |&(from, to, is_allowed): &Expectation<'_>| {
+        let probe = Probe::tcp(from, to);
+        if is_allowed { probe.reply().map(drop) } else { probe.ensure_dropped() }
     };
-    within(SOON, what, || {
+    eventually(what, || {
         std::thread::scope(|scope| {
             let threads: Vec<_> = probes.iter().map(|probe| scope.spawn(|| check(probe))).collect();
             threads
@@ -573,11 +631,24 @@ fn policy(name: &str, spec: &Value) -> Value {
     })
 }
 
-/// Returns an error if one pod reaches the other.
+/// Waits until all agents enforce a policy.
+fn wait_for_one_policy(cluster: &Agents) -> Result<()> {
+    cluster.hosts.iter().try_for_each(|host| {
+        let status = || Ok(host.status(&[])?["node"]["policies"].clone());
+        until(&format!("{} enforces the policy", host.name()), status, |status| status["policies"] == 1)
+            .map(drop)
+    })
+}
+
+/// Checks that one pod's connection to the other is dropped.
 fn blocked(from: &Pod, to: &Pod) -> Result<()> {
-    let answer = probe::ask_tcp(from.ns(), to.service());
-    ensure!(answer.is_err(), "{} reaches {}", from.name(), to.name());
-    Ok(())
+    Probe::tcp(from.ns(), to.service()).ensure_dropped()
+}
+
+/// Like [`blocked`], for a connection that is never allowed. The control comes from the node of `to`.
+fn only_node_reaches(node: &Host, from: &Pod, to: &Pod) -> Result<()> {
+    let node = node.ns()?;
+    Probe::tcp(from.ns(), to.service()).with_control(Probe::tcp(&node, to.service())).ensure_dropped()
 }
 
 /// Checks that the agent counts denied packets with the policy that denied them.

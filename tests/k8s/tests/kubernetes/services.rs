@@ -11,7 +11,7 @@ use weave_k8s::node::ProxyMode;
 use weave_k8s::wait::eventually;
 use weave_k8s::{Cluster, image};
 use weave_netns::dns::IPV4_HOSTS;
-use weave_netns::probe::{PORT, Server};
+use weave_netns::probe::{PORT, Probe, Server};
 use weave_netns::{Lab, run_in_lab};
 
 const NODES: [&str; 2] = ["node1", "node2"];
@@ -90,13 +90,13 @@ fn check_services(cluster: &Cluster, pods: &[(&str, &str)]) -> Result<()> {
     let (seen, own) =
         (http_get_from_host(external, &at(0), LOCAL_PORT, "clientip")?, external.address().to_string());
     ensure!(seen == own, "the policy Local hides the client's address: {seen}");
-    ensure!(
-        http_get_from_host(external, &at(1), LOCAL_PORT, "clientip").is_err(),
-        "a node without the pod responds"
-    );
+    let client = external.ns()?;
+    let [with_pod, without_pod] = [0, 1]
+        .map(|node| Probe::connect(&client, (cluster.nodes()[node].host().address(), LOCAL_PORT).into()));
+    without_pod.with_control(with_pod).ensure_blocked()?;
     // An external client may have a route to the Service. kube-proxy recognises it by cluster-cidr and masquerades it.
     let router = at(1);
-    external.ns()?.ip(&format!("route replace {service}/32 via {router}"))?;
+    client.ip(&format!("route replace {service}/32 via {router}"))?;
     let seen = http_get_from_host(external, &service, 80, "clientip")
         .context("from an external client to a Service")?;
     ensure!(seen != own, "an external client is not masqueraded");
@@ -200,7 +200,8 @@ fn check_policy_with_domain_names(lab: &Lab, cluster: &Cluster) -> Result<()> {
     };
     select_nodes("none".into())?;
     eventually("the agents have ended", || {
-        ensure!(cluster.kubectl().list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?.is_empty());
+        let pods = cluster.kubectl().list(&["pods", "-n", "kube-system", "-l", "name=weave-net"])?;
+        ensure!(pods.is_empty(), "{} are left", pods.len());
         Ok(())
     })?;
     expect("client", &["api.example.test"], &["www.example.test", "other.test"])?;

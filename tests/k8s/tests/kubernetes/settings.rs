@@ -1,5 +1,6 @@
 //! A cluster with settings of the operator, and with nodes on which something is missing.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -11,6 +12,7 @@ use weave_k8s::http_client::{HTTP_PORT, http_get_from_host};
 use weave_k8s::wait::eventually;
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
+use weave_netns::probe::Probe;
 use weave_netns::run_in_lab;
 use weave_netns::wait::{pause, throughout};
 
@@ -61,8 +63,13 @@ fn long_pods_use_fastdp_without_tun_device_and_kube_proxy() {
             let node = cluster.node(name)?;
             node.run("bash", &["-c", folder]).context("replacing /dev/net")?;
             node.stop_proxy()?;
-            let response = http_get_from_host(node.host(), API_SERVICE, 443, "version");
-            ensure!(response.is_err(), "the API server's Service works without kube-proxy: {response:?}");
+            let host = node.host().ns()?;
+            let direct = Probe::connect(&host, (cluster.plane().host().address(), API_PORT).into());
+            let service = Probe::connect(&host, SocketAddr::new(API_SERVICE.parse()?, 443));
+            service
+                .with_control(direct)
+                .ensure_blocked()
+                .context("the API server's Service without kube-proxy")?;
         }
         let (address, port) = (cluster.plane().host().address().to_string(), API_PORT.to_string());
         cluster.install_with(&[("KUBERNETES_SERVICE_HOST", &address), ("KUBERNETES_SERVICE_PORT", &port)])?;
@@ -137,7 +144,9 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     ensure!(!conditions()?.contains("WeaveMissingPlugin"), "a plugin is reported that no pod needs");
     node.run("rm", &["/opt/cni/bin/portmap"])?;
     eventually("the agent misses the plugin", || {
-        node.run("bash", &["-c", "! grep portmap /etc/cni/net.d/10-weave.conflist"])
+        let conflist = node.run("cat", &["/etc/cni/net.d/10-weave.conflist"])?;
+        ensure!(!conflist.contains("portmap"), "{conflist}");
+        Ok(())
     })?;
     create("early", 8888)?;
     eventually("the Node names the plugin and the pod", || {
@@ -155,7 +164,8 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
     })?;
     kubectl.run(&["delete", "pod", "early", "--grace-period=1"])?;
     eventually("the warning ends with the pod", || {
-        ensure!(!conditions()?.contains("WeaveMissingPlugin"), "the warning stays");
+        let shown = conditions()?;
+        ensure!(!shown.contains("WeaveMissingPlugin"), "{shown}");
         Ok(())
     })?;
     create("late", 8889)?;

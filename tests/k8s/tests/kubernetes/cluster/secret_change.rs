@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use weave_k8s::Cluster;
 use weave_k8s::agents::join_from_outside;
+use weave_netns::wait::deadline;
 use weave_netns::{Host, Lab};
 
 pub(crate) fn join_machine(lab: &Lab, cluster: &Cluster) -> Result<Arc<Host>> {
@@ -41,7 +42,11 @@ pub(crate) fn change_while_node2_is_down(cluster: &Cluster, machine: &Host) -> R
 
     let mut lists = Vec::new();
     for _ in 1..=3 {
-        plugin(cluster, "change-secret --without=node2 --wait-only --timeout=50", 0)?;
+        plugin(
+            cluster,
+            &format!("change-secret --without=node2 --wait-only --timeout={}", deadline().as_secs()),
+            0,
+        )?;
         let stopped = plugin(cluster, "change-secret --without=node2 --timeout=1", 4)?;
         lists.push(stored()?);
         printed += &stopped;
@@ -50,7 +55,8 @@ pub(crate) fn change_while_node2_is_down(cluster: &Cluster, machine: &Host) -> R
         let copy = kubectl.script(&machine.data_dir(), &format!("{read_list} > cluster-secret"));
         kubectl.netns().succeed(copy, "")?;
     }
-    printed += &plugin(cluster, "change-secret --without=node2 --timeout=50", 0)?;
+    printed +=
+        &plugin(cluster, &format!("change-secret --without=node2 --timeout={}", deadline().as_secs()), 0)?;
     ensure!(printed.contains("3 of 4 agents refuse the old secret"), "{printed}");
     let new = fs::read_to_string(machine.data_dir().join("cluster-secret"))?;
     ensure!(new != old && stored()? == new, "the secret is not the new one");
@@ -61,7 +67,8 @@ pub(crate) fn change_while_node2_is_down(cluster: &Cluster, machine: &Host) -> R
 
 /// Also checks that the commands of a locked mesh name their counterparts in Kubernetes.
 pub(crate) fn check_all_agents_have_it(cluster: &Cluster, machine: &Host) -> Result<()> {
-    let printed = plugin(cluster, "change-secret --wait-only --timeout=50", 0)?;
+    let printed =
+        plugin(cluster, &format!("change-secret --wait-only --timeout={}", deadline().as_secs()), 0)?;
     ensure!(printed.contains("4 of 4 agents"), "{printed}");
     for (command, advice) in [
         ("invite", "kubectl weave token"),

@@ -3,10 +3,8 @@
 //! The test process opens all sockets, inside the pods' network namespaces. That costs far less than `kubectl exec`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -17,7 +15,7 @@ use weave_k8s::http_client::HTTP_PORT;
 use weave_k8s::image::TOOLS;
 use weave_k8s::wait::eventually;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, Server};
+use weave_netns::probe::{Probe, Server};
 use weave_netns::rng::SeededRng;
 use weave_netns::wait::deadline;
 
@@ -58,8 +56,6 @@ const ROUTES: [(&str, &str, &str); 11] = [
 ];
 /// The most connections on one route.
 const MAX_CONNECTIONS: u64 = 20;
-/// How long a connection must stay without an answer to count as denied.
-const DENIAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A flow as `SOURCE DESTINATION PROTOCOL PORT`.
 pub(super) type FlowName = String;
@@ -91,9 +87,14 @@ impl Member {
         Self::new(name, node.pod_namespace(address)?.into(), address, port)
     }
 
-    fn reaches(&self, protocol: &str, address: SocketAddr) -> bool {
-        let ask = if protocol == "TCP" { probe::ask_tcp } else { probe::ask_udp };
-        ask(&self.namespace, address).is_ok()
+    fn probe(&self, protocol: &str, to: &Self) -> Probe<'_> {
+        let probe = if protocol == "TCP" { Probe::tcp } else { Probe::udp };
+        probe(&self.namespace, to.address)
+    }
+
+    /// Checks that a request is dropped. The control comes from the destination itself, so it is not in the flow log.
+    fn ensure_dropped(&self, protocol: &str, to: &Self) -> Result<()> {
+        self.probe(protocol, to).with_control(to.probe(protocol, to)).ensure_dropped()
     }
 }
 
@@ -246,9 +247,9 @@ impl Application {
         Ok(flows)
     }
 
-    /// Returns whether the first pod of a workload reaches that of another by TCP.
-    pub(super) fn reaches(&self, from: &str, to: &str) -> bool {
-        self.members_named(from)[0].reaches("TCP", self.members_named(to)[0].address)
+    /// Checks that a TCP connection from the first pod of a workload to that of another is dropped.
+    pub(super) fn ensure_dropped(&self, from: &str, to: &str) -> Result<()> {
+        self.members_named(from)[0].ensure_dropped("TCP", self.members_named(to)[0])
     }
 
     /// Tries all pairs with an end in the shop, by both protocols. Returns an error unless exactly the `allowed` flows
@@ -280,18 +281,13 @@ fn check_pair(
 ) -> Result<()> {
     let name = format!("{} {} {protocol} {}", source.name, destination.name, destination.address.port());
     if !allowed.contains(&name) {
-        ensure!(!source.reaches(protocol, destination.address), "{name} passes");
-        return Ok(());
+        return source.ensure_dropped(protocol, destination).context(name);
     }
-    // On a busy machine, an allowed probe can time out.
-    eventually(&name, || {
-        ensure!(source.reaches(protocol, destination.address), "it is denied");
-        Ok(())
-    })?;
+    let probe = source.probe(protocol, destination);
+    // The source's node may still have to learn the address of a new pod.
+    eventually(&name, || probe.reply())?;
     let other_port = SocketAddr::new(destination.address.ip(), HTTP_PORT);
-    let connected = source.namespace.enter(|| TcpStream::connect_timeout(&other_port, DENIAL_TIMEOUT))?;
-    ensure!(connected.is_err_and(|error| error.kind() == ErrorKind::TimedOut), "{name} opens another port");
-    Ok(())
+    Probe::connect(&source.namespace, other_port).with_control(probe).ensure_dropped().context(name)
 }
 
 fn choose<T: Copy>(items: &[T], random: &mut SeededRng) -> T {

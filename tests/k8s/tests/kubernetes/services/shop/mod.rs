@@ -21,6 +21,7 @@ use weave_netns::Lab;
 use weave_netns::command::{ChildGuard, Finished};
 use weave_netns::rng::SeededRng;
 use weave_netns::tutorial::{self, Step};
+use weave_netns::wait::deadline;
 
 use self::application::{Application, FlowName};
 
@@ -50,7 +51,7 @@ pub(crate) fn check_policies_from_traffic(lab: &Lab, cluster: &mut Cluster) -> R
     ensure!(policies.contains(suggest.excerpt), "the page shows another policy than these:\n{policies}");
     apply.check(&operator.run(apply.commands)?.output())?;
     wait_for_policies(cluster, policies.matches("kind: NetworkPolicy").count())?;
-    ensure!(!shop.reaches("shop/cart", "shop/db"), "the policies are not in force");
+    shop.ensure_dropped("shop/cart", "shop/db").context("the policies are not in force")?;
     operator.follow(&show_denied, 0)?;
     let mut allowed: BTreeSet<_> = generated.into_keys().collect();
     shop.check_all_pairs(&allowed)?;
@@ -176,7 +177,7 @@ impl Operator {
         BufReader::new(forward.0.stdout.take().context("no output")?).read_line(&mut line)?;
         let url =
             line.split(' ').find(|word| word.starts_with("http://")).context("no address is printed")?;
-        let page = self.succeed(&format!("curl -fsS -m 60 {url}"))?;
+        let page = self.succeed(&format!("curl -fsS -m {} {url}", deadline().as_secs()))?;
         ensure!(page.contains("</html>"), "{page}");
         Ok(())
     }
