@@ -85,7 +85,7 @@ fn receive_through_host_port(pod: &TempNetns, outside: &TempNetns) -> String {
         outside.inside(|| {
             let address = "192.0.2.1:8080".parse().unwrap();
             let mut stream =
-                std::net::TcpStream::connect_timeout(&address, std::time::Duration::from_secs(5)).unwrap();
+                std::net::TcpStream::connect_timeout(&address, weave_lab::wait::deadline()).unwrap();
             let mut text = String::new();
             stream.read_to_string(&mut text).unwrap();
             text

@@ -348,7 +348,7 @@ fn timed_status_returns_code_50_within_a_second() {
         let _agent = hung(folder.path());
         let ran = status(&folder);
         assert_error(&ran, 50, "timed out");
-        assert!(ran.took < Duration::from_secs(1), "{ran:?}");
+        weave_lab::wait::ensure_at_most(Duration::from_secs(1), "STATUS", ran.took).unwrap();
     }
 }
 

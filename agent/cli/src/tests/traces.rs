@@ -80,12 +80,12 @@ fn forced_reset_removes_nothing_if_the_agent_is_restarted() {
     {
         args.extend([option, node.run_dir()]);
     }
-    // As systemd does, this starts the agent again a moment after its end.
+    // As systemd does, this starts the agent again a second after its end.
     let restart = move || {
         while socket.exists() {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
-        std::thread::sleep(std::time::Duration::from_millis(300));
+        std::thread::sleep(std::time::Duration::from_secs(1));
         std::os::unix::net::UnixListener::bind(socket).unwrap()
     };
     let restarted = std::thread::spawn(restart);

@@ -188,7 +188,7 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
         sent.dst == [src] && sent.pods == [own.clone()]
     };
     // The member becomes reachable a moment after its link is up.
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + weave_lab::wait::deadline();
     loop {
         assert!(Instant::now() < deadline, "the pod is not announced");
         let _ = attached.try_send(vec![own.clone()]);

@@ -92,7 +92,7 @@ mod tests {
 
     async fn wait_for_list(nodes: &mut watch::Receiver<ObjectCache<Node>>) {
         let listed = nodes.wait_for(|cache| cache.current().is_some());
-        timeout(Duration::from_secs(30), listed).await.unwrap().unwrap();
+        timeout(weave_lab::wait::deadline(), listed).await.unwrap().unwrap();
     }
 
     #[tokio::test]

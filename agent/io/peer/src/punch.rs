@@ -55,7 +55,6 @@ fn checksum(from: Ipv6Addr, to: Ipv6Addr, header: [u16; 4]) -> u16 {
 #[cfg(test)]
 mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
-    use std::time::Duration;
 
     use super::*;
 
@@ -64,7 +63,7 @@ mod tests {
     fn kernel_accepts_punches_of_both_families() {
         for ip in [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)] {
             let receiver = UdpSocket::bind((ip, 0)).unwrap();
-            receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            receiver.set_read_timeout(Some(weave_lab::wait::deadline())).unwrap();
             let punch = Punch { from_port: 6783, to: receiver.local_addr().unwrap(), ttl: 2 };
             send(Ipv6Addr::UNSPECIFIED.into(), punch).unwrap();
             assert_eq!(receiver.recv_from(&mut [0; 1]).unwrap(), (0, SocketAddr::new(ip, 6783)));

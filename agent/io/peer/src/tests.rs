@@ -13,6 +13,7 @@ use lab::{MisbehavingPeer, Peer, advertisement, connect, digest, hello_of, secre
 use quinn::VarInt;
 use relay::Relay;
 use tokio::time::timeout;
+use weave_lab::wait::{deadline, ensure_at_most};
 use weave_proto::codec;
 use weave_proto::peer::topology::GossipVersion;
 use weave_proto::peer::{Advertisement, Digest, Features, SUPPORTED_VERSIONS, VersionStamp, WireVersion};
@@ -21,8 +22,6 @@ use weave_topology::Direction;
 
 use super::*;
 
-/// Time to wait for an expected event. Generous, because the machine may be busy.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which both peers must detect a dead link.
 const DETECTION_TIMEOUT: Duration = Duration::from_millis(3500);
 
@@ -156,7 +155,7 @@ async fn timed_both_peers_detect_a_dead_link_in_time() {
     relay.block();
     let (at_a, at_b) = (a.link_down().await, b.link_down().await);
 
-    assert!(silent_since.elapsed() < DETECTION_TIMEOUT, "noticed after {:?}", silent_since.elapsed());
+    ensure_at_most(DETECTION_TIMEOUT, "detecting the dead link", silent_since.elapsed()).unwrap();
     assert!(at_a.text.contains("silent"), "{at_a}");
     assert!(at_b.text.contains("silent"), "{at_b}");
 }
@@ -439,8 +438,7 @@ async fn hundred_simultaneous_dials_succeed_after_address_validation() {
     let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
 
     (0..100).for_each(|number| a.net.dial(DialId(number), b.addr()));
-    let up = async { (a.link_ups(100).await, b.link_ups(100).await) };
-    let (at_a, at_b) = timeout(EVENT_TIMEOUT * 2, up).await.unwrap();
+    let (at_a, at_b) = (a.link_ups(100).await, b.link_ups(100).await);
 
     assert_eq!((at_a, at_b), (100, 100));
 }
@@ -460,14 +458,14 @@ async fn changed_secret_file_is_applied() {
     std::fs::write(&path, "").unwrap();
     std::fs::write(&path, "new\nold\n").unwrap();
 
-    let deadline = Instant::now() + EVENT_TIMEOUT;
+    let end = Instant::now() + deadline();
     loop {
         b.net.dial(DialId(2), a.addr());
         let event = b.event().await;
         if matches!(event, PeerEvent::LinkUp(_)) {
             break;
         }
-        assert!(Instant::now() < deadline, "{event:?}");
+        assert!(Instant::now() < end, "{event:?}");
         a.event().await;
     }
 }

@@ -201,7 +201,7 @@ fn add_succeeds_if_only_an_old_attachment_exists() {
     let gone = TempNetns::new();
     node.cni("ADD", "pod", &gone.path(), &conf).result();
     drop(gone);
-    eventually("the kernel removes the link with its namespace", || node.pod_links().is_empty());
+    until("the kernel removes the link with its namespace", || node.pod_links(), |seen| seen.is_empty());
     let pod = TempNetns::new();
     node.cni("ADD", "pod", &pod.path(), &conf).result();
     assert_eq!(node.agent.addresses().allocations().len(), 1);
@@ -275,12 +275,12 @@ fn add_is_undone_if_the_shim_disconnects() {
             "netns": pod.path(), "begun": node.agent.now(), "pod": null, "settings": {}, "given": null,
         });
         raw::send(&stream, format!("{line}\n").as_bytes(), &raw::pod_descriptors(&pod));
-        eventually("the ADD is under way", || devices_and_addresses() == (1, 1));
+        until("the ADD is under way", devices_and_addresses, |seen| *seen == (1, 1));
 
         stream.shutdown(shutdown).unwrap();
         drop(paused);
 
-        eventually("the ADD is undone", || devices_and_addresses() == (0, 0));
+        until("the ADD is undone", devices_and_addresses, |seen| *seen == (0, 0));
         node.assert_clean();
         assert!(!pod.links().contains("eth0"), "{shutdown:?}");
     }

@@ -115,12 +115,12 @@ fn pending_del_is_performed_when_it_appears() {
     let pod = TempNetns::new();
     node.cni("ADD", "pod", &pod.path(), &node.conf("1.0.0")).result();
     save_pending_del(&node, "pod", node.agent.now());
-    eventually("the pending DEL is performed", || node.folder.pending_dels().is_empty());
+    until("the pending DEL is performed", || node.folder.pending_dels(), |seen| seen.is_empty());
     node.assert_clean();
     // An invalid file is renamed, and has no effect.
     let invalid = node.folder.join("cni/del/invalid");
     weave_files::replace(&invalid, b"{", 0o600).unwrap();
-    eventually("the invalid file is renamed", || !invalid.exists());
+    until("the invalid file is renamed", || invalid.exists(), |exists| !exists);
     node.cni("ADD", "pod", &pod.path(), &node.conf("1.0.0")).result();
 }
 
@@ -153,7 +153,7 @@ fn older_del_does_not_remove_a_newer_attachment() {
     assert_eq!(answer, json!("done"));
     for begun in [before, BootTime { boot: "another".to_owned(), nanoseconds: u64::MAX }] {
         save_pending_del(&node, "pod", begun);
-        eventually("the pending DEL is performed", || node.folder.pending_dels().is_empty());
+        until("the pending DEL is performed", || node.folder.pending_dels(), |seen| seen.is_empty());
     }
     node.cni("CHECK", "pod", &pod.path(), &with(conf.clone(), "prevResult", &result)).silent_success();
     node.cni("DEL", "pod", &pod.path(), &conf).silent_success();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use weave_cni_server::conflist::{self, Conflist};
 use weave_cni_server::{AddressAllocator, Paths};
-use weave_lab::eventually;
+use weave_lab::until;
 use weave_proto::local::cni::{AttachmentKey, BootTime, Del, PendingDel};
 
 use crate::support::lab::{BRIDGE_MAC, GATEWAY, Node, TempNetns, environment, reaches, sh};

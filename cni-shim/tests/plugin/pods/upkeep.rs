@@ -142,7 +142,7 @@ fn agent_frees_addresses_of_vanished_pods_at_its_start() {
     block_on(node.agent.addresses().allocate(AttachmentKey::expose(), None, None)).unwrap();
     node.stop();
     drop(deleted);
-    eventually("the kernel removes the link with its namespace", || node.pod_links().len() == 1);
+    until("the kernel removes the link with its namespace", || node.pod_links(), |links| links.len() == 1);
     node.start();
     let left: Vec<_> =
         node.agent.addresses().allocations().into_iter().map(|one| one.key.container).collect();
@@ -161,7 +161,7 @@ fn description_that_a_power_failure_has_emptied_is_removed_at_the_start() {
     node.cni_with(&env, &node.conf("1.0.0")).result();
     node.stop();
     drop(pod);
-    eventually("the kernel removes the link with its namespace", || node.pod_links().is_empty());
+    until("the kernel removes the link with its namespace", || node.pod_links(), |seen| seen.is_empty());
     let file = std::fs::read_dir(node.folder.join("cni/records")).unwrap().next().unwrap().unwrap();
     std::fs::write(file.path(), "").unwrap();
     node.start();

@@ -68,7 +68,7 @@ impl FakeAgent {
 
     /// Waits for the next request.
     pub(crate) fn next(&self) -> ReceivedRequest {
-        self.0.recv_timeout(std::time::Duration::from_secs(10)).unwrap()
+        self.0.recv_timeout(weave_lab::wait::deadline()).unwrap()
     }
 }
 

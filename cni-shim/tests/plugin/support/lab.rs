@@ -200,7 +200,7 @@ pub(crate) fn reaches(from: &TempNetns, address: &str) -> bool {
     let connect = || {
         std::net::TcpStream::connect_timeout(
             &std::net::SocketAddr::new(address.parse().unwrap(), 9),
-            std::time::Duration::from_secs(2),
+            weave_lab::wait::deadline(),
         )
     };
     from.inside(connect).is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)

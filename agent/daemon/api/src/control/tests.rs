@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tempfile::TempDir;
+use weave_lab::wait::deadline;
 use weave_proto::Nickname;
 use weave_proto::local::control::{Answer, Done, FailureCode, MAX_REQUEST, PeerQuery, Request, SOCKET};
 use weave_proto::local::status::Status;
@@ -35,7 +36,7 @@ fn start(agent: FakeAgent) -> TestServer {
 /// Sends bytes, closes the sending side, and returns the answer.
 fn exchange(run_dir: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(run_dir.join(SOCKET)).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    stream.set_read_timeout(Some(deadline())).unwrap();
     // The agent may close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);

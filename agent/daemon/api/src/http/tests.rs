@@ -3,9 +3,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
+use weave_lab::wait::deadline;
 use weave_proto::local::status::Status;
 use weave_settings::access_key::AccessKeyFile;
 use weave_status::render::{self, View};
@@ -60,7 +60,7 @@ fn exchange(mut stream: impl Read + Write, request: &str) -> Answer {
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    stream.set_read_timeout(Some(deadline())).unwrap();
     stream
 }
 

@@ -9,11 +9,11 @@ use kube::{Client, Config};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
+use weave_lab::wait::deadline;
 use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_peer::ProxySettings;
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two checks for a watch.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -100,7 +100,7 @@ impl TestServer {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TEST_TIMEOUT, send).await.unwrap();
+        assert!(timeout(deadline(), send).await.is_ok(), "no watch of {path}: {:?}", self.requests());
     }
 
     /// Returns whether any watch has got the event.

@@ -4,6 +4,7 @@ use kube::api::ListParams;
 use kube::runtime::watcher;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_lab::wait::deadline;
 use weave_os::task::{self, Task};
 use weave_policy::v1;
 
@@ -45,7 +46,11 @@ impl Server {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(30), wait).await.unwrap();
+        assert!(
+            timeout(deadline(), wait).await.is_ok(),
+            "expected {count} requests: {:?}",
+            self.0.requests()
+        );
         let requests = self.0.requests();
         requests.iter().map(|(_, line)| if line.contains("watch=true") { 'W' } else { 'L' }).collect()
     }

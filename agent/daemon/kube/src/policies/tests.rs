@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use weave_lab::wait::deadline;
 use weave_os::task::{self, Task};
 use weave_policy::ObjectName;
 use weave_policy::v1::Pod;
@@ -79,13 +80,14 @@ impl Fixture {
     }
 
     async fn next_of_any_size(&mut self) -> Change {
-        timeout(Duration::from_secs(30), self.changes.recv()).await.unwrap().unwrap()
+        timeout(deadline(), self.changes.recv()).await.unwrap().unwrap()
     }
 
     async fn wait_for_note(&self, problem_kind: ProblemKind, part: &str) {
         let mut notes = self.notes.subscribe();
         let shown = notes.wait_for(|notes| notes.get(&problem_kind).is_some_and(|note| note.contains(part)));
-        timeout(Duration::from_secs(30), shown).await.unwrap().unwrap();
+        let is_shown = timeout(deadline(), shown).await.is_ok_and(|shown| shown.is_ok());
+        assert!(is_shown, "no note has {part:?}: {:?}", *notes.borrow());
     }
 }
 
@@ -299,7 +301,7 @@ async fn single_answers_without_the_kind_lift_no_cluster_policy() {
         }
         std::iter::from_fn(|| changes.try_recv().ok()).find(is_cluster_list)
     };
-    assert_eq!(timeout(Duration::from_secs(30), lifted).await.unwrap(), None);
+    assert_eq!(timeout(deadline(), lifted).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -326,7 +328,7 @@ async fn problems_are_shown_until_the_policy_is_corrected() {
     }
     let mut notes = feed.notes.subscribe();
     let corrected = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::NetworkPolicies));
-    timeout(Duration::from_secs(30), corrected).await.unwrap().unwrap();
+    timeout(deadline(), corrected).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -382,7 +384,7 @@ async fn missing_permission_causes_a_warning() {
     feed.set_response(PODS, list(&[]));
     let mut notes = feed.notes.subscribe();
     let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::PolicyAccess));
-    timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
+    timeout(deadline(), resolved).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -397,7 +399,7 @@ async fn failing_watcher_causes_a_warning_while_others_work() {
     feed.set_response(PODS, list(&[]));
     let mut notes = feed.notes.subscribe();
     let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::StalePolicies));
-    timeout(Duration::from_secs(30), resolved).await.unwrap().unwrap();
+    timeout(deadline(), resolved).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -471,7 +473,7 @@ async fn new_pod_ends_the_list_delay_and_waits_for_policies() {
     }
     assert_eq!([PODS, NAMESPACES].map(|path| count_lists(&feed.server, path)), [0, 0]);
 
-    timeout(Duration::from_secs(30), feed.engine.gate().pass()).await.unwrap();
+    timeout(deadline(), feed.engine.gate().pass()).await.unwrap();
     let last = std::iter::from_fn(|| feed.changes.try_recv().ok()).last();
     assert!(matches!(last, Some(Change::NetworkPolicies(Update::One(_, Some(_))))), "{last:?}");
 }

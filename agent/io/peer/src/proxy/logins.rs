@@ -162,7 +162,7 @@ mod tests {
         tokio::select! {
             biased;
             _ = logins.attempt::<()>(std::future::pending()) => unreachable!(),
-            other = timeout(TURN_TIMEOUT * 30, logins.attempt(async { Ok((Status::TunnelOpen, ())) })) => assert!(other.unwrap().is_ok()),
+            other = timeout(weave_lab::wait::deadline(), logins.attempt(async { Ok((Status::TunnelOpen, ())) })) => assert!(other.unwrap().is_ok()),
         }
     }
 }

@@ -23,7 +23,7 @@ impl DataPeer {
     }
 
     async fn event(&mut self) -> DataConnectionEvent {
-        timeout(EVENT_TIMEOUT, self.data.recv()).await.expect("an event in time").expect("a running peer")
+        timeout(deadline(), self.data.recv()).await.expect("an event in time").expect("a running peer")
     }
 
     async fn up(&mut self) -> (PeerName, bool, quinn::Connection) {
@@ -54,10 +54,7 @@ async fn data_connection_identifies_both_peers_and_carries_datagrams() {
     assert!(a_dialled && !b_dialled);
     for (from, to) in [(&a_end, &b_end), (&b_end, &a_end)] {
         from.send_datagram(Bytes::from_static(b"a packet")).unwrap();
-        assert_eq!(
-            timeout(EVENT_TIMEOUT, to.read_datagram()).await.unwrap().unwrap(),
-            b"a packet".as_slice()
-        );
+        assert_eq!(timeout(deadline(), to.read_datagram()).await.unwrap().unwrap(), b"a packet".as_slice());
     }
 }
 
@@ -76,7 +73,7 @@ async fn data_connection_takes_tcp_if_the_link_does() {
     connection.send_datagram(Bytes::from_static(b"a packet")).unwrap();
     let (.., other_end) = b.up().await;
     assert_eq!(
-        timeout(EVENT_TIMEOUT, other_end.read_datagram()).await.unwrap().unwrap(),
+        timeout(deadline(), other_end.read_datagram()).await.unwrap().unwrap(),
         b"a packet".as_slice()
     );
 }

@@ -16,7 +16,7 @@ const MAX_BYTES: u64 = 150;
 const MAX_DATAGRAMS: u64 = 4;
 
 #[tokio::test]
-async fn idle_links_stay_within_their_traffic_limit() {
+async fn timed_idle_links_stay_within_their_traffic_limit() {
     let mut hub = Peer::start("secret").await;
     let mut others = Vec::new();
     for _ in 0..LINKS {
@@ -42,7 +42,7 @@ async fn idle_links_stay_within_their_traffic_limit() {
 }
 
 #[tokio::test]
-async fn only_the_dialer_probes_and_both_ends_notice_a_failure() {
+async fn timed_only_the_dialer_probes_and_both_ends_notice_a_failure() {
     let mut dialer = Peer::start("secret").await;
     let mut listener = Peer::start("secret").await;
     let relay = Relay::start(listener.addr()).await;
@@ -55,14 +55,13 @@ async fn only_the_dialer_probes_and_both_ends_notice_a_failure() {
     assert!(stats.frame_tx.max_data + 2 < stats.frame_rx.datagram, "{stats:?}");
 
     relay.block();
-    let both_down = async { [dialer.link_down().await, listener.link_down().await] };
-    for reason in timeout(DETECTION_TIMEOUT + Duration::from_secs(1), both_down).await.unwrap() {
+    for reason in both_down(&mut dialer, &mut listener).await {
         assert!(reason.text.contains("silent"), "{reason}");
     }
 }
 
 #[tokio::test]
-async fn quiet_link_sends_nothing_until_a_message_or_request_finds_it_dead() {
+async fn timed_quiet_link_is_silent_until_use_finds_it_dead() {
     let (mut a, mut b) = (Peer::start("secret").await, Peer::start("secret").await);
     let relay = Relay::start(b.addr()).await;
     a.net.dial(DialId(1), relay.addr());
@@ -83,9 +82,17 @@ async fn quiet_link_sends_nothing_until_a_message_or_request_finds_it_dead() {
     relay.block();
     a.net.watch_link(at_a, Watch::ProbeNow);
     b.net.send(at_b, Message::Digest(digest(1)));
-    for reason in [a.link_down().await, b.link_down().await] {
+    for reason in both_down(&mut a, &mut b).await {
         assert!(reason.text.contains("silent"), "{reason}");
     }
+}
+
+/// Waits until both peers report the end of their link. They must not need the slow probes of a quiet link for that.
+async fn both_down(a: &mut Peer, b: &mut Peer) -> [weave_topology::Reason; 2] {
+    let began = Instant::now();
+    let reasons = [a.link_down().await, b.link_down().await];
+    ensure_at_most(2 * DETECTION_TIMEOUT, "detecting the dead link", began.elapsed()).unwrap();
+    reasons
 }
 
 /// Returns the number of bytes and datagrams that all links of a peer have sent.

@@ -50,12 +50,12 @@ async fn strangers_on_the_tcp_port_are_limited_and_not_reported() {
         socket.connect(addr).await.unwrap()
     };
     let is_closed =
-        async |stream: &mut TcpStream, wait| timeout(wait, stream.read_to_end(&mut Vec::new())).await.is_ok();
+        async |stream: &mut TcpStream| timeout(deadline(), stream.read_to_end(&mut Vec::new())).await.is_ok();
 
     let mut browser = connect().await;
     browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    assert!(is_closed(&mut browser, EVENT_TIMEOUT).await);
-    let mut silent = Vec::new();
+    assert!(is_closed(&mut browser).await);
+    let (mut silent, began) = (Vec::new(), Instant::now());
     for _ in 0..200 {
         silent.push(connect().await);
     }
@@ -68,9 +68,11 @@ async fn strangers_on_the_tcp_port_are_limited_and_not_reported() {
         stream.try_read(&mut [0]).is_err_and(|it| it.kind() == std::io::ErrorKind::WouldBlock)
     };
     let open = silent.iter().filter(is_open).count();
-    assert!(open <= 64 + 16 * 3, "{open} connections of one source are open");
+    // The budget of a source grows with each second.
+    let seconds = usize::try_from(began.elapsed().as_secs() + 1).unwrap().max(3);
+    assert!(open <= 64 + 16 * seconds, "{open} connections of one source are open after {seconds} s");
     for stream in &mut silent {
-        assert!(is_closed(stream, EVENT_TIMEOUT).await);
+        assert!(is_closed(stream).await);
     }
     assert!(b.events.try_recv().is_err());
 }

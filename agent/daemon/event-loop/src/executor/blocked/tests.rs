@@ -1,8 +1,8 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
+use weave_lab::wait::deadline;
 use weave_members::MembersView;
 use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_proto::PeerUid;
@@ -14,9 +14,6 @@ use weave_state_files::identity::{Identity, Machine};
 use weave_store::Store;
 
 use super::*;
-
-/// Time limit for a link on a busy machine.
-const LINK_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn peer() -> (PeerNet, watch::Sender<Hello>, mpsc::Receiver<PeerEvent>) {
     let identity = Identity::generate(PeerUid(1)).unwrap();
@@ -32,7 +29,7 @@ async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
     let (peers, hello, mut events) = peer().await;
     let (other, _hello, _events) = peer().await;
     peers.dial(weave_topology::DialId(1), other.local_addr().unwrap());
-    let event = tokio::time::timeout(LINK_TIMEOUT, events.recv()).await.unwrap();
+    let event = tokio::time::timeout(deadline(), events.recv()).await.unwrap();
     let Some(PeerEvent::LinkUp(up)) = event else { panic!("expected a link, got {event:?}") };
     let (inputs, _inputs) = mpsc::channel(8);
     let dir = tempfile::tempdir().unwrap();

@@ -199,7 +199,7 @@ async fn run_agent(data_dir: &Path, pods: u32) {
 fn agent_process() {
     let Some(data_dir) = variable("SCALE_DATA_DIR") else { return };
     let pods = variable("PODS").map_or(DEFAULT_PODS, |pods| pods.parse().unwrap());
-    let limit = Duration::from_secs(60) + Duration::from_millis(20) * pods;
+    let limit = deadline() + Duration::from_millis(20) * pods;
     weave_kernel::sys::share_heap_between_threads();
     // The threads of the runtime inherit the namespace. There are as many as in the agent.
     TempNetns::new().inside(|| {
