@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::OptionFuture;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
@@ -51,6 +51,7 @@ use self::content::FolderPolicies;
 pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
 pub(crate) use self::mesh::{Interim, Joined};
+use self::references::ReferenceMonitor;
 use crate::identity::{Identities, LocalContainers, UpdateRequests};
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
@@ -155,19 +156,17 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let engine = self.engine.clone();
         let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
-        let engine_changed = Notify::new();
-        let own_node = self.me.to_string();
-        let references_file = self.references_file.clone();
         let me = self.me;
         let event_loop = self.event_loop.clone();
 
         let older = watch::Sender::default();
-        let inputs =
-            references::Inputs { engine: &engine, older: older.subscribe(), changed: &engine_changed };
+        let file = self.references_file.clone();
+        let references =
+            ReferenceMonitor::new(engine.clone(), older.subscribe(), me.to_string(), file, notes.clone());
         tokio::select! {
-            result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &engine_changed) => result,
-            () = references::watch(inputs, &own_node, references_file, &notes) => Ok(()),
-            () = older_agents::watch(me, &event_loop, &engine, &older, &engine_changed) => Ok(()),
+            result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &references) => result,
+            () = references.run() => Ok(()),
+            () = older_agents::watch(me, &event_loop, &engine, &older, &references) => Ok(()),
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),
@@ -180,13 +179,14 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         mut self,
         mut policies: PolicySources,
         mut host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
-        engine_changed: &Notify,
+        references: &ReferenceMonitor,
     ) -> Result<()> {
         // Rules without this node's containers would isolate them all.
         self.identities.table().wait_for(|table| !table.is_starting).await?;
 
         let mut local = self.identities.local();
         let hold = PacketHold::default();
+        let mut checked_hash = None;
         loop {
             let in_force = policies.current();
             self.publish_hash_and_namespaces(in_force.as_ref());
@@ -211,11 +211,19 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
             self.hold_packets(&hold, &objects.pending, delay);
-            self.requests.answer(&result);
             // Before the first snapshot, the nodes have no addresses, so references to them cannot be checked.
             if snapshot.is_some() {
-                engine_changed.notify_one();
+                let hash = *self.policy_hash.borrow();
+                if hash == checked_hash {
+                    references.request_check();
+                } else {
+                    // `weave policy apply` waits for the answer below, and the operator's next command may
+                    // remove what the new policies refer to.
+                    references.check().await;
+                    checked_hash = hash;
+                }
             }
+            self.requests.answer(&result);
 
             tokio::select! {
                 biased;

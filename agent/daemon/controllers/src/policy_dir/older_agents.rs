@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{Compiler, OlderAgentEffect, Policy, ignores_node_labels};
@@ -16,6 +16,7 @@ use weave_proto::local::control::FailureCode;
 use weave_proto::peer::Query;
 use weave_router::Router;
 
+use super::references::ReferenceMonitor;
 use super::summary::first_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,13 +34,13 @@ enum AgentVersion {
     Unknown,
 }
 
-/// Keeps the host names of the older agents in `names`, and notifies `changed`. Never returns.
+/// Keeps the host names of the older agents in `names`, and requests a check after each change. Never returns.
 pub(super) async fn watch(
     me: PeerName,
     event_loop: &EventLoopHandle,
     engine: &PolicyHandle,
     names: &watch::Sender<Vec<String>>,
-    changed: &Notify,
+    references: &ReferenceMonitor,
 ) {
     let mut versions = KnownVersions::default();
     loop {
@@ -58,7 +59,7 @@ pub(super) async fn watch(
             };
             if *names.borrow() != older {
                 names.send_replace(older);
-                changed.notify_one();
+                references.request_check();
             }
         }
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
     ClusterState, Direction, Endpoint, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
@@ -28,49 +28,78 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// names.
 const MAX_WORKLOADS: usize = 256;
 
-/// What a check reads.
-pub(super) struct Inputs<'a> {
-    pub(super) engine: &'a PolicyHandle,
+/// Records what the policies refer to, and keeps the warning up to date.
+pub(super) struct ReferenceMonitor {
+    engine: PolicyHandle,
     /// The host names of the agents before 0.5.0.
-    pub(super) older: watch::Receiver<Vec<String>>,
-    /// Reports a change of either.
-    pub(super) changed: &'a Notify,
+    older: watch::Receiver<Vec<String>>,
+    own_node: String,
+    file: DataFile,
+    notes: Notes,
+    /// Locked during a whole check, so that an older state never replaces a newer one in the file.
+    state: Mutex<MonitorState>,
+    requested: Notify,
 }
 
-/// Keeps the warning up to date. Never returns.
-pub(super) async fn watch(inputs: Inputs<'_>, own_node: &str, file: DataFile, notes: &Notes) {
-    let Inputs { engine, older, changed } = inputs;
-    // `load` reports an unreadable file. The present holders then count as the first ones.
-    let mut references: References = file.load(json).unwrap_or_default();
-    let mut saved = references.clone();
-    loop {
-        // A failed write is retried without a change.
-        if saved == references {
-            changed.notified().await;
-        }
+struct MonitorState {
+    references: References,
+    /// What the file has.
+    saved: References,
+}
 
-        let cluster = engine.read(|compiler| compiler.cluster().clone()).await;
+impl ReferenceMonitor {
+    pub(super) fn new(
+        engine: PolicyHandle,
+        older: watch::Receiver<Vec<String>>,
+        own_node: String,
+        file: DataFile,
+        notes: Notes,
+    ) -> Self {
+        // `load` reports an unreadable file. The present holders then count as the first ones.
+        let references: References = file.load(json).unwrap_or_default();
+        let state = Mutex::new(MonitorState { saved: references.clone(), references });
+        Self { engine, older, own_node, file, notes, state, requested: Notify::new() }
+    }
+
+    /// Makes [`Self::run`] check the references after its pause.
+    pub(super) fn request_check(&self) {
+        self.requested.notify_one();
+    }
+
+    /// Performs the requested checks. Never returns.
+    pub(super) async fn run(&self) {
+        loop {
+            self.requested.notified().await;
+            let took = self.check().await;
+            tokio::time::sleep((took * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+        }
+    }
+
+    /// Checks the engine's objects at once, and saves new references. Returns the time of the computation.
+    pub(super) async fn check(&self) -> Duration {
+        let MonitorState { references, saved } = &mut *self.state.lock().await;
+        let cluster = self.engine.read(|compiler| compiler.cluster().clone()).await;
         let began = Instant::now();
         // While the engine stops, it does not answer or has no nodes. The references must outlast that.
         if let Some(cluster) = &cluster
             && !cluster.nodes.is_empty()
         {
-            let mut problems = older_agent_problems(cluster, &older.borrow());
-            problems.extend(references.check(cluster, own_node));
+            let mut problems = older_agent_problems(cluster, &self.older.borrow());
+            problems.extend(references.check(cluster, &self.own_node));
             let warning = first_of(&problems)
                 .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
-            notes.set(ProblemKind::PolicyReferences, warning);
+            self.notes.set(ProblemKind::PolicyReferences, warning);
         }
+        let took = began.elapsed();
 
-        let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if saved != references {
-            // The file reports a failed write in the status.
-            let written = file.write_json_async(&references).await;
-            if written.is_ok() {
-                saved = references.clone();
+            match self.file.write_json_async(references).await {
+                Ok(_) => saved.clone_from(references),
+                // The file reports a failed write in the status. The next check retries it.
+                Err(_) => self.request_check(),
             }
         }
-        tokio::time::sleep(pause).await;
+        took
     }
 }
 
@@ -248,6 +277,8 @@ impl From<&Node> for Holder {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weave_lab::releases::{archives_with, assert_contains, unpack};
+    use weave_state_files::data_dir::{ENFORCED_POLICIES, POLICY_REFERENCES};
 
     use super::*;
 
@@ -279,6 +310,25 @@ mod tests {
             references = serde_json::from_value(json!(references)).unwrap();
         }
         problems
+    }
+
+    #[test]
+    fn released_references_are_read_whole_and_still_apply() {
+        for archive in archives_with(POLICY_REFERENCES.name) {
+            let dir = tempfile::tempdir().unwrap();
+            unpack(&archive, dir.path());
+            let file = POLICY_REFERENCES.at(dir.path());
+            let stored = std::fs::read_to_string(file.path()).unwrap().parse().unwrap();
+
+            let references: References = file.load(json).unwrap();
+
+            assert_contains(&json!(references), &stored);
+            // A policy that differs from its saved copy counts as edited, and loses its references.
+            let cluster: ClusterState = ENFORCED_POLICIES.at(dir.path()).load(json).unwrap();
+            for (name, policy) in &cluster.policies {
+                assert_eq!(references.0[name].policy.as_ref(), Some(policy));
+            }
+        }
     }
 
     #[test]
