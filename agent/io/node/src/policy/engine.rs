@@ -360,6 +360,8 @@ impl PolicyEngine {
         }
         self.maintain_domains(now);
 
+        // This precedes the answer to the first ADD, so a node that has attached a pod can do so after a crash.
+        self.saved.write_if_missing(|| self.compiler.small_snapshot());
         if self.startup.may_enforce() {
             self.apply(now);
             if self.cut_job.is_due(now) {

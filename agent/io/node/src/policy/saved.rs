@@ -45,6 +45,8 @@ pub(super) struct SavedState {
     /// The length of the last written state in bytes.
     len: u64,
     writer: Writer,
+    /// Whether the start has found no usable file, and no write has been tried since.
+    is_missing: bool,
 }
 
 /// The state of the last write.
@@ -61,7 +63,11 @@ impl SavedState {
     pub(super) fn open(data_dir: &Path, notes: &Notes) -> (Self, Option<ClusterState>) {
         let file = ENFORCED_POLICIES.at(data_dir).reporting_to(notes);
         let cluster = file.load(json);
-        (Self { file, due: None, last_write: Instant::now(), len: 0, writer: Writer::Idle }, cluster)
+        let is_missing = cluster.is_none();
+        (
+            Self { file, due: None, last_write: Instant::now(), len: 0, writer: Writer::Idle, is_missing },
+            cluster,
+        )
     }
 
     /// Schedules a write after a change. Policies are written sooner than pods, because they change rarely.
@@ -84,6 +90,15 @@ impl SavedState {
             return Some(self.last_write + RETRY_INTERVAL);
         }
         self.due
+    }
+
+    /// Performs the first scheduled write at once if there is no file, and waits for the disk. An agent that
+    /// restarts without the file attaches no pod until it reaches the API server.
+    pub(super) fn write_if_missing(&mut self, snapshot: impl FnOnce() -> Snapshot) {
+        if self.is_missing && self.due.is_some() {
+            self.is_missing = false;
+            self.finish(snapshot);
+        }
     }
 
     /// Writes the state in another thread, as new pods wait for the caller. Ten thousand pods take 50 ms,
@@ -123,7 +138,7 @@ impl SavedState {
         }
     }
 
-    /// Writes changes that still wait, before the agent ends. They are in force after a reboot, also without
+    /// Writes changes that still wait, and waits for the disk. They are in force after a reboot, also without
     /// the API server.
     pub(super) fn finish(&mut self, snapshot: impl FnOnce() -> Snapshot) {
         // Wait for the running write. Only then does `due` know if it failed.
