@@ -1,15 +1,18 @@
 //! Remembers when each unreachable peer was last seen, also after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_proto::PeerName;
 use weave_proto::local::status::ShareStatus;
 use weave_reporting::notes::Notes;
-use weave_state_files::data_dir;
+use weave_state_files::data_dir::{self, DataFile};
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,8 +23,38 @@ pub struct LastSeen {
     reachable: BTreeSet<PeerName>,
     /// When the other peers became unreachable, in seconds since 1970.
     times: watch::Sender<BTreeMap<PeerName, u64>>,
-    /// Ends when it is dropped. `None` for the default value, which has no file.
-    _saving: Option<Task>,
+    /// The file, and the task that writes it. `None` for the default value.
+    saving: Option<(Arc<TimesFile>, Task)>,
+}
+
+struct TimesFile {
+    file: DataFile,
+    times: watch::Receiver<BTreeMap<PeerName, u64>>,
+    /// What the file has. Locked during a write, so that older times never replace newer ones.
+    saved: Mutex<BTreeMap<PeerName, u64>>,
+}
+
+impl TimesFile {
+    /// Writes the current times if the file has others, and waits for the disk.
+    fn save(&self) -> io::Result<()> {
+        let mut saved = lock(&self.saved);
+        let times = self.times.borrow().clone();
+        if *saved != times {
+            self.file.write_json(&times)?;
+            *saved = times;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for LastSeen {
+    /// Saves the changes for which the task has had no time.
+    fn drop(&mut self) {
+        if let Some((file, _)) = &self.saving {
+            // The file reports its own error.
+            let _ = file.save();
+        }
+    }
 }
 
 impl LastSeen {
@@ -31,18 +64,20 @@ impl LastSeen {
     pub fn open(folder: &Path, notes: &Notes) -> Self {
         let file = data_dir::LAST_SEEN.at(folder).reporting_to(notes);
         let saved: BTreeMap<PeerName, u64> = file.load(data_dir::json).unwrap_or_default();
-        let (times, mut changes) = watch::channel(saved);
+        let (times, mut changes) = watch::channel(saved.clone());
+        let file = Arc::new(TimesFile { file, times: times.subscribe(), saved: Mutex::new(saved) });
+        let shared = Arc::clone(&file);
         let saving = async move {
             while changes.changed().await.is_ok() {
-                let times = changes.borrow_and_update().clone();
-                if file.write_json_async(&times).await.is_err() {
+                let file = Arc::clone(&shared);
+                if !matches!(tokio::task::spawn_blocking(move || file.save()).await, Ok(Ok(()))) {
                     // The error is in `notes`. Retry after the pause, even without a new change.
                     changes.mark_changed();
                 }
                 tokio::time::sleep(SAVE_INTERVAL).await;
             }
         };
-        Self { reachable: BTreeSet::new(), times, _saving: Some(task::spawn("last seen", saving)) }
+        Self { reachable: BTreeSet::new(), times, saving: Some((file, task::spawn("last seen", saving))) }
     }
 
     /// Records the time for owners that have become unreachable. Forgets those that are back or own nothing
@@ -103,5 +138,18 @@ mod tests {
             let last_seen = LastSeen::open(folder.path(), &Notes::default());
             assert_eq!(serde_json::to_string(&*last_seen.times.borrow()).unwrap(), text);
         }
+    }
+
+    #[tokio::test]
+    async fn time_is_saved_if_the_agent_stops_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut shares = sample().ipam.unwrap().shares;
+        let mut last_seen = LastSeen::open(folder.path(), &Notes::default());
+        for (now, is_reachable) in [(1, true), (2, false)] {
+            shares[2].reachable = is_reachable;
+            last_seen.update(&shares, now);
+        }
+        drop(last_seen);
+        assert_eq!(LastSeen::open(folder.path(), &Notes::default()).of(peer(3)), Some(2));
     }
 }

@@ -32,12 +32,7 @@ fn list_shows_a_relay_and_remembers_an_offline_node() {
         b.stop_agent()?;
         let offline = wait_node(a, b, |node| node["online"] == false && node["last_seen"].is_u64())?;
         ensure!(offline["addresses"] == online["addresses"] && offline["path"].is_null(), "{offline}");
-        eventually("the time is saved", || {
-            let saved = std::fs::read_to_string(a.data_dir().join("last-seen.json"))?;
-            ensure!(saved.contains(&offline["last_seen"].to_string()), "{saved}");
-            Ok(())
-        })?;
-        a.kill_agent()?;
+        a.stop_agent()?;
         a.relaunch()?;
         wait_node(a, b, |node| {
             node["last_seen"] == offline["last_seen"] && node["addresses"] == online["addresses"]
