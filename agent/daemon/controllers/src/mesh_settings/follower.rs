@@ -19,6 +19,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::resolve::Resolved;
 use weave_settings::shared::SharedSettings;
 use weave_settings::sources::{Invocation, MeshValues};
+use weave_state_files::data_dir::DataFile;
 use weave_status::applied::{Applied, AppliedHandle};
 
 use super::published::PublishedSettings;
@@ -55,6 +56,8 @@ pub struct ListFollower {
     pub policies: MeshPolicies,
     /// `None` if the policy engine does not run.
     pub policy_updates: Option<ContainerUpdates>,
+    /// Exists while the mesh is locked. It shows the next start that a list is missing.
+    pub lock_mark: DataFile,
     pub applied: AppliedHandle,
     pub notes: Notes,
 }
@@ -99,6 +102,7 @@ impl ListFollower {
     async fn run(mut self) -> Result<Restart> {
         loop {
             let view = self.members.borrow_and_update().clone();
+            let is_marked = view.list.as_ref().is_none_or(|list| self.update_lock_mark(list.locked.value));
             let progress = match &view.list {
                 Some(list) => self.follow(list, &view).await?,
                 None => Progress::Applied,
@@ -114,7 +118,7 @@ impl ListFollower {
                 block_in_place(|| self.published.publish(&current, &self.notes));
             }
 
-            if is_applied && self.published.is_saved() && self.policies.is_saved() {
+            if is_applied && is_marked && self.published.is_saved() && self.policies.is_saved() {
                 self.members.changed().await?;
             } else {
                 tokio::select! {
@@ -123,6 +127,20 @@ impl ListFollower {
                 }
             }
         }
+    }
+
+    /// Creates or removes the mark of a locked mesh. Returns false if that must be retried.
+    fn update_lock_mark(&self, is_locked: bool) -> bool {
+        let mark = &self.lock_mark;
+        if mark.exists() == is_locked {
+            return true;
+        }
+        let updated = block_in_place(|| if is_locked { mark.write("") } else { mark.remove() });
+        if let Err(error) = &updated {
+            tracing::debug!(%error, "cannot update the file that marks the mesh as locked");
+        }
+        // The status shows a failed write. A mark that stays does no harm next to a list.
+        updated.is_ok() || !is_locked
     }
 
     /// Applies a list, and publishes the result.

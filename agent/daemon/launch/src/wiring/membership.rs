@@ -48,7 +48,6 @@ impl Wiring {
             status: self.status.clone(),
             notes: self.notes.clone(),
             key_file: Arc::clone(&commands.key_file),
-            mark: LOCKED.at(&self.paths.data_dir).reporting_to(&self.notes),
             expects_lock: commands.settings.identity.locked,
             must_join,
         };
@@ -83,6 +82,7 @@ impl Wiring {
             members: self.members.clone(),
             policies,
             policy_updates,
+            lock_mark: LOCKED.at(&self.paths.data_dir).reporting_to(&self.notes),
             applied: self.applied.clone(),
             notes: self.notes.clone(),
         };

@@ -14,7 +14,6 @@ use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
-use weave_state_files::data_dir::DataFile;
 use weave_status::StatusReceiver;
 use weave_status::membership::{label, settings_naming};
 use weave_status::render::clean_lines;
@@ -46,8 +45,6 @@ pub struct MembershipMonitor {
     pub status: StatusReceiver,
     pub notes: Notes,
     pub key_file: Arc<Mutex<AdminKeyFile>>,
-    /// Exists while the mesh is locked. It shows the next start that a list is missing.
-    pub mark: DataFile,
     /// Whether the agent has the option `--locked`.
     pub expects_lock: bool,
     /// See [`MembershipPlan::must_join`](super::MembershipPlan::must_join).
@@ -79,7 +76,6 @@ impl MembershipMonitor {
 
                 self.check_key(&file, &view, list, role).await;
                 self.report_problems(&view, list, role).await;
-                self.update_mark(list.locked.value);
             }
             drop(file);
 
@@ -209,18 +205,6 @@ impl MembershipMonitor {
         match file.remove() {
             Ok(()) => tracing::info!("another node is the admin node now; deleted this node's admin key"),
             Err(error) => tracing::warn!(%error, "cannot delete this node's admin key"),
-        }
-    }
-
-    fn update_mark(&self, is_locked: bool) {
-        if self.mark.exists() == is_locked {
-            return;
-        }
-        let updated = if is_locked { self.mark.write("") } else { self.mark.remove() };
-        // The status shows a failed write, and the next check retries. A mark that stays does no harm next to
-        // a list.
-        if let Err(error) = updated {
-            tracing::debug!(%error, "cannot update the file that marks the mesh as locked");
         }
     }
 }
