@@ -45,7 +45,7 @@ pub(crate) fn insert_accept_rules(
         }
     }
     if forward_chains().any(ForeignChain::is_legacy) {
-        let legacy = insert_legacy(names, family);
+        let legacy = insert_legacy(legacy_program(family), names);
         insertion.added.extend(legacy.added);
         insertion.error = legacy.error;
     }
@@ -185,9 +185,8 @@ fn contains_our_comment(rule: &Object) -> bool {
     rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes())
 }
 
-/// Adds the missing accept rules with `iptables-legacy`, one by one. Stops at the first error.
-fn insert_legacy(names: &Names, family: IpFamily) -> Insertion {
-    let program = legacy_program(family);
+/// Adds the missing accept rules with a `program` like `iptables-legacy`, one by one. Stops at the first error.
+fn insert_legacy(program: &str, names: &Names) -> Insertion {
     let mut added = Vec::new();
     for devices in accepted_devices(names) {
         let rule =
@@ -299,6 +298,8 @@ pub(crate) fn list_if_has_accepts(netfilter: &Netlink, chain: &ForeignChain) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use weave_proto::names::SECOND;
 
     use super::*;
@@ -308,5 +309,22 @@ mod tests {
         let shown = |names| accepted_devices(names).map(|devices| as_arguments(&devices));
         assert_eq!(shown(&USUAL), ["-i weave", "-o weave", "-o vethwe+"]);
         assert_eq!(shown(&SECOND), ["-i weave2 ! -o weave", "! -i weave -o weave2", "! -i weave -o vethw2+"]);
+    }
+
+    #[test]
+    fn legacy_rule_is_inserted_unless_its_check_finds_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("iptables").display().to_string();
+        // iptables exits with 1 if the rule is missing, and with 4 if another process keeps its lock.
+        for (check_code, expected) in [(0, 0), (1, 3), (4, 3)] {
+            let script = format!("#!/bin/sh\ncase \"$*\" in *' -C '*) exit {check_code} ;; esac");
+            // If this process wrote the file, another test's child could inherit it, and execve(2) would fail.
+            let write = r#"echo "$1" > "$0" && chmod +x "$0""#;
+            assert!(Command::new("sh").args(["-c", write, &program, &script]).status().unwrap().success());
+
+            let Insertion { added, error } = insert_legacy(&program, &USUAL);
+            assert!(error.is_none(), "exit code {check_code}: {error:?}");
+            assert_eq!(added.len(), expected, "exit code {check_code}");
+        }
     }
 }
