@@ -40,3 +40,61 @@ pub(super) fn park_threads_that_panic() {
         }
     }));
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Is set in the child process. The panic hook would park other tests that fail.
+    const CHILD: &str = "WEAVE_TEST_LATE_TASK";
+    /// The child's exit code. 0 could also mean that no test has run.
+    const SURVIVED: i32 = 42;
+
+    #[test]
+    fn task_that_outlives_the_runtime_does_not_abort_the_process() {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--ignored", "--nocapture", "shut_down_with_a_late_task"]).env(CHILD, "1");
+        let output = child.output().unwrap();
+        assert_eq!(output.status.code(), Some(SURVIVED), "{output:?}");
+    }
+
+    #[test]
+    #[ignore = "not a test: the test above runs this in another process"]
+    fn shut_down_with_a_late_task() {
+        if std::env::var_os(CHILD).is_none() {
+            return;
+        }
+        // Any panic ends the process, as in a release build.
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            report(info);
+            std::process::exit(1);
+        }));
+
+        let runtime = build().unwrap();
+        let (progress, steps) = mpsc::channel();
+        let (resume, resumed) = mpsc::channel();
+        runtime.spawn(async move {
+            tokio::task::block_in_place(|| {
+                progress.send(()).unwrap();
+                resumed.recv().unwrap();
+            });
+            progress.send(()).unwrap();
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        });
+        steps.recv().unwrap();
+
+        park_threads_that_panic();
+        runtime.shutdown_timeout(Duration::from_millis(500));
+        resume.send(()).unwrap();
+        steps.recv().unwrap();
+        // The task reaches its timer meanwhile.
+        std::thread::sleep(Duration::from_millis(500));
+        // The test harness would wait for the lock of the panic hook, which the parked thread holds.
+        std::process::exit(SURVIVED);
+    }
+}
