@@ -63,7 +63,7 @@ const ACKNOWLEDGE_EVERY: u32 = 20;
 const RUN_LEN: usize = 65_536;
 
 /// Maximum number of datagrams that are received before other tasks can run.
-const DATAGRAMS_PER_TURN: usize = 256;
+pub(super) const DATAGRAMS_PER_TURN: usize = 256;
 
 /// Time between two checks of the path MTU while no datagram arrives.
 const MTU_POLL_INTERVAL: Duration = Duration::from_secs(1);
