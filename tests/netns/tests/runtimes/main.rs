@@ -9,6 +9,7 @@ mod cri;
 mod dns;
 mod docker;
 mod external_ipam;
+mod faulty_disk;
 mod gvisor;
 mod podman;
 mod policy_dir;
