@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::Value;
 
-use crate::command;
+use crate::command::{self, Finished};
 use crate::ns::Netns;
 
 /// A [`Netns`] with a unique name. Its methods panic where those of `Netns` return an error. It is deleted when dropped.
@@ -45,7 +45,13 @@ impl TempNetns {
     /// Runs a command line (split at spaces), and returns whether it has succeeded.
     #[track_caller]
     pub fn succeeds(&self, line: &str) -> bool {
-        self.0.finish(command::line(line), "").unwrap().success()
+        self.finish(line).success()
+    }
+
+    /// Runs a command line that may fail, and returns its exit code and output.
+    #[track_caller]
+    pub fn finish(&self, line: &str) -> Finished {
+        self.0.finish(command::line(line), "").unwrap()
     }
 
     /// Runs a command line that must succeed, and returns its output.

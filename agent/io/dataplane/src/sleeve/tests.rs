@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::num::NonZeroU8;
 use std::os::fd::AsFd as _;
 use std::sync::mpsc;
-use std::time::Duration;
 
 use etherparse::PacketBuilder;
+use weave_lab::until;
+use weave_lab::wait::deadline;
 use weave_proto::Cidr;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sleeve::inner_headers::InnerHeaders;
@@ -22,7 +23,7 @@ mod lab;
 mod quic;
 mod relay;
 
-use lab::{Lab, Side, eventually};
+use lab::{Lab, Side};
 
 const RECORD_LEN: usize = 1472;
 
@@ -89,7 +90,7 @@ fn two_ends(lab: &Lab) -> (End, End) {
 
 fn udp(lab: &Lab, side: Side) -> UdpSocket {
     let socket = lab.inside(side, || UdpSocket::bind((inner(side), 7000)).unwrap());
-    socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    socket.set_read_timeout(Some(deadline())).unwrap();
     socket
 }
 
@@ -114,7 +115,7 @@ fn bulk_to(lab: &Lab, far: Side, len: usize) {
     let sent: Vec<u8> = (0..len).map(|at| (at ^ at >> 9) as u8).collect();
     let expected = sent.clone();
     let sender = std::thread::spawn(move || to.write_all(&sent).unwrap());
-    from.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    from.set_read_timeout(Some(deadline())).unwrap();
     let mut got = Vec::new();
     from.read_to_end(&mut got).unwrap();
     sender.join().unwrap();
@@ -145,10 +146,12 @@ fn packets_wait_for_a_session_on_demand() {
     for number in 0..70 {
         from.send_to(&[number; 500], (inner(Side::B), 7000)).unwrap();
     }
-    assert_eq!(a.events.recv_timeout(Duration::from_secs(5)), Ok(Event::Demand(name(Side::B))));
-    eventually("packets above the limit are dropped", || {
-        a.engine.peer_counters()[&name(Side::B)].no_route == 6
-    });
+    assert_eq!(a.events.recv_timeout(deadline()), Ok(Event::Demand(name(Side::B))));
+    until(
+        "packets above the limit are dropped",
+        || a.engine.peer_counters()[&name(Side::B)].no_route,
+        |seen| *seen == 6,
+    );
     assert_eq!(a.engine.counters().bytes_sent, 0);
     a.engine.set_peers(vec![peer]);
     for number in 0..64 {
@@ -157,7 +160,7 @@ fn packets_wait_for_a_session_on_demand() {
         assert_eq!(buffer[..len], [number; 500]);
     }
     assert!(crosses(&from, &to, b"later"));
-    eventually("each packet has arrived once", || b.engine.counters().records_opened == 65);
+    until("each packet has arrived once", || b.engine.counters().records_opened, |seen| *seen == 65);
 }
 
 #[test]
@@ -193,7 +196,7 @@ fn lower_path_mtu_is_noticed_and_respected() {
     assert!(crosses(&from, &to, &[1; 1300]));
     lab.run(Side::A, "ip link set veth0 mtu 1300");
     from.send_to(&[2; 1300], (inner(Side::B), 7000)).unwrap();
-    eventually("the longer record is refused", || a.engine.counters().too_long_to_send > 0);
+    until("the longer record is refused", || a.engine.counters().too_long_to_send, |seen| *seen > 0);
     assert!(crosses(&from, &to, &[3; 100]), "shorter records arrive");
     a.engine.set_peers(vec![peer_of(Side::A, 1, 1272)]);
     b.engine.set_peers(vec![peer_of(Side::B, 1, 1272)]);
@@ -260,7 +263,7 @@ fn check_a_follows_b(lab: &Lab, a: &End) {
     lab.run(Side::B, "nft add rule ip nat out udp sport 6785 masquerade to :40000");
     lab.run(Side::B, "conntrack -F");
     to.send_to(b"hello", (inner(Side::A), 7000)).unwrap();
-    let moved = a.events.recv_timeout(Duration::from_secs(5)).unwrap();
+    let moved = a.events.recv_timeout(deadline()).unwrap();
     let expected = SocketAddr::new(lab.outer(Side::B).into(), 40_000);
     assert_eq!(moved, Event::Roamed { peer: name(Side::B), to: expected });
     lab.run(Side::B, "nft add chain ip nat old { type filter hook prerouting priority raw ; }");
@@ -306,10 +309,11 @@ fn change_of_epoch_loses_no_packet() {
             // The engine handles a confirmation shortly after it has delivered the packet that carried it.
             let epoch = || end.engine.session_counts(1).unwrap().sending_epoch;
             let before = epoch();
-            eventually("the next epoch begins", || {
+            let tick = || {
                 end.engine.on_tick(now);
-                epoch() > before
-            });
+                epoch()
+            };
+            until("the next epoch begins", tick, |epoch| *epoch > before);
         }
     }
     let counters = b.engine.counters();
@@ -325,7 +329,7 @@ fn packet_with_foreign_source_address_is_dropped() {
     lab.run(Side::A, "ip addr add 10.99.0.1/32 dev lo");
     let forger = lab.inside(Side::A, || UdpSocket::bind("10.99.0.1:7000").unwrap());
     forger.send_to(b"let me in", (inner(Side::B), 7000)).unwrap();
-    eventually("the packet is counted", || b.engine.counters().foreign_source == 1);
+    until("the packet is counted", || b.engine.counters().foreign_source, |seen| *seen == 1);
 }
 
 #[test]
@@ -341,10 +345,18 @@ fn counters_of_a_peer_last_longer_than_its_sessions() {
         end.open(&lab, side, 2, &[8; 32]);
     }
     from.send_to(b"lost", (inner(Side::B), 7000)).unwrap();
-    eventually("the drop is counted for B", || a.engine.peer_counters()[&name(Side::B)].no_route == 1);
+    until(
+        "the drop is counted for B",
+        || a.engine.peer_counters()[&name(Side::B)].no_route,
+        |seen| *seen == 1,
+    );
     a.engine.set_peers(vec![peer_of(Side::A, 2, RECORD_LEN)]);
     assert!(crosses(&from, &to, b"second"));
-    eventually("both packets are counted", || b.engine.peer_counters()[&name(Side::A)].packets_opened == 2);
+    until(
+        "both packets are counted",
+        || b.engine.peer_counters()[&name(Side::A)].packets_opened,
+        |seen| *seen == 2,
+    );
 }
 
 #[test]
@@ -354,12 +366,12 @@ fn invalid_records_are_dropped_and_counted() {
     let (_a, b) = two_ends(&lab);
     let stranger = lab.inside(Side::A, || UdpSocket::bind((lab.outer(Side::A), 0)).unwrap());
     stranger.send_to(&[0x10; 100], (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
-    eventually("a record of no session is counted", || b.engine.counters().unknown_records == 1);
+    until("a record of no session is counted", || b.engine.counters().unknown_records, |seen| *seen == 1);
     // A valid header of the session, followed by random bytes.
     let mut forged = vec![0x10, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 5];
     forged.resize(100, 0xaa);
     stranger.send_to(&forged, (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
-    eventually("a forged record is counted", || b.engine.counters().forged == 1);
+    until("a forged record is counted", || b.engine.counters().forged, |seen| *seen == 1);
     let of_peer = b.engine.peer_counters()[&name(Side::A)];
     assert_eq!((of_peer.forged, of_peer.unknown_records), (1, 0), "only the session names a peer");
     assert!(b.events.try_recv().is_err(), "a forged record does not change the peer's address");
@@ -372,7 +384,7 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
     let (a, b) = two_ends(&lab);
     // A sends its records to a socket of the test instead of to B's engine.
     let between = lab.inside(Side::B, || UdpSocket::bind((lab.outer(Side::B), 0)).unwrap());
-    between.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    between.set_read_timeout(Some(deadline())).unwrap();
     let remote = between.local_addr().unwrap();
     let settings = SessionSettings {
         index: 2,
@@ -401,13 +413,13 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
         count.forged + count.unknown_records + count.relay_refused
     };
     // The empty datagram is not counted, because peers send those to open their NATs.
-    eventually("every changed or shortened record is dropped", || dropped() == 2 * len as u64 - 1);
+    until("every changed or shortened record is dropped", dropped, |seen| *seen == 2 * len as u64 - 1);
     forward(&record[..len]);
     let mut buffer = [0; 100];
     assert_eq!(to.recv(&mut buffer).unwrap(), 9, "the original record is still accepted");
     for replay in 1..=3 {
         forward(&record[..len]);
-        eventually("a replayed record is counted", || b.engine.counters().replayed == replay);
+        until("a replayed record is counted", || b.engine.counters().replayed, |seen| *seen == replay);
     }
     assert_eq!(b.engine.counters().device_writes, 1);
 }
@@ -434,7 +446,7 @@ fn received_probe_reports_its_length() {
     let lab = Lab::new();
     let (a, b) = two_ends(&lab);
     assert!(a.engine.probe(1, &Egress::Udp, b"are you there", 1400));
-    let Ok(Event::Probe { peer, content, .. }) = b.events.recv_timeout(Duration::from_secs(5)) else {
+    let Ok(Event::Probe { peer, content, .. }) = b.events.recv_timeout(deadline()) else {
         panic!("no probe arrived")
     };
     assert_eq!((peer, content.len() + Egress::Udp.overhead()), (name(Side::A), 1400));
@@ -449,7 +461,7 @@ fn device_persists_and_its_removal_is_reported() {
     let lab = Lab::new();
     let end = End::start(&lab, Side::A, 2);
     lab.run(Side::A, "ip link del weave-tun");
-    assert_eq!(end.events.recv_timeout(Duration::from_secs(5)), Ok(Event::DeviceLost));
+    assert_eq!(end.events.recv_timeout(deadline()), Ok(Event::DeviceLost));
     drop(end.engine);
     let end = End::start(&lab, Side::A, 2);
     drop(end.engine);

@@ -28,7 +28,7 @@ impl Peer {
     pub(super) async fn with(identity: Identity, text: &str, settings: Settings) -> Self {
         let (hello, hello_receiver) = watch::channel(hello_of(&identity));
         let (event_sender, events) = mpsc::channel(8);
-        let deadline = Instant::now() + EVENT_TIMEOUT;
+        let end = Instant::now() + deadline();
         loop {
             let (hello_receiver, event_sender) = (hello_receiver.clone(), event_sender.clone());
             let net = PeerNet::bind(
@@ -41,7 +41,7 @@ impl Peer {
             match net.await {
                 Ok(net) => return Self { net, identity, hello, events },
                 // quinn closes the socket of a dropped endpoint a moment later.
-                Err(BindError::Socket { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
+                Err(BindError::Socket { .. }) if Instant::now() < end => tokio::task::yield_now().await,
                 Err(error) => panic!("{error}"),
             }
         }
@@ -52,7 +52,7 @@ impl Peer {
     }
 
     pub(super) async fn event(&mut self) -> PeerEvent {
-        timeout(EVENT_TIMEOUT, self.events.recv()).await.expect("an event in time").expect("a running peer")
+        timeout(deadline(), self.events.recv()).await.expect("an event in time").expect("a running peer")
     }
 
     pub(super) async fn link_up(&mut self) -> LinkUp {
@@ -147,7 +147,7 @@ impl MisbehavingPeer {
     }
 
     pub(super) async fn closed_with(&self) -> u32 {
-        let error = timeout(EVENT_TIMEOUT, self.connection.closed()).await.expect("closed in time");
+        let error = timeout(deadline(), self.connection.closed()).await.expect("closed in time");
         let quinn::ConnectionError::ApplicationClosed(close) = error else { panic!("closed by {error:?}") };
         u32::try_from(VarInt::into_inner(close.error_code)).unwrap()
     }

@@ -34,8 +34,7 @@ fn link_port_passes_records_to_queues_and_others_to_quic() {
     let assert_arrives = |datagram: &[u8], at: BorrowedFd<'_>| {
         sender.send_to(datagram, shared).unwrap();
         rustix::io::ioctl_fionbio(at, false).unwrap();
-        sockopt::set_socket_timeout(at, sockopt::Timeout::Recv, Some(std::time::Duration::from_secs(5)))
-            .unwrap();
+        sockopt::set_socket_timeout(at, sockopt::Timeout::Recv, Some(weave_lab::wait::deadline())).unwrap();
         let mut buffer = [0; 8];
         let (len, _) = rustix::net::recv(at, &mut buffer, RecvFlags::empty()).unwrap();
         assert_eq!(&buffer[..len], datagram);

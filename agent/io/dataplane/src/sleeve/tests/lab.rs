@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 
 use weave_lab::TempNetns;
-pub(super) use weave_lab::eventually;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {

@@ -2,13 +2,14 @@
 
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc as async_mpsc, watch};
-use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Secrets, Settings};
+use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Protocol, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::Hello;
 use weave_proto::ports::DEFAULT_PORT;
 use weave_state_files::identity::Identity;
 
 use super::*;
+use crate::sleeve::quic::DATAGRAMS_PER_TURN;
 
 /// A peer that also accepts QUIC connections.
 struct QuicEnd {
@@ -44,16 +45,19 @@ impl QuicEnd {
         Self { end, net, identity, data, _hello: hello_sender, _events: events }
     }
 
-    /// Waits for a connection, and attaches it to the engine.
-    fn attach_next(&mut self, runtime: &Runtime, peer: PeerName) -> (QuicConnection, Task) {
-        let in_time = async { tokio::time::timeout(Duration::from_secs(10), self.data.recv()).await };
+    fn next_connection(&mut self, runtime: &Runtime) -> quinn::Connection {
+        let in_time = async { tokio::time::timeout(deadline(), self.data.recv()).await };
         match runtime.block_on(in_time).unwrap() {
-            Some(DataConnectionEvent::Up { connection, protocol, .. }) => {
-                let _inside = runtime.enter();
-                self.end.engine.attach_quic(peer, connection, protocol)
-            }
+            Some(DataConnectionEvent::Up { connection, .. }) => connection,
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Waits for a connection, and attaches it to the engine.
+    fn attach_next(&mut self, runtime: &Runtime, peer: PeerName) -> (QuicConnection, Task) {
+        let connection = self.next_connection(runtime);
+        let _inside = runtime.enter();
+        self.end.engine.attach_quic(peer, connection, Protocol::Udp)
     }
 
     fn send_by(&self, side: Side, egress: Egress) {
@@ -74,12 +78,13 @@ fn connected(lab: &Lab, runtime: &Runtime) -> ([QuicEnd; 2], [QuicConnection; 2]
 
 /// Waits for the first event for which `wanted` returns a value.
 fn wait_for<T>(end: &End, wanted: impl Fn(Event) -> Option<T>) -> T {
-    let next = || end.events.recv_timeout(Duration::from_secs(5)).ok();
-    std::iter::from_fn(next).find_map(wanted).expect("no such event within 5 s")
+    let next = || end.events.recv_timeout(deadline()).ok();
+    std::iter::from_fn(next).find_map(wanted).expect("the event arrives")
 }
 
-fn has_large_mtu(quic: &QuicConnection) -> bool {
-    quic.max_datagram() > 1400
+fn wait_for_large_mtu(connections: &[QuicConnection; 2]) {
+    let sizes = || connections.each_ref().map(QuicConnection::max_datagram);
+    until("the path MTU is found", sizes, |sizes| sizes.iter().all(|size| *size > 1400));
 }
 
 #[test]
@@ -96,7 +101,7 @@ fn tcp_stream_works_if_only_the_control_port_is_open() {
     for (end, side, quic) in [(&a, Side::A, &connections[0]), (&b, Side::B, &connections[1])] {
         end.send_by(side, Egress::Quic(quic.clone()));
     }
-    eventually("the path MTU is found", || connections.iter().all(has_large_mtu));
+    wait_for_large_mtu(&connections);
     // The device's packets are slightly longer than a datagram can carry, so the engine segments them again.
     bulk(&lab, 8 << 20);
     let (sent, got) = (a.end.engine.counters(), b.end.engine.counters());
@@ -125,6 +130,38 @@ fn change_of_transport_loses_no_packet() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn segment_at_the_end_of_a_full_turn_is_delivered() {
+    let lab = Lab::new();
+    let runtime = runtime();
+    let (mut a, mut b) = (QuicEnd::start(&lab, Side::A, &runtime), QuicEnd::start(&lab, Side::B, &runtime));
+    a.net.data_dialer().open(SocketAddr::new(lab.outer(Side::B).into(), DEFAULT_PORT), b.identity.key());
+    let (at_a, _sends) = a.attach_next(&runtime, name(Side::B));
+    let at_b = b.next_connection(&runtime);
+    a.send_by(Side::A, Egress::Quic(at_a.clone()));
+
+    // The first record of a GSO packet announces the second one, which is lost here.
+    let (from, to) = (udp(&lab, Side::A), udp(&lab, Side::B));
+    weave_kernel::sys::set_option(from.as_fd(), libc::SOL_UDP, libc::UDP_SEGMENT, 1000).unwrap();
+    from.send_to(&[7; 2000], (inner(Side::B), 7000)).unwrap();
+    let wait_received = |count: usize| {
+        until("the datagrams have arrived", || at_b.stats().frame_rx.datagram, |seen| *seen == count as u64);
+    };
+    wait_received(2);
+    let [first, _lost] = [(); 2].map(|()| runtime.block_on(at_b.read_datagram()).unwrap());
+
+    // B finds exactly one turn of datagrams when it starts to read.
+    for _ in 1..DATAGRAMS_PER_TURN {
+        at_a.connection().send_datagram(vec![0].into()).unwrap();
+    }
+    at_a.connection().send_datagram(first).unwrap();
+    wait_received(2 + DATAGRAMS_PER_TURN);
+    let _inside = runtime.enter();
+    let _reads = b.end.engine.attach_quic(name(Side::A), at_b, Protocol::Udp);
+    assert_eq!(to.recv(&mut [0; 2000]).unwrap(), 1000);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn probe_over_quic_reports_its_transport() {
     let lab = Lab::new();
     let runtime = runtime();
@@ -146,15 +183,15 @@ fn lower_mtu_of_a_quic_connection_is_respected_and_reported() {
     for (end, side, quic) in [(&a, Side::A, &connections[0]), (&b, Side::B, &connections[1])] {
         end.send_by(side, Egress::Quic(quic.clone()));
     }
-    eventually("the path MTU is found", || connections.iter().all(has_large_mtu));
+    wait_for_large_mtu(&connections);
     lab.run(Side::A, "ip link set veth0 mtu 1340");
     lab.run(Side::B, "ip link set veth0 mtu 1340");
     // Only lost packets show that the path MTU has decreased.
     let from = udp(&lab, Side::A);
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let end = Instant::now() + deadline();
     while connections[0].max_datagram() > 1340 {
-        assert!(Instant::now() < deadline, "{:?}", connections[0].stats());
-        // This size fits each MTU that `has_large_mtu` accepts. The search may have ended there, below the old MTU.
+        assert!(Instant::now() < end, "{:?}", connections[0].stats());
+        // This size fits each MTU that `wait_for_large_mtu` accepts. The search may have ended there, below the old MTU.
         from.send_to(&[0; 1320], (inner(Side::B), 7000)).unwrap();
         std::thread::yield_now();
     }

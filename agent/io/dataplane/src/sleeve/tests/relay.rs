@@ -132,7 +132,7 @@ fn relayed_probe_reports_the_relay() {
     let lab = Lab::row();
     let [a, _b, c] = ends(&lab);
     assert!(a.engine.probe(A_TO_C, &Egress::Relay(name(Side::B)), b"far away", 1400));
-    let Ok(Event::Probe { peer, from, content, .. }) = c.events.recv_timeout(Duration::from_secs(5)) else {
+    let Ok(Event::Probe { peer, from, content, .. }) = c.events.recv_timeout(deadline()) else {
         panic!("no probe arrived")
     };
     let len = content.len() + weave_sleeve::relay::RELAYED_OVERHEAD;
@@ -171,7 +171,7 @@ fn b_among_sockets(lab: &Lab) -> (End, UdpSocket, UdpSocket) {
     let b = start(lab, Side::B, &[Side::A, Side::C], peers);
     let at = |side| {
         let socket = lab.inside(side, || UdpSocket::bind((lab.outer(side), SLEEVE_PORT)).unwrap());
-        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        socket.set_read_timeout(Some(deadline())).unwrap();
         socket
     };
     (b, at(Side::A), at(Side::C))
@@ -204,23 +204,23 @@ fn invalid_relay_frames_are_dropped_and_counted() {
         socket.send_to(frame, (lab.outer(Side::B), SLEEVE_PORT)).unwrap();
     };
     sends(&stranger, &frame(to_c));
-    eventually("a frame from an unknown address is refused", || count().relay_refused == 1);
+    until("a frame from an unknown address is refused", || count().relay_refused, |seen| *seen == 1);
     sends(&at_a, &frame(RelayHeader { receiver: 0x7777, ..to_c }));
-    eventually("a frame without a session is refused", || count().relay_refused == 2);
+    until("a frame without a session is refused", || count().relay_refused, |seen| *seen == 2);
     sends(&at_a, &frame(RelayHeader { receiver: B_TO_C, ..to_c }));
-    eventually("a frame with another peer's session is refused", || count().relay_refused == 3);
+    until("a frame with another peer's session is refused", || count().relay_refused, |seen| *seen == 3);
     sends(&at_a, &frame(to_c)[..RELAY_LEN + HEADER_LEN]);
-    eventually("a frame without a record is refused", || count().relay_refused == 4);
+    until("a frame without a record is refused", || count().relay_refused, |seen| *seen == 4);
     sends(&at_a, &frame(RelayHeader { hops_left: 0, ..to_c }));
-    eventually("a frame without remaining hops is dropped", || count().relay_loops == 1);
+    until("a frame without remaining hops is dropped", || count().relay_loops, |seen| *seen == 1);
     sends(&at_a, &frame(from_a_to(name(Side::A))));
-    eventually("a frame to its sender is dropped", || count().relay_loops == 2);
+    until("a frame to its sender is dropped", || count().relay_loops, |seen| *seen == 2);
     sends(&at_a, &frame(RelayHeader { from: name(Side::C), ..to_c }));
-    eventually("a frame to its source is dropped", || count().relay_loops == 3);
+    until("a frame to its source is dropped", || count().relay_loops, |seen| *seen == 3);
     sends(&at_a, &frame(from_a_to(PeerName::from_bits([2, 0, 0, 0, 0, 8]))));
-    eventually("a frame to an unknown peer is dropped", || count().relay_no_route == 1);
+    until("a frame to an unknown peer is dropped", || count().relay_no_route, |seen| *seen == 1);
     sends(&at_a, &frame(from_a_to(name(Side::B))));
-    eventually("an invalid record to this node is dropped", || count().unknown_records == 1);
+    until("an invalid record to this node is dropped", || count().unknown_records, |seen| *seen == 1);
     assert_eq!(count().relayed, 0);
     let previous_hop = b.engine.peer_counters()[&name(Side::A)];
     assert_eq!(
@@ -228,7 +228,8 @@ fn invalid_relay_frames_are_dropped_and_counted() {
         (3, 1, 0)
     );
     at_c.set_nonblocking(true).unwrap();
-    assert!(at_c.recv(&mut [0; 200]).is_err(), "no frame was forwarded");
+    let received = at_c.recv(&mut [0; 200]).map_err(|error| error.kind());
+    assert_eq!(received, Err(io::ErrorKind::WouldBlock), "no frame was forwarded");
 }
 
 #[test]
@@ -239,7 +240,7 @@ fn relay_cannot_read_change_or_replay_packets() {
     let _a = start(&lab, Side::A, &[Side::B, Side::C], behind(Side::A, Side::C));
     let c = start(&lab, Side::C, &[Side::A, Side::B], behind(Side::C, Side::A));
     let relay = lab.inside(Side::B, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, SLEEVE_PORT)).unwrap());
-    relay.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    relay.set_read_timeout(Some(deadline())).unwrap();
     let [at_a, at_c] = [Side::A, Side::C].map(|side| udp(&lab, side));
     at_a.send_to(b"a secret of the pods", (inner(Side::C), 7000)).unwrap();
 
@@ -255,7 +256,7 @@ fn relay_cannot_read_change_or_replay_packets() {
         let mut changed = frame.to_vec();
         changed[place] ^= 1;
         relay.send_to(&changed, on).unwrap();
-        eventually("a changed record is dropped and counted", || count().forged == number);
+        until("a changed record is dropped and counted", || count().forged, |seen| *seen == number);
     }
     assert_eq!(count().records_opened, 0);
     relay.send_to(frame, on).unwrap();
@@ -263,6 +264,6 @@ fn relay_cannot_read_change_or_replay_packets() {
     let len = at_c.recv(&mut got).unwrap();
     assert_eq!(&got[..len], b"a secret of the pods");
     relay.send_to(frame, on).unwrap();
-    eventually("a replayed record is dropped and counted", || count().replayed == 1);
+    until("a replayed record is dropped and counted", || count().replayed, |seen| *seen == 1);
     assert_eq!(count().records_opened, 1);
 }

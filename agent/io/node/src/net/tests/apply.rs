@@ -194,7 +194,7 @@ fn a_used_udp_port_is_reported_once_with_the_remedy() {
     assert_eq!(node.health().problems.len(), 1, "{:?}", node.health().problems);
     assert!(host.run("ip route show proto 87").contains("unreachable 10.32.0.0/12"));
     host.run("ip link delete vxlan-6784");
-    eventually("the state is applied", || node.health().is_applied);
+    until("the state is applied", || node.health(), |health| health.is_applied);
     assert!(host.run("ip route show proto 87").contains("10.34.0.0/16 via"));
 }
 

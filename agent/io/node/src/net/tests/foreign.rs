@@ -1,6 +1,7 @@
 //! Tests with the firewalls of Docker and firewalld.
 
 use std::time::{Duration, Instant};
+use weave_lab::wait::ensure_at_most;
 use weave_nftables::IpFamily;
 use weave_proto::names::USUAL;
 
@@ -62,7 +63,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
         apply(&node, spec(1));
         assert_eq!(host.run(&format!("{iptables} -S FORWARD")), rules);
         drop(node);
-        eventually("the thread has ended", || !threads().contains("weave-net"));
+        until("the thread has ended", threads, |seen| !seen.contains("weave-net"));
         let report = host.inside(|| reset::reset(&USUAL)).unwrap();
         assert!(report.errors.is_empty(), "{report:?}");
         assert_eq!(host.run(&format!("{iptables} -S FORWARD")).trim(), "-P FORWARD DROP");
@@ -80,8 +81,13 @@ fn timed_forward_chain_that_starts_to_drop_is_noticed_within_two_seconds() {
         assert!(one.ping("10.33.0.3"));
         let started = Instant::now();
         host.run(&format!("{iptables} -P FORWARD DROP"));
-        eventually("the rules are added", || host.run(&format!("{iptables} -S FORWARD")).contains("vethwe+"));
-        assert!(started.elapsed() < Duration::from_secs(2), "{iptables}: {:?}", started.elapsed());
+        until(
+            "the rules are added",
+            || host.run(&format!("{iptables} -S FORWARD")),
+            |seen| seen.contains("vethwe+"),
+        );
+        ensure_at_most(Duration::from_secs(2), &format!("adding the rules to {iptables}"), started.elapsed())
+            .unwrap();
         assert!(one.ping("10.33.0.3"), "{iptables}: {:?}", node.health());
     }
 }
@@ -100,7 +106,7 @@ fn accept_rules_work_next_to_rules_that_iptables_cannot_read() {
     assert!(one.ping("10.33.0.3"), "{:?}", node.health());
     assert!(rules(&host).contains("vethwe"));
     drop(node);
-    eventually("the thread has ended", || !threads().contains("weave-net"));
+    until("the thread has ended", threads, |seen| !seen.contains("weave-net"));
     host.inside(|| reset::reset(&USUAL)).unwrap();
     assert!(!rules(&host).contains("weave") && !rules(&host).contains("vethwe"), "{}", rules(&host));
 }
@@ -115,8 +121,10 @@ fn with_forward_accept_never_the_agent_only_warns() {
         host_with_two_pods(|host| drop(host.run("iptables-nft -P FORWARD DROP")), desired);
     let warning = node.health().foreign_firewall.concat();
     assert!(warning.contains("ip filter FORWARD (policy drop)"), "{warning}");
-    assert!(!one.ping("10.33.0.3"));
+    assert_eq!(one.try_ping("10.33.0.3"), Ping::Silence);
     assert_eq!(host.run("iptables-nft -S FORWARD").trim(), "-P FORWARD DROP");
+    host.run("iptables-nft -P FORWARD ACCEPT");
+    assert!(one.ping("10.33.0.3"));
 }
 
 #[test]
@@ -128,7 +136,7 @@ fn the_warning_about_firewalld_has_the_remedy() {
     let warning = node.health().foreign_firewall.concat();
     assert!(warning.contains("inet firewalld filter_FORWARD"), "{warning}");
     assert!(warning.contains("rule family=ipv4 source address=10.32.0.0/12 accept"), "{warning}");
-    assert!(!one.ping("10.33.0.3"));
+    assert_eq!(one.try_ping("10.33.0.3"), Ping::Refused);
     // The remedy works, and the warning disappears.
     host.run("nft insert rule inet firewalld filter_FORWARD ip saddr 10.32.0.0/12 accept");
     apply(&node, NodeSpec { mtu: 1400, ..spec(1) });
@@ -150,10 +158,10 @@ fn overridden_rule_is_named_in_both_variants_of_iptables() {
         let warning = || node.health().foreign_firewall.concat();
         assert_eq!(warning(), "");
         host.run(&format!("{iptables} -A office -d 203.0.113.2 -j DROP"));
-        eventually("the rule is named", || warning().contains("-A office -d 203.0.113.2/32 -j DROP"));
+        until("the rule is named", warning, |seen| seen.contains("-A office -d 203.0.113.2/32 -j DROP"));
         assert!(warning().contains("`ufw route allow from 10.32.0.0/12`"), "{}", warning());
         host.run(&format!("{iptables} -F office"));
-        eventually("the warning ends", || warning().is_empty());
+        until("the warning ends", warning, String::is_empty);
     }
 }
 
@@ -171,11 +179,13 @@ fn rule_that_replaces_one_of_equal_size_is_noticed() {
         // The first change could meet a probe that is due anyway.
         for _ in 0..2 {
             host.run(&format!("{iptables} -R office 1 -d 203.0.113.2 -j DROP"));
-            eventually("the rule is named", || {
-                node.health().foreign_firewall.concat().contains("203.0.113.2")
-            });
+            until(
+                "the rule is named",
+                || node.health().foreign_firewall.concat(),
+                |seen| seen.contains("203.0.113.2"),
+            );
             host.run(&format!("{iptables} -R office 1 -j RETURN"));
-            eventually("the warning ends", || node.health().foreign_firewall.is_empty());
+            until("the warning ends", || node.health().foreign_firewall, Vec::is_empty);
         }
     }
 }
@@ -193,11 +203,13 @@ fn set_element_that_blocks_pods_is_noticed() {
     let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
     for _ in 0..2 {
         host.run("nft add element inet office banned { 10.0.0.0/8 }");
-        eventually("the chain is named", || {
-            node.health().foreign_firewall.concat().contains("office passing")
-        });
+        until(
+            "the chain is named",
+            || node.health().foreign_firewall.concat(),
+            |seen| seen.contains("office passing"),
+        );
         host.run("nft flush set inet office banned");
-        eventually("the warning ends", || node.health().foreign_firewall.is_empty());
+        until("the warning ends", || node.health().foreign_firewall, Vec::is_empty);
     }
 }
 

@@ -26,15 +26,19 @@ fn dropped(node: &NodeNetwork, reason: DropReason) -> u64 {
 }
 
 /// Asserts that the guard drops and counts all packets of an attack, with and without `bridge-nf-call-iptables`.
-fn assert_stopped(two: &TwoPods, reason: DropReason, attack: impl Fn() -> bool) {
+fn assert_stopped(two: &TwoPods, reason: DropReason, attack: impl Fn() -> Ping) {
     for netfilter in [false, true] {
         bridge_netfilter(&two.host, netfilter);
         let before = dropped(&two.node, reason);
         let seen = Capture::incoming(&two.victim, "eth0");
-        assert!(!attack(), "{reason:?} with bridge-nf-call-iptables {netfilter}");
-        let seen = seen.stop();
+        assert_ne!(attack(), Ping::Reply, "{reason:?} with bridge-nf-call-iptables {netfilter}");
+        let seen = seen.stop(&two.host, "10.33.0.3");
         assert_eq!(seen, "", "{reason:?}");
-        assert!(dropped(&two.node, reason) > before, "{reason:?} is not counted");
+        until(
+            &format!("{reason:?} rises from {before}"),
+            || dropped(&two.node, reason),
+            |count| *count > before,
+        );
     }
 }
 
@@ -44,8 +48,8 @@ fn a_forged_source_address_is_dropped() {
     let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip address add 10.33.0.99/32 dev eth0");
-    assert_stopped(&two, ForgedAddress, || two.attacker.succeeds("ping -c 1 -W 1 -I 10.33.0.99 10.33.0.3"));
-    assert_stopped(&two, ForgedAddress, || two.attacker.succeeds("ping -c 1 -W 1 -I 10.33.0.99 10.33.0.1"));
+    assert_stopped(&two, ForgedAddress, || two.attacker.try_ping("-I 10.33.0.99 10.33.0.3"));
+    assert_stopped(&two, ForgedAddress, || two.attacker.try_ping("-I 10.33.0.99 10.33.0.1"));
     assert!(two.attacker.ping("10.33.0.3"));
     // Replacing the tables keeps the counters.
     let counted = dropped(&two.node, ForgedAddress);
@@ -62,7 +66,7 @@ fn a_forged_mac_is_dropped() {
     let two = two_pods();
     two.attacker.run("ip link set eth0 address 5e:00:0a:21:00:03");
     two.attacker.run("ip neigh replace 10.33.0.1 lladdr 02:77:65:61:76:65 dev eth0 nud permanent");
-    assert_stopped(&two, ForgedMac, || two.attacker.ping("10.33.0.3"));
+    assert_stopped(&two, ForgedMac, || two.attacker.try_ping("10.33.0.3"));
     assert!(two.victim.ping("10.33.0.1"), "the victim's forwarding entry has not changed");
 }
 
@@ -76,7 +80,7 @@ fn forged_arp_is_dropped_and_valid_arp_is_answered() {
     two.attacker.run("ip address add 10.33.0.3/32 dev eth0");
     assert_stopped(&two, ForgedArp, || {
         let _there_or_not = two.attacker.succeeds("ip neigh del 10.33.0.1 dev eth0");
-        two.attacker.succeeds("ping -c 1 -W 1 -I 10.33.0.3 10.33.0.1")
+        two.attacker.try_ping("-I 10.33.0.3 10.33.0.1")
     });
     let neighbours = two.host.run("ip neigh show dev weave");
     assert!(neighbours.contains("10.33.0.3 lladdr 5e:00:0a:21:00:03 PERMANENT"), "{neighbours}");
@@ -89,7 +93,7 @@ fn frames_to_a_neighbour_are_dropped() {
     let two = two_pods();
     two.attacker.run("ip route add 10.33.0.3 dev eth0");
     two.attacker.run("ip neigh replace 10.33.0.3 lladdr 5e:00:0a:21:00:03 dev eth0 nud permanent");
-    assert_stopped(&two, ToNeighbour, || two.attacker.ping("10.33.0.3"));
+    assert_stopped(&two, ToNeighbour, || two.attacker.try_ping("10.33.0.3"));
 }
 
 #[test]
@@ -98,12 +102,12 @@ fn multicast_broadcast_and_ipv6_do_not_reach_neighbours() {
     let _lab = lab();
     let two = two_pods();
     two.attacker.run("ip route add multicast 224.0.0.0/4 dev eth0");
-    assert_stopped(&two, Multicast, || two.attacker.ping("224.0.0.1"));
+    assert_stopped(&two, Multicast, || two.attacker.try_ping("224.0.0.1"));
     two.attacker.run("ip route add 10.33.255.255 dev eth0");
     two.attacker.run("ip neigh replace 10.33.255.255 lladdr ff:ff:ff:ff:ff:ff dev eth0 nud permanent");
-    assert_stopped(&two, Multicast, || two.attacker.ping("10.33.255.255"));
+    assert_stopped(&two, Multicast, || two.attacker.try_ping("10.33.255.255"));
     two.victim.run("sysctl -qw net.ipv6.conf.eth0.disable_ipv6=1");
-    assert_stopped(&two, PodIpv6, || two.attacker.succeeds("ping -6 -c 1 -W 1 fe80::1%eth0"));
+    assert_stopped(&two, PodIpv6, || two.attacker.try_ping("-6 fe80::1%eth0"));
 }
 
 #[test]
@@ -125,8 +129,8 @@ fn frames_from_an_unknown_port_are_dropped() {
         stranger.run("ip neigh replace 10.33.0.1 lladdr 02:77:65:61:76:65 dev eth0 nud permanent");
         stranger.run("ip neigh replace 10.33.0.3 lladdr 5e:00:0a:21:00:03 dev eth0 nud permanent");
         two.host.run("ip neigh replace 10.33.0.99 lladdr 5e:00:0a:21:00:63 dev weave nud permanent");
-        assert_stopped(&two, UnknownPort, || stranger.ping("10.33.0.1"));
-        assert_stopped(&two, UnknownPort, || stranger.ping("10.33.0.3"));
+        assert_stopped(&two, UnknownPort, || stranger.try_ping("10.33.0.1"));
+        assert_stopped(&two, UnknownPort, || stranger.try_ping("10.33.0.3"));
         two.host.run(&format!("ip link del {name}"));
     }
 }
@@ -143,7 +147,7 @@ fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
     stranger.run("ip address add 10.33.0.99/32 dev eth0");
     stranger.run("ip route add 10.33.0.0/16 dev eth0");
     stranger.run("ip neigh replace 10.33.0.1 lladdr ff:ff:ff:ff:ff:ff dev eth0 nud permanent");
-    assert!(!stranger.ping("10.33.0.1"));
+    assert_eq!(stranger.try_ping("10.33.0.1"), Ping::Silence);
     assert!(dropped(&two.node, NotUnicast) > 0);
 }
 
@@ -159,12 +163,12 @@ fn group_reports_at_an_unbridged_port_are_not_forged() {
     let namespace = inside.name();
     host.run(&format!("ip link add vethwenew address {mac} up type veth peer name eth0 netns {namespace}"));
     inside.run("ip link set eth0 up");
-    eventually("the kernel's reports are dropped", || dropped(&node, NotUnicast) > 0);
+    until("the kernel's reports are dropped", || dropped(&node, NotUnicast), |seen| *seen > 0);
     assert_eq!(dropped(&node, ForgedSource), 0);
 
     inside.run("ip address add 10.33.0.99/16 dev eth0");
     inside.run(&format!("ip neigh replace 10.33.0.1 lladdr {mac} dev eth0 nud permanent"));
-    assert!(!inside.ping("10.33.0.1"));
+    assert_eq!(inside.try_ping("10.33.0.1"), Ping::Silence);
     assert!(dropped(&node, ForgedSource) > 0, "unicast still counts as forged");
 }
 
@@ -173,8 +177,9 @@ fn group_reports_at_an_unbridged_port_are_not_forged() {
 fn a_detached_pod_is_removed_completely() {
     let _lab = lab();
     let two = two_pods();
+    assert!(two.victim.ping("10.33.0.1"));
     block_on(two.node.detach("vethwetwo".to_owned())).unwrap();
-    assert!(!two.victim.ping("10.33.0.1"));
+    assert_eq!(two.victim.try_ping("10.33.0.1"), Ping::Silence);
     assert!(!two.host.run("nft list table bridge weave").contains("vethwetwo"));
     assert!(!two.host.run("ip neigh show dev weave").contains("10.33.0.3"));
     assert!(!two.host.run("bridge fdb show").contains("5e:00:0a:21:00:03"));
@@ -202,13 +207,14 @@ fn a_check_names_what_a_port_lacks() {
         ("nft flush ruleset", "nftables tables"),
     ] {
         // On a busy machine the repair may come before the check. Then repeat the damage.
-        let mut error = String::new();
-        eventually("a check names the damage", || {
+        let damage_and_check = || {
             two.host.run(damage);
-            error = check().map_or_else(|error| error.to_string(), |()| String::new());
-            eventually("it is repaired", || check().is_ok());
-            !error.is_empty()
-        });
+            let checked = check();
+            until("the damage is repaired", check, Result::is_ok).unwrap();
+            checked
+        };
+        let error =
+            until("a check names the damage", damage_and_check, Result::is_err).unwrap_err().to_string();
         assert!(error.contains("vethweone") && error.contains(word), "{error}");
     }
     let other = block_on(two.node.check(port("vethwenone", "10.33.0.9"))).unwrap_err().to_string();
@@ -246,7 +252,7 @@ fn connections_of_a_removed_pod_are_deleted() {
     assert!(entries("10.33.0.3") > 0);
     let others = entries("10.33.0.1");
     block_on(two.node.detach("vethwetwo".to_owned())).unwrap();
-    eventually("they are deleted", || entries("10.33.0.3") == 0);
+    until("they are deleted", || entries("10.33.0.3"), |seen| *seen == 0);
     assert_eq!(entries("10.33.0.1"), others);
 }
 

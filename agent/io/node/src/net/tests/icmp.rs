@@ -51,9 +51,8 @@ fn errors_about_packets_of_others_are_dropped() {
     let mut assert_dropped = |to: &str, message: Vec<u8>, options: &[u8], size| {
         send(&pod, to, &message, options, size);
         sent += 1;
-        eventually(&format!("{message:?} to {to} is dropped"), || {
-            block_on(node.counters()).unwrap()[&DropReason::ForgedIcmp].packets == sent
-        });
+        let counted = || block_on(node.counters()).unwrap()[&DropReason::ForgedIcmp].packets;
+        until(&format!("{message:?} to {to} is dropped as number {sent}"), counted, |count| *count == sent);
     };
     for netfilter in [false, true] {
         bridge_netfilter(&host, netfilter);
@@ -68,7 +67,7 @@ fn errors_about_packets_of_others_are_dropped() {
             assert_dropped(to, error((5, 1), to, "10.33.0.2"), &[], 64);
         }
         // The quote is true, but masquerading would put the node's address into it.
-        assert!(pod.succeeds("ping -c 1 -W 5 -e 1 192.168.77.2"));
+        assert!(pod.ping("-e 1 192.168.77.2"));
         assert_dropped("192.168.77.2", error(TOO_BIG, "192.168.77.2", "10.33.0.2"), &[], 64);
     }
     assert!(!host.run("ip route get 192.168.77.2").contains("mtu"));
@@ -106,7 +105,9 @@ fn errors_about_own_packets_arrive_also_through_services() {
     }
     // A pod with a VPN has a smaller MTU than its interface.
     send(&pod, "10.34.0.2", &error(TOO_BIG, "10.34.0.2", "10.33.0.2"), &[1; 8], 8);
-    eventually("the other pod lowers its MTU", || {
-        other_pod.run("ip route get 10.33.0.2").contains("mtu 576")
-    });
+    until(
+        "the other pod lowers its MTU",
+        || other_pod.run("ip route get 10.33.0.2"),
+        |seen| seen.contains("mtu 576"),
+    );
 }

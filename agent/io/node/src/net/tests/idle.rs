@@ -18,7 +18,7 @@ fn timed_idle_reconciler_uses_little_processor_time() {
     apply(&node, desired);
     // The work caused by applying the spec ends with the next wake-up.
     let first = thread_time().wakes;
-    eventually("the thread wakes", || thread_time().wakes > first);
+    until("the thread wakes", || thread_time().wakes, |seen| *seen > first);
     let (before, started) = (thread_time(), Instant::now());
     weave_lab::wait::pause(PERIOD);
     let used = (thread_time().nanoseconds - before.nanoseconds) as f64 / started.elapsed().as_nanos() as f64;

@@ -1,16 +1,17 @@
 //! Hosts and pods as network namespaces, for the tests.
 
-use std::fmt::Write as _;
-use std::io::{BufRead, BufReader, Read};
+use std::fmt::{Debug, Write as _};
+use std::io::{BufRead, BufReader, ErrorKind, Read};
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weave_kernel::names::BRIDGE_MAC;
 use weave_lab::TempNetns;
-pub(crate) use weave_lab::eventually;
+pub(crate) use weave_lab::until;
+use weave_lab::wait::{deadline, ensure_at_most};
 use weave_os::sync::lock;
 use weave_proto::local::cni::PodPort;
 use weave_proto::{Cidr, PeerName};
@@ -20,11 +21,38 @@ use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
 pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
 
+/// How long a test waits for a packet that must not arrive. The kernel delivers packets while it sends them.
+const SILENCE: Duration = Duration::from_secs(1);
+/// The port of the datagram that ends a [`Capture`].
+const MARKER_PORT: u16 = 9;
+
 static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Waits until no other test uses namespaces.
 pub(crate) fn lab() -> MutexGuard<'static, ()> {
     lock(&ONE_TEST_AT_A_TIME)
+}
+
+/// Like [`until`], for a change that the agent must notice by itself. The limit is shorter than the intervals of the agent's
+/// periodic repairs, which would hide a missed change. Only for timed tests.
+#[track_caller]
+pub(crate) fn until_noticed<T: Debug>(
+    expected: &str,
+    observe: impl FnMut() -> T,
+    is_expected: impl FnMut(&T) -> bool,
+) {
+    let started = Instant::now();
+    until(expected, observe, is_expected);
+    ensure_at_most(Duration::from_secs(20), expected, started.elapsed()).unwrap();
+}
+
+/// What has happened to an ICMP echo request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ping {
+    Reply,
+    /// The sender has received an ICMP error, or has no route.
+    Refused,
+    Silence,
 }
 
 /// A node or a pod.
@@ -43,8 +71,31 @@ impl Host {
         Self(TempNetns::new())
     }
 
-    pub(crate) fn ping(&self, address: &str) -> bool {
-        self.succeeds(&format!("ping -c 1 -W 1 {address}"))
+    /// Sends an echo request that should get a reply, and returns whether it does. `arguments` are an address and options of `ping`.
+    #[track_caller]
+    pub(crate) fn ping(&self, arguments: &str) -> bool {
+        self.ping_once(deadline(), arguments) == Ping::Reply
+    }
+
+    /// Sends an echo request that may get no reply.
+    #[track_caller]
+    pub(crate) fn try_ping(&self, arguments: &str) -> Ping {
+        self.ping_once(SILENCE, arguments)
+    }
+
+    /// Panics if `ping` fails for another reason than the network.
+    #[track_caller]
+    fn ping_once(&self, wait: Duration, arguments: &str) -> Ping {
+        let ping = self.finish(&format!("env LC_ALL=C ping -n -c 1 -W {} {arguments}", wait.as_secs()));
+        let output = ping.output();
+        let has_no_route = output.contains("Network is unreachable") || output.contains("No route to host");
+        match ping.code {
+            Some(0) => Ping::Reply,
+            Some(1) if output.contains("+1 errors") => Ping::Refused,
+            Some(1) if output.contains("1 packets transmitted, 0 received") => Ping::Silence,
+            Some(2) if has_no_route => Ping::Refused,
+            _ => panic!("ping {arguments}: {ping:?}"),
+        }
     }
 
     pub(crate) fn node(&self) -> NodeNetwork {
@@ -92,10 +143,17 @@ fn without_counters(text: &str) -> String {
 
 /// Asserts that two snapshots are equal. The message has only the differences.
 pub(crate) fn assert_same(before: &str, after: &str) {
+    if let Some(differences) = differences(before, after) {
+        panic!("{differences}");
+    }
+}
+
+/// Returns the lines in which two snapshots differ. `None` if they are equal.
+pub(crate) fn differences(before: &str, after: &str) -> Option<String> {
     let missing: Vec<&str> =
         before.lines().filter(|line| !after.lines().any(|other| other == *line)).collect();
     let extra: Vec<&str> = after.lines().filter(|line| !before.lines().any(|other| other == *line)).collect();
-    assert!(before == after, "missing: {missing:#?}\nextra: {extra:#?}");
+    (before != after).then(|| format!("missing: {missing:#?}\nextra: {extra:#?}"))
 }
 
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -187,9 +245,11 @@ pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
     inside.run(&format!("ip neigh replace {gateway} lladdr {gateway_mac} dev eth0 nud permanent"));
     block_on(node.attach(pod.clone())).unwrap();
     // The kernel enables the port a moment later. Until then the bridge drops what the port receives.
-    eventually("the port forwards", || {
-        host.run(&format!("bridge link show dev {port}")).contains("state forwarding")
-    });
+    until(
+        "the port forwards",
+        || host.run(&format!("bridge link show dev {port}")),
+        |seen| seen.contains("state forwarding"),
+    );
     inside
 }
 
@@ -214,11 +274,12 @@ pub(crate) fn bridge_netfilter(host: &Host, on: bool) {
 /// A running tcpdump.
 pub(crate) struct Capture {
     child: Child,
+    packets: Arc<Mutex<String>>,
 }
 
 impl Capture {
     pub(crate) fn start(host: &Host, interface: &str, filter: &str) -> Self {
-        Self::with(host, &["-i", interface, filter])
+        Self::with(host, &["-i", interface, &format!("({filter}) or udp dst port {MARKER_PORT}")])
     }
 
     /// Captures only incoming packets.
@@ -244,13 +305,39 @@ impl Capture {
         std::thread::spawn(move || {
             let _ended = errors.read_to_string(&mut String::new());
         });
-        Self { child }
+        Self { packets: collect_output(&mut child), child }
     }
 
-    /// Stops tcpdump and returns its output.
-    pub(crate) fn stop(self) -> String {
-        stop(self.child)
+    /// Stops tcpdump and returns its output. To know that it has printed all earlier packets, this sends a marker from a host to
+    /// an address behind the captured interface, and waits for it.
+    pub(crate) fn stop(self, from: &Host, to: &str) -> String {
+        from.udp(0).0.send_to(b".", (to, MARKER_PORT)).unwrap();
+        let packets = lines_before(&self.packets, &format!("> {to}.{MARKER_PORT}:"));
+        stop(self.child);
+        packets
     }
+}
+
+/// Reads a program's output in the background.
+fn collect_output(child: &mut Child) -> Arc<Mutex<String>> {
+    let text = Arc::new(Mutex::new(String::new()));
+    let mut output = BufReader::new(child.stdout.take().unwrap());
+    let writer = Arc::clone(&text);
+    std::thread::spawn(move || {
+        let mut line = String::new();
+        while output.read_line(&mut line).unwrap_or(0) > 0 {
+            writer.lock().unwrap().push_str(&line);
+            line.clear();
+        }
+    });
+    text
+}
+
+/// Waits until a program has printed a line with `marker`, and returns the lines before it.
+fn lines_before(output: &Mutex<String>, marker: &str) -> String {
+    let text =
+        until(&format!("the output has {marker:?}"), || lock(output).clone(), |text| text.contains(marker));
+    text.split_inclusive('\n').take_while(|line| !line.contains(marker)).collect()
 }
 
 /// Running `ip monitor` and `nft monitor`.
@@ -264,22 +351,13 @@ impl Monitor {
             let mut command = Command::new("ip");
             command.args(["netns", "exec", host.name()]).args(words);
             let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-            let events = Arc::new(Mutex::new(String::new()));
-            let mut output = BufReader::new(child.stdout.take().unwrap());
-            let writer = Arc::clone(&events);
-            std::thread::spawn(move || {
-                let mut line = String::new();
-                while output.read_line(&mut line).unwrap_or(0) > 0 {
-                    writer.lock().unwrap().push_str(&line);
-                    line.clear();
-                }
-            });
+            let events = collect_output(&mut child);
             (child, events)
         };
         let children =
             vec![start(&["ip", "monitor", "link", "address", "route", "neigh"]), start(&["nft", "monitor"])];
         // They have started when their sockets have joined multicast groups.
-        eventually("the monitors listen", || {
+        let listeners = || {
             let sockets = host.run("cat /proc/net/netlink");
             let listeners = sockets.lines().skip(1).filter(|line| {
                 let mut words = line.split_whitespace().skip(2);
@@ -287,8 +365,9 @@ impl Monitor {
                 let groups = words.next().unwrap_or("00000000");
                 children.iter().any(|(child, _)| child.id() == pid) && groups != "00000000"
             });
-            listeners.count() >= children.len()
-        });
+            listeners.count()
+        };
+        until("both monitors listen", listeners, |count| *count >= children.len());
         Self { children }
     }
 
@@ -298,11 +377,7 @@ impl Monitor {
         host.run("nft add table ip nt-probe");
         let mut all = String::new();
         for ((child, events), last) in self.children.into_iter().zip(["203.0.113.7", "nt-probe"]) {
-            eventually("the monitors report the last change", || events.lock().unwrap().contains(last));
-            let events = events.lock().unwrap().clone();
-            all.extend(
-                events.lines().take_while(|line| !line.contains(last)).map(|line| format!("{line}\n")),
-            );
+            all += &lines_before(&events, last);
             stop(child);
         }
         host.run("ip route del 203.0.113.7/32 dev lo");
@@ -311,15 +386,10 @@ impl Monitor {
     }
 }
 
-fn stop(mut child: Child) -> String {
+fn stop(mut child: Child) {
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    let mut output = String::new();
-    if let Some(mut stdout) = child.stdout.take() {
-        stdout.read_to_string(&mut output).unwrap();
-    }
     child.wait().unwrap();
-    output.trim().to_owned()
 }
 
 /// Two connected nodes with one pod each: 10.33.0.2 and 10.34.0.2.
@@ -374,16 +444,23 @@ impl Server {
     }
 }
 
-/// Returns the reply of the server at an address. `None` if it cannot be reached.
-pub(crate) fn ask(host: &Host, address: &str) -> Option<String> {
-    let address: std::net::SocketAddr = address.parse().unwrap();
-    host.inside(move || {
-        let mut connection = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-        connection.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).ok()?;
-        Some(answer)
-    })
+/// Returns the reply of the server at an address.
+#[track_caller]
+pub(crate) fn ask(host: &Host, address: &str) -> String {
+    let mut connection = connect(host, address, deadline()).expect(address);
+    connection.set_read_timeout(Some(deadline())).unwrap();
+    std::io::read_to_string(&mut connection).expect(address)
+}
+
+/// Asserts that a TCP connection to an address is neither accepted nor refused.
+#[track_caller]
+pub(crate) fn assert_connection_dropped(host: &Host, address: &str) {
+    assert_eq!(connect(host, address, SILENCE).expect_err(address).kind(), ErrorKind::TimedOut, "{address}");
+}
+
+fn connect(host: &Host, address: &str, wait: Duration) -> std::io::Result<std::net::TcpStream> {
+    let address = address.parse().unwrap();
+    host.inside(move || std::net::TcpStream::connect_timeout(&address, wait))
 }
 
 /// A UDP socket in a namespace.
@@ -392,18 +469,31 @@ pub(crate) struct Udp(std::net::UdpSocket);
 impl Host {
     pub(crate) fn udp(&self, port: u16) -> Udp {
         let socket = self.inside(move || std::net::UdpSocket::bind(("0.0.0.0", port))).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        socket.set_read_timeout(Some(deadline())).unwrap();
         Udp(socket)
     }
 }
 
 impl Udp {
-    /// Returns whether a request to the server's port at this address and its reply arrive.
-    pub(crate) fn reaches(&self, server: &Self, address: &str) -> bool {
-        let mut buffer = [0; 8];
+    /// Sends a request to the server's port at this address.
+    pub(crate) fn send_request(&self, server: &Self, address: &str) {
         self.0.send_to(b"?", (ip(address), server.0.local_addr().unwrap().port())).unwrap();
-        let Ok((_, client)) = server.0.recv_from(&mut buffer) else { return false };
+    }
+
+    /// Asserts that a request to the server's port at this address and its reply arrive.
+    #[track_caller]
+    pub(crate) fn assert_reaches(&self, server: &Self, address: &str) {
+        self.send_request(server, address);
+        let (_, client) = server.0.recv_from(&mut [0]).expect("the request arrives");
         server.0.send_to(b"!", client).unwrap();
-        self.0.recv(&mut buffer).is_ok()
+        self.0.recv(&mut [0]).expect("the reply arrives");
+    }
+
+    /// Asserts that no datagram arrives.
+    #[track_caller]
+    pub(crate) fn assert_silent(&self) {
+        self.0.set_read_timeout(Some(SILENCE)).unwrap();
+        assert_eq!(self.0.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+        self.0.set_read_timeout(Some(deadline())).unwrap();
     }
 }

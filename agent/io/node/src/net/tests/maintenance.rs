@@ -21,7 +21,7 @@ fn reset_removes_everything() {
     let inside = pod(&host, &node, &port("vethweone", "10.33.0.2"));
     // A running agent would restore everything.
     drop(node);
-    eventually("the thread has ended", || !threads().contains("weave-net"));
+    until("the thread has ended", threads, |seen| !seen.contains("weave-net"));
     let report = host.inside(|| reset::reset(&USUAL)).unwrap();
     assert!(report.errors.is_empty(), "{:?}", report.errors);
     assert!(report.removed.iter().any(|removed| removed.contains("vethweone")), "{:?}", report.removed);
@@ -132,15 +132,16 @@ fn older_connections_of_pods_to_agents_are_cut() {
     let one = port("vethweone", "10.33.0.2");
     let inside = pod(&host, &node, &one);
     drop(node);
-    eventually("the thread has ended", || !threads().contains("weave-net"));
+    until("the thread has ended", threads, |seen| !seen.contains("weave-net"));
     // Another program's rules also cause connection tracking.
     host.shell("nft add table ip track; nft add chain ip track i '{ type filter hook input priority 0; }'");
     host.run("nft add rule ip track i ct state new accept");
     host.run("nft delete table inet weave");
     let agent = host.udp(6783);
     let client = inside.udp(0);
-    assert!(client.reaches(&agent, "10.33.0.1"));
+    client.assert_reaches(&agent, "10.33.0.1");
     let node = host.node();
     apply(&node, NodeSpec { pods: vec![one], ..spec(1) });
-    assert!(!client.reaches(&agent, "10.33.0.1"));
+    client.send_request(&agent, "10.33.0.1");
+    agent.assert_silent();
 }

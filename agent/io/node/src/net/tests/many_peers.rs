@@ -32,9 +32,11 @@ fn mesh(peers: u16) -> NodeSpec {
 /// Waits until the reconciler has handled all earlier notifications, by letting it repair a pod's port.
 fn settle(host: &Host, node: &NodeNetwork) {
     host.run("bridge link set dev vethweone learning on");
-    eventually("the port is repaired", || {
-        host.run("bridge -d link show dev vethweone").contains("learning off")
-    });
+    until(
+        "the port is repaired",
+        || host.run("bridge -d link show dev vethweone"),
+        |seen| seen.contains("learning off"),
+    );
     block_on(node.wait_applied()).unwrap();
 }
 

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use weave_kernel::names::{PROBE_ETHERTYPE, VXLAN};
 use weave_kernel::sys;
+use weave_lab::wait::deadline;
 use weave_proto::local::status::PeerTraffic;
 
 use super::lab::*;
@@ -44,8 +45,9 @@ fn pods_of_one_host_reach_each_other_without_redirects() {
     let second = pod(&pair.one.0, &pair.one.1, &port("vethwetwo", "10.33.0.3"));
     for netfilter in [false, true] {
         bridge_netfilter(&pair.one.0, netfilter);
-        let output = second.run("ping -c 3 -i 0.2 -W 1 10.33.0.2");
-        assert!(output.contains(" 0% packet loss") && !output.contains("Redirect"), "{output}");
+        let output = second.run(&format!("ping -c 3 -i 0.2 -w {} 10.33.0.2", deadline().as_secs()));
+        let has_all_replies = (1..=3).all(|number| output.contains(&format!("icmp_seq={number} ttl")));
+        assert!(has_all_replies && !output.contains("Redirect"), "{output}");
     }
     assert!(!second.run("ip route show cache").contains("redirect"));
 }
@@ -71,7 +73,8 @@ fn pods_keep_their_connections_while_the_agent_restarts() {
 #[ignore = "needs root: make test"]
 fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
     let _lab = lab();
-    let Pair { one: (host, node, inside), two: (other, _other_node, _) } = pair();
+    let Pair { one: (host, node, inside), two: (other, _other_node, _other_inside) } = pair();
+    assert!(inside.ping("10.34.0.2") && host.ping("10.34.0.2"));
     // Without the agent nothing is repaired.
     drop(node);
     let capture = Capture::start(&other, "up0", "net 10.32.0.0/12");
@@ -82,10 +85,10 @@ fn without_route_or_vxlan_device_no_packet_leaves_by_the_uplink() {
         "ip route add 10.34.0.0/16 via 192.168.77.2",
     ] {
         host.run(broken);
-        assert!(!inside.ping("10.34.0.2"), "after {broken}");
-        assert!(!host.ping("10.34.0.2"), "from the node, after {broken}");
+        assert_ne!(inside.try_ping("10.34.0.2"), Ping::Reply, "after {broken}");
+        assert_ne!(host.try_ping("10.34.0.2"), Ping::Reply, "from the node, after {broken}");
     }
-    assert_eq!(capture.stop(), "", "packets of the overlay on the uplink");
+    assert_eq!(capture.stop(&host, "192.168.77.2"), "", "packets of the overlay on the uplink");
     let dropped = host.run("nft list counter inet weave around_overlay");
     assert!(!dropped.contains("packets 0"), "{dropped}");
 }
@@ -101,8 +104,8 @@ fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
     host.run("ip address add 172.30.0.1/24 dev out0");
     host.run("ip link set out0 up");
     host.run("ip link set out1 up");
-    assert!(host.succeeds("ping -c 1 -W 1 -I 172.30.0.1 10.34.0.2"));
-    let seen = seen.stop();
+    assert!(host.ping("-I 172.30.0.1 10.34.0.2"));
+    let seen = seen.stop(&host, "10.34.0.2");
     assert!(seen.contains("10.33.0.1 > 10.34.0.2"), "{seen}");
     assert!(!seen.contains("172.30.0.1"), "{seen}");
 }
@@ -120,8 +123,8 @@ fn clients_keep_their_address_towards_local_pods_if_configured() {
         let inside = pod(&host, &node, &port("vethweone", "10.33.0.2"));
         let seen = Capture::start(&inside, "eth0", "icmp");
         host.run("ip address add 172.30.0.1/32 dev lo");
-        assert!(host.succeeds("ping -c 1 -W 1 -I 172.30.0.1 10.33.0.2"));
-        let seen = seen.stop();
+        assert!(host.ping("-I 172.30.0.1 10.33.0.2"));
+        let seen = seen.stop(&host, "10.33.0.2");
         assert!(seen.contains(&format!("{source} > 10.33.0.2")), "{seen}");
     }
 }
@@ -138,7 +141,7 @@ fn forged_vxlan_packets_are_dropped_and_counted() {
     desired.peers = vec![route_to(1)];
     apply(&other_node, desired);
     let second = pod(&other, &other_node, &moved);
-    assert!(!second.ping("10.33.0.2"));
+    assert_eq!(second.try_ping("10.33.0.2"), Ping::Silence);
     let counters = block_on(node.counters()).unwrap();
     assert_eq!(counters[&crate::firewall::DropReason::ForgedSource].packets, 1);
 
@@ -146,14 +149,14 @@ fn forged_vxlan_packets_are_dropped_and_counted() {
     let mut desired = spec(1);
     desired.peers = vec![PeerSpec { underlay: Some(ip("192.168.77.9")), ..route_to(2) }];
     apply(&node, desired);
-    assert!(!other_inside.ping("10.33.0.2"));
+    assert_eq!(other_inside.try_ping("10.33.0.2"), Ping::Silence);
     let counters = block_on(node.counters()).unwrap();
     assert_eq!(counters[&crate::firewall::DropReason::ForgedVxlan].packets, 1);
 
     // Probes of a new peer are dropped as well, but not counted as forged.
     let before = received(&host);
     other.inside(|| send_probe(1));
-    eventually("the probe arrives", || received(&host) > before);
+    until("the probe arrives", || received(&host), |seen| *seen > before);
     let counters = block_on(node.counters()).unwrap();
     assert_eq!(counters[&crate::firewall::DropReason::ForgedVxlan].packets, 1);
     drop(inside);
@@ -188,7 +191,7 @@ fn vxlan_packets_are_accepted_only_from_announced_addresses() {
     // An address of the overlay is never accepted.
     desired.vxlan_from = vec![ip("192.168.77.3"), ip("10.33.0.2")];
     apply(&node, desired.clone());
-    assert!(!inside.ping("10.34.0.2"), "the reply comes from an unknown address");
+    assert_eq!(inside.try_ping("10.34.0.2"), Ping::Silence, "the reply comes from an unknown address");
     desired.vxlan_from = vec![ip("192.168.77.2")];
     apply(&node, desired);
     assert!(inside.ping("10.34.0.2"));
@@ -200,7 +203,7 @@ fn packets_of_the_overlays_mtu_are_not_fragmented() {
     let _lab = lab();
     let pair = pair();
     let fragments = Capture::start(&pair.two.0, "up0", "ip[6:2] & 0x3fff != 0");
-    assert!(pair.one.2.succeeds("ping -c 1 -W 1 -M do -s 1422 10.34.0.2"));
-    assert!(!pair.one.2.succeeds("ping -c 1 -W 1 -M do -s 1423 10.34.0.2"));
-    assert_eq!(fragments.stop(), "");
+    assert!(pair.one.2.ping("-M do -s 1422 10.34.0.2"));
+    assert_eq!(pair.one.2.try_ping("-M do -s 1423 10.34.0.2"), Ping::Refused);
+    assert_eq!(fragments.stop(&pair.one.0, "192.168.77.2"), "");
 }

@@ -2,15 +2,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use weave_lab::wait::ensure_at_most;
+
 use super::lab::*;
 use crate::net::desired;
 use crate::net::kernel::Kernel;
 use crate::net::observe::Scope;
 use crate::net::plan::plan;
 use crate::net::sysctl::{self, Sysctls};
-
-/// Longest time until a change is reverted. It is long enough for a busy machine.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Changes of the agent's objects by another program.
 const DAMAGE: [&str; 46] = [
@@ -72,21 +71,21 @@ fn timed_deleted_tables_are_restored_because_of_the_kernels_notification() {
     let _pod = pod(&host, &node, &port("vethweone", "10.33.0.2"));
     let mut times: Vec<_> = (0..5)
         .map(|_| {
-            eventually("the state is applied", || node.health().is_applied);
+            until("the state is applied", || node.health(), |health| health.is_applied);
             host.run("nft flush ruleset");
             let start = Instant::now();
-            eventually("the guard is back", || host.run("nft list ruleset").contains("vethweone"));
+            until("the guard is back", || host.run("nft list ruleset"), |seen| seen.contains("vethweone"));
             start.elapsed()
         })
         .collect();
     times.sort();
     // Without the notification it would take half a second on average.
-    assert!(times[2] < Duration::from_millis(300), "{times:?}");
+    ensure_at_most(Duration::from_millis(300), &format!("the median of {times:?}"), times[2]).unwrap();
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn deleted_or_changed_objects_are_restored() {
+fn timed_deleted_or_changed_objects_are_restored() {
     let _lab = lab();
     let (host, other) = two_hosts();
     let node = host.node();
@@ -103,15 +102,11 @@ fn deleted_or_changed_objects_are_restored() {
 
     for broken in DAMAGE {
         let before = without_numbers(&host.snapshot());
-        let started = Instant::now();
         host.run(broken);
-        while without_numbers(&host.snapshot()) != before {
-            if started.elapsed() > REPAIR_TIMEOUT {
-                println!("{broken} is not repaired: {:?}", node.health());
-                assert_same(&before, &without_numbers(&host.snapshot()));
-            }
-        }
-        println!("{broken}: {:?}", started.elapsed());
+        let observe = || (differences(&before, &without_numbers(&host.snapshot())), node.health());
+        until_noticed(&format!("the repair after `{broken}`"), observe, |(differences, _)| {
+            differences.is_none()
+        });
         assert!(inside.ping("10.34.0.2"), "after {broken}");
     }
     assert!(node.health().repairs > 0);
@@ -156,7 +151,7 @@ fn changes_of_other_programs_objects_cause_no_repair() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn a_port_is_configured_when_its_interface_appears() {
+fn timed_port_is_configured_when_its_interface_appears() {
     let _lab = lab();
     let host = Host::new();
     let node = host.node();
@@ -165,9 +160,9 @@ fn a_port_is_configured_when_its_interface_appears() {
     apply(&node, desired);
     assert!(node.health().is_applied, "{:?}", node.health());
     host.run("ip link add vethweone type veth peer name eth0");
-    eventually("the port is configured", || {
-        host.run("bridge -j link show").contains("\"vethweone\"")
-            && host.run("bridge fdb show dev vethweone").contains("5e:00:0a:21:00:02 master weave static")
+    let bindings = || host.run("bridge fdb show");
+    until_noticed("the port is configured", bindings, |seen| {
+        seen.contains("5e:00:0a:21:00:02 dev vethweone master weave static")
     });
 }
 
@@ -218,12 +213,12 @@ fn detaching_a_pod_removes_its_problems() {
     for _ in 0..2 {
         block_on(node.detach("vethwebad".to_owned())).unwrap();
     }
-    eventually("the state is applied", || node.health().is_applied);
+    until("the state is applied", || node.health(), |health| health.is_applied);
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn a_strict_reverse_path_check_for_all_links_is_overridden() {
+fn timed_strict_reverse_path_check_for_all_links_is_overridden() {
     let _lab = lab();
     let host = Host::new();
     let node = host.node();
@@ -234,9 +229,9 @@ fn a_strict_reverse_path_check_for_all_links_is_overridden() {
     let bridge = || host.run("cat /proc/sys/net/ipv4/conf/weave/rp_filter").trim().to_owned();
     assert_eq!(bridge(), "0");
     host.run("sysctl -qw net.ipv4.conf.all.rp_filter=1");
-    eventually("the check is loose", || bridge() == "2");
+    until_noticed("the check is loose", bridge, |seen| *seen == "2");
     assert!(one.ping("10.33.0.3"));
     host.run("sysctl -qw net.ipv4.conf.all.rp_filter=0");
-    eventually("the check is off", || bridge() == "0");
+    until_noticed("the check is off", bridge, |seen| *seen == "0");
     assert!(one.ping("10.33.0.3"));
 }

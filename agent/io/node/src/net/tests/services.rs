@@ -46,7 +46,7 @@ fn services_work_on_and_between_nodes_with_and_without_bridge_netfilter() {
         // `source` is the client's address as the server sees it.
         let assert_source = |from: &Host, to: &str, source: &str| {
             let reply = ask(from, to);
-            assert_eq!(reply, Some(format!("hello {source}")), "{to}, bridge-nf-call-iptables {netfilter}");
+            assert_eq!(reply, format!("hello {source}"), "{to}, bridge-nf-call-iptables {netfilter}");
         };
         assert_source(&neighbour, "10.33.0.2:8080", "10.33.0.3");
         assert_source(&neighbour, "10.96.0.1:80", "10.33.0.3");
@@ -75,14 +75,14 @@ fn pods_and_neighbours_cannot_reach_the_nodes_loopback_addresses() {
     // kube-proxy sets this, too. Then all links route loopback addresses.
     host.run("sysctl -qw net.ipv4.conf.all.route_localnet=1");
     let server = Server::start(&host, 8082, "hello");
-    assert!(ask(&host, "127.0.0.1:8082").is_some());
+    assert_eq!(ask(&host, "127.0.0.1:8082"), "hello 127.0.0.1");
     for (client, device, gateway) in [(&inside, "eth0", "10.33.0.1"), (&neighbour, "up0", "192.168.77.1")] {
         client.run("ip address del 127.0.0.1/8 dev lo");
         client.run(&format!("ip route add 127.0.0.1 via {gateway} dev {device}"));
         client.run("sysctl -qw net.ipv4.conf.all.route_localnet=1");
         let dropped = || block_on(node.counters()).unwrap()[&DropReason::ToLoopback].packets;
         let before = dropped();
-        assert_eq!(ask(client, "127.0.0.1:8082"), None, "by {device}");
+        assert_connection_dropped(client, "127.0.0.1:8082");
         assert!(dropped() > before, "packets from {device} are not counted");
     }
     server.stop(&host);
@@ -94,13 +94,13 @@ fn a_pods_connection_to_the_outside_has_the_nodes_address() {
     let _lab = lab();
     let Pair { one: (host, node, inside), two: (other, _other_node, _other_inside) } = pair();
     let server = Server::start(&other, 8081, "from");
-    assert_eq!(ask(&inside, "192.168.77.2:8081"), Some("from 192.168.77.1".to_owned()));
+    assert_eq!(ask(&inside, "192.168.77.2:8081"), "from 192.168.77.1");
     let mut desired = spec(1);
     desired.peers = vec![route_to(2)];
     desired.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()];
     apply(&node, desired);
     assert!(host.run("nft list chain inet weave out_of_overlay").contains("ip daddr != @peers4 accept"));
-    assert_eq!(ask(&inside, "192.168.77.2:8081"), Some("from 192.168.77.1".to_owned()), "a peer's node");
+    assert_eq!(ask(&inside, "192.168.77.2:8081"), "from 192.168.77.1", "a peer's node");
     server.stop(&other);
 }
 
@@ -115,12 +115,13 @@ fn pods_can_reply_to_port_6783_except_of_peers() {
     let server = inside.udp(5000);
     client.run("ip route add 10.33.0.2 via 192.168.77.1");
     for from in [6783, 6784] {
-        assert!(client.udp(from).reaches(&server, "10.33.0.2"), "from port {from}");
+        client.udp(from).assert_reaches(&server, "10.33.0.2");
     }
-    assert!(host.udp(6783).reaches(&server, "10.33.0.2"));
+    host.udp(6783).assert_reaches(&server, "10.33.0.2");
     // Packets of the peer's pods to the outside also have the peer's address, but other ports.
     apply(&node, NodeSpec { vxlan_from: vec![ip("192.168.77.2")], ..spec(1) });
-    assert!(client.udp(5001).reaches(&server, "10.33.0.2"));
-    assert!(!client.udp(6785).reaches(&server, "10.33.0.2"));
+    client.udp(5001).assert_reaches(&server, "10.33.0.2");
+    client.udp(6785).send_request(&server, "10.33.0.2");
+    server.assert_silent();
     assert_eq!(block_on(node.counters()).unwrap()[&DropReason::PodToAgent].packets, 1);
 }

@@ -9,7 +9,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 use super::*;
-use crate::net::tests::lab::{Host, eventually, lab};
+use crate::net::tests::lab::{Host, lab, until, until_noticed};
 
 const POD: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 7);
 
@@ -63,9 +63,8 @@ impl Task {
         let task = Self::start(data_dir);
         task.runtime.block_on(task.handle.set_pods(vec![port()]));
         task.list_policies();
-        eventually("the policies are saved", || {
-            SavedState::open(data_dir, &Notes::default()).1.is_some_and(|saved| !saved.policies.is_empty())
-        });
+        let saved = || SavedState::open(data_dir, &Notes::default()).1.map(|saved| saved.policies.len());
+        until("the policy is saved", saved, |policies| *policies > Some(0));
         task
     }
 
@@ -76,14 +75,17 @@ impl Task {
 
     /// Waits until the kernel has these rules. Sends no request, because that would wake the task.
     fn wait_for_rules(&self, rules: &str) {
-        eventually("the kernel has the rules", || self.host.shell("nft list ruleset") == rules);
+        until_noticed(
+            "the kernel has the rules",
+            || self.host.shell("nft list ruleset"),
+            |seen| seen == rules,
+        );
     }
 
     /// Waits until the task knows the pod's address.
     fn wait_for_address(&self) {
-        eventually("the address is known", || {
-            let read = self.handle.read(|compiler| compiler.snapshot().pods);
-            let pods = self.runtime.block_on(read).unwrap();
+        let pods = || self.runtime.block_on(self.handle.read(|compiler| compiler.snapshot().pods)).unwrap();
+        until("the address is known", pods, |pods| {
             pods.values().any(|pod| *pod.addresses == [IpAddr::from(POD)])
         });
     }
@@ -163,6 +165,18 @@ fn new_pod_has_rules_when_its_add_is_answered() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn policies_are_saved_before_the_first_pod_is_attached() {
+    let _lab = lab();
+    let dir = tempfile::tempdir().unwrap();
+    let task = Task::start(dir.path());
+    task.runtime.block_on(task.handle.set_pods(Vec::new()));
+    task.list_policies();
+    task.runtime.block_on(task.handle.attach(port(), None)).unwrap();
+    assert_eq!(SavedState::open(dir.path(), &Notes::default()).1.unwrap().policies.len(), 1);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn new_pod_waits_while_the_gate_is_closed() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
@@ -188,17 +202,16 @@ fn announced_address_is_known_after_a_restart() {
     let pod = PodAddress { namespace: "x".to_owned(), name: "a".to_owned(), address: POD };
     task.runtime.block_on(task.announced.send(pod)).unwrap();
     task.wait_for_address();
-    eventually("the address is saved", || {
-        std::fs::read_to_string(dir.path().join(weave_state_files::data_dir::ENFORCED_POLICIES.name))
-            .is_ok_and(|saved| saved.contains("10.32.0.7"))
-    });
+    let file = dir.path().join(weave_state_files::data_dir::ENFORCED_POLICIES.name);
+    let saved = || std::fs::read_to_string(&file).unwrap_or_else(|error| error.to_string());
+    until("the address is saved", saved, |saved| saved.contains("10.32.0.7"));
     drop(task);
     Task::start(dir.path()).wait_for_address();
 }
 
 #[test]
 #[ignore = "needs root: make test"]
-fn rules_that_another_program_changes_are_restored() {
+fn timed_rules_that_another_program_changes_are_restored() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let task = Task::enforcing(dir.path());
@@ -218,7 +231,7 @@ fn rules_that_another_program_changes_are_restored() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn saved_policies_replace_lost_rules_without_the_api_server() {
+fn timed_saved_policies_replace_lost_rules_without_the_api_server() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let host = Task::enforcing(dir.path()).stop();

@@ -1,7 +1,7 @@
 //! Tests in network namespaces: a client and a server, connected by a router that has the table.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +104,11 @@ fn packets_meet_rules_only_while_a_policy_applies() {
             "the change gives another table than a replacement"
         );
         for address in ["10.2.0.2", "10.1.0.1"] {
-            assert_eq!(network.client.ping(address), !ruleset.restricts_pods());
+            if ruleset.restricts_pods() {
+                assert_eq!(network.client.try_ping(address), Ping::Silence, "{address}");
+            } else {
+                assert!(network.client.ping(address), "{address}");
+            }
         }
         assert_eq!(network.list().contains("established"), ruleset.restricts_pods());
     }
@@ -118,11 +122,12 @@ fn denied_connections_fail_and_are_listed() {
     let mut table = network.table();
     let servers = [80, 81].map(|port| Server::start(&network.server, port, "server"));
     let on_router = Server::start(&network.router, 80, "router");
-    let reaches = |address| ask(&network.client, address).is_some();
     table.apply(&only_port_80()).unwrap();
-    assert!(reaches("10.2.0.2:80") && !reaches("10.2.0.2:81"));
-    assert!(!reaches("10.1.0.1:80"), "the policies also apply to connections to the node");
-    assert!(!network.client.ping("10.2.0.2"));
+    assert_eq!(ask(&network.client, "10.2.0.2:80"), "server 10.1.0.2");
+    assert_connection_dropped(&network.client, "10.2.0.2:81");
+    // The policies also apply to connections to the node.
+    assert_connection_dropped(&network.client, "10.1.0.1:80");
+    assert_eq!(network.client.try_ping("10.2.0.2"), Ping::Silence);
     assert!(network.router.ping("10.1.0.2") && network.server.ping("10.1.0.2"));
     let denied: BTreeSet<_> = table
         .denials()
@@ -142,11 +147,11 @@ fn denied_connections_fail_and_are_listed() {
     both.ingress.insert(SERVER, "server".to_owned());
     both.chains.insert("server".to_owned(), chain(Direction::Ingress, [rule([], ChainVerdict::Deny)]));
     table.apply(&both).unwrap();
-    assert!(!reaches("10.2.0.2:80"));
+    assert_connection_dropped(&network.client, "10.2.0.2:80");
     assert!(table.denials().unwrap().iter().any(|it| it.direction == Direction::Ingress && it.port == 80));
 
     table.remove().unwrap();
-    assert!(reaches("10.2.0.2:81"));
+    assert_eq!(ask(&network.client, "10.2.0.2:81"), "server 10.1.0.2");
     table.remove().unwrap();
     servers.into_iter().for_each(|server| server.stop(&network.server));
     on_router.stop(&network.router);
@@ -159,8 +164,7 @@ fn denied_packets_are_dropped_when_their_list_is_full() {
     let network = network();
     let mut table = network.table();
     table.apply(&isolated()).unwrap();
-    let server = network.server.inside(|| UdpSocket::bind("0.0.0.0:9999")).unwrap();
-    server.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+    let server = network.server.udp(9999);
     let client = network.client.inside(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     let ports = 10_000..15_000;
     for port in ports.clone() {
@@ -168,7 +172,17 @@ fn denied_packets_are_dropped_when_their_list_is_full() {
     }
     assert!((1000..ports.len()).contains(&table.denials().unwrap().len()), "the list is not full");
     client.send_to(b"2", (SERVER, 9999)).unwrap();
-    assert!(server.recv(&mut [0]).is_err());
+    server.assert_silent();
+    table.remove().unwrap();
+    network.client.udp(0).assert_reaches(&server, "10.2.0.2");
+}
+
+/// Asserts that a connection stays open, and that no data arrives.
+#[track_caller]
+fn assert_silent(stream: &mut TcpStream) {
+    stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+    assert_eq!(stream.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    stream.set_read_timeout(Some(deadline())).unwrap();
 }
 
 #[test]
@@ -181,7 +195,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     let connect = || {
         let client = network.client.inside(|| TcpStream::connect((SERVER, 80))).unwrap();
         let (server, _) = listener.accept().unwrap();
-        server.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+        server.set_read_timeout(Some(deadline())).unwrap();
         (client, server)
     };
     let mut byte = [0];
@@ -195,7 +209,7 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     table.apply(&isolated()).unwrap();
     assert_eq!(cut(isolated()), stopped);
     client.write_all(b"0").unwrap();
-    assert!(server.read_exact(&mut byte).is_err());
+    assert_silent(&mut server);
     drop((client, server));
 
     table.apply(&Ruleset::default()).unwrap();
@@ -208,17 +222,15 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     assert_eq!(cut(isolated()), stopped);
     assert_eq!(cut(isolated()), CutCounts::default());
     client.write_all(b"2").unwrap();
-    assert!(server.read_exact(&mut byte).is_err());
+    assert_silent(&mut server);
     server.write_all(b"3").unwrap();
-    client.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
-    assert!(client.read_exact(&mut byte).is_err());
+    assert_silent(&mut client);
 
     table.apply(&Ruleset::default()).unwrap();
     let resumed = CutCounts { stopped: 0, resumed: 1 };
     assert_eq!(cut(Ruleset::default()), resumed);
     for socket in [&mut client, &mut server] {
         // TCP repeats what was lost.
-        socket.set_read_timeout(Some(deadline())).unwrap();
         socket.read_exact(&mut byte).unwrap();
     }
     assert_eq!(&byte, b"2");
