@@ -25,8 +25,8 @@ export ONLY ?=
 export STAGE ?= $(if $(ONLY),both,short)
 
 # Only long tests run the releases before the last one.
-LAST_RELEASE := 0.4.0
-OLDER_RELEASES := 0.3.0 0.2.0
+LAST_RELEASE := 0.5.0
+OLDER_RELEASES := 0.4.0 0.3.0 0.2.0
 RELEASES = $(LAST_RELEASE) $(if $(filter short,$(STAGE)),,$(OLDER_RELEASES))
 
 include tests/prerequisites.mk
@@ -99,8 +99,10 @@ demo-clean: prerequisites ## remove the nodes that `make demo KEEP=1` kept (root
 	@$(BUILD_RELEASE) --quiet -p weave-netns --bin demo
 	@target/release/demo --clean
 
+LONG_TARGETS := test test-system k8s-test test-cargo test-install test-image lint-docs
+
 test-long: prerequisites ## run the long stage: most clusters, large meshes, chaos, valgrind, `cargo install` and the Dockerfile (root)
-	$(MAKE) --keep-going STAGE=long test test-system k8s-test test-cargo test-install test-image lint-docs
+	$(MAKE) --keep-going STAGE=long $(LONG_TARGETS)
 
 test-all: lint test test-system k8s-test test-long test-vm ## run all checks and tests, as a release requires (root)
 
@@ -198,6 +200,7 @@ lint: prerequisites ## check formatting, clippy, scripts, workflows, BPF objects
 	$(CARGO_AS_USER) clippy $(LOCKED) --workspace --all-targets -- -D warnings
 	$(AS_USER) lint/check-dependencies.sh
 	tests/with-tool.sh actionlint .github/workflows/*.yml
+	lint/check-workflows.sh $(LONG_TARGETS)
 	MAKEFLAGS= $(AS_USER) lint/mir/self-test.sh
 
 lint-docs: prerequisites ## check the links in the documentation of the code
