@@ -30,17 +30,6 @@ pub fn sh(script: &str) -> String {
     command::succeed(command::words("sh", ["-ec", script]), "").unwrap()
 }
 
-/// Waits until a condition is true. Panics after the deadline.
-#[track_caller]
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let check = || {
-        ensure!(condition(), "the condition is false");
-        Ok(())
-    };
-    // Most conditions of unit tests hold within microseconds, and some tests wait for hundreds of them.
-    wait::poll(Duration::ZERO, wait::deadline(), what, check).unwrap();
-}
-
 /// Calls `observe` until its value satisfies `is_expected`, and returns that value. Panics after [`wait::deadline`].
 #[track_caller]
 pub fn until<T: Debug>(

@@ -92,11 +92,6 @@ pub(crate) fn poll<T>(
     }
 }
 
-/// Waits until `condition` returns true. See [`eventually`].
-pub fn eventually_true(what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
-    eventually(what, || condition().then_some(()).ok_or_else(|| anyhow!("the condition is false")))
-}
-
 /// Repeats `check` for a whole `period`, and returns its first error.
 pub fn throughout(period: Duration, what: &str, mut check: impl FnMut() -> Result<()>) -> Result<()> {
     let start = Instant::now();
