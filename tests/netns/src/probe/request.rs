@@ -150,12 +150,9 @@ fn refusal(error: io::Error) -> Result<Outcome> {
     use ErrorKind::{
         ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable, PermissionDenied,
     };
-    match error.kind() {
-        ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | PermissionDenied => {
-            Ok(Outcome::Refused(error.to_string()))
-        }
-        _ => Err(error.into()),
-    }
+    let refusals =
+        [ConnectionRefused, ConnectionReset, HostUnreachable, NetworkUnreachable, PermissionDenied];
+    if refusals.contains(&error.kind()) { Ok(Outcome::Refused(error.to_string())) } else { Err(error.into()) }
 }
 
 fn start_connecting(server: SocketAddr) -> io::Result<TcpStream> {

@@ -459,7 +459,7 @@ pub(crate) fn assert_connection_dropped(host: &Host, address: &str) {
 }
 
 fn connect(host: &Host, address: &str, wait: Duration) -> std::io::Result<std::net::TcpStream> {
-    let address = address.parse().unwrap();
+    let address = address.parse().map_err(std::io::Error::other)?;
     host.inside(move || std::net::TcpStream::connect_timeout(&address, wait))
 }
 
