@@ -50,5 +50,7 @@ Install it with the manifest, or with Helm:
   kubectl apply -f $manifest
   helm install $release
 To update with Helm 3.14 or newer, and keep your other values:
-  helm upgrade --atomic --reset-then-reuse-values $release
+  helm upgrade --reset-then-reuse-values $release
+Then wait for the rollout. If it fails, \`helm rollback\` restores the previous release:
+  kubectl -n kube-system rollout status daemonset/weave-net
 EOF

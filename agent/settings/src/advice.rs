@@ -199,7 +199,7 @@ impl Deployment {
             }
             Self::Helm => {
                 format!(
-                    "run `helm upgrade` with `--atomic --reset-then-reuse-values {}`",
+                    "run `helm upgrade` with `--reset-then-reuse-values {}`",
                     helm_options(name, variable, unquoted)
                 )
             }

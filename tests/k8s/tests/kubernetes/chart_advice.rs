@@ -24,7 +24,7 @@ const LIST: &str = "10.1.0.0/16,10.2.0.0/16";
 
 /// Returns the options of Helm in a text.
 fn helm_options(advice: &str) -> Vec<&str> {
-    let quoted = advice.split('`').map(|part| part.trim_start_matches("--atomic --reset-then-reuse-values "));
+    let quoted = advice.split('`').map(|part| part.trim_start_matches("--reset-then-reuse-values "));
     quoted.filter(|part| part.starts_with("--set")).collect()
 }
 

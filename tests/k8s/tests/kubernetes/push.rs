@@ -76,7 +76,7 @@ fn check_printed_helm_command(cluster: &Cluster, output: &str, image: &str) -> R
     let chart = in_repository("deploy/chart").display().to_string();
     let rendered = cluster.plane().helm()?.run(&["template", &chart, "--set", settings])?;
     let is_update =
-        |line: &str| line.contains("upgrade --atomic --reset-then-reuse-values") && line.ends_with(settings);
+        |line: &str| line.contains("upgrade --reset-then-reuse-values") && line.ends_with(settings);
     ensure!(output.lines().any(is_update), "no update that keeps the values: {output}");
     ensure!(rendered.matches(&format!("image: {image}\n")).count() == 2, "{rendered}");
     Ok(())
