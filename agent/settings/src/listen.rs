@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use weave_os::text::trim;
 
-use super::values::Url;
+use super::values::{Url, is_off};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
@@ -28,7 +28,7 @@ impl FromStr for ListenAddress {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = trim(text);
-        if text.is_empty() || text.eq_ignore_ascii_case("off") {
+        if text.is_empty() || is_off(text) {
             return Ok(Self::Off);
         }
         if text.starts_with('/') {

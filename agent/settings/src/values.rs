@@ -102,7 +102,12 @@ pub(super) type OrOff<T> = Option<T>;
 
 /// Parses the word `off`, or else a value.
 pub(super) fn or_off<T, E>(text: &str, parse: fn(&str) -> Result<T, E>) -> Result<OrOff<T>, E> {
-    if trim(text).eq_ignore_ascii_case(OFF) { Ok(None) } else { parse(text).map(Some) }
+    if is_off(text) { Ok(None) } else { parse(text).map(Some) }
+}
+
+/// Returns true for the word `off`, and for `false`, into which YAML 1.1 turns that word in Helm's values.
+pub(crate) fn is_off(text: &str) -> bool {
+    [OFF, SWITCH_OFF].iter().any(|word| trim(text).eq_ignore_ascii_case(word))
 }
 
 /// Returns the parser of `--forward-accept`.

@@ -286,9 +286,10 @@ spec:
             #   value: "true"
             {{- end }}
             # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
-            {{- if .Values.ipv6Prefix }}
+            {{- /* In a file of values, Helm reads off as false. */}}
+            {{- if or .Values.ipv6Prefix (kindIs "bool" .Values.ipv6Prefix) }}
             - name: WEAVE_IPV6_PREFIX
-              value: {{ .Values.ipv6Prefix | quote }}
+              value: {{ .Values.ipv6Prefix | default "off" | quote }}
             {{- else }}
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto

@@ -188,3 +188,14 @@ fn token_file_is_read_in_any_encoding_up_to_a_limit() {
     let output = weave(&FakeBackend::default(), &["launch", "--token-file", "/dev/zero"]);
     assert!(output.exit == Exit::Usage && output.err.contains("limit of 1 MiB"), "{}", output.err);
 }
+
+#[test]
+fn false_from_a_yaml_file_means_off() {
+    for name in ["WEAVE_IPV6_PREFIX", "WEAVE_TCP_PORT", "WEAVE_NO_MASQUERADE", "WEAVE_METRICS_ADDR"] {
+        let settings = |word| {
+            let output = launched_with(&[(name, word)]);
+            output.lines().find(|line| line.contains("Some(Settings")).expect(&output).to_owned()
+        };
+        assert_eq!(settings("false"), settings("off"), "{name}");
+    }
+}

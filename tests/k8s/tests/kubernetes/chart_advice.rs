@@ -94,3 +94,15 @@ fn each_advice_for_helm_gives_the_agent_its_value() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
+fn off_is_accepted_although_yaml_reads_it_as_false() -> Result<()> {
+    let rendered = render(&json!({"ipv6Prefix": false, "tcpPort": false}), "")?;
+    check_variable(&rendered, "WEAVE_IPV6_PREFIX", Some("off"))?;
+    check_variable(&rendered, "WEAVE_TCP_PORT", None)?;
+    for key in ["ipv6Prefix", "tcpPort"] {
+        ensure!(render(&json!({key: true}), "").is_err(), "{key} accepts true");
+    }
+    Ok(())
+}
