@@ -43,7 +43,8 @@ before you apply the new one: \`diff $manifest.old $manifest\`" >&2
 fi
 mv "$work/manifest" "$manifest"
 
-release="weave-net deploy/chart --namespace kube-system --set image.repository=$registry/weave-net,image.tag=${pinned#*:}"
+# An earlier value of image.digest would override the new tag.
+release="weave-net deploy/chart --namespace kube-system --set image.repository=$registry/weave-net,image.digest=,image.tag=${pinned#*:}"
 cat << EOF
 Pushed $registry/$pinned
 Install it with the manifest, or with Helm:

@@ -30,7 +30,7 @@ image:
   repository: weave-net
   # Default: the chart's appVersion.
   tag: ""
-  # Pins the image: sha256:…. The runtime then ignores the tag, so each update needs a new digest.
+  # Pins the image: sha256:…. The tag is then ignored, even one with a digest, so each update needs a new digest.
   digest: ""
   pullPolicy: IfNotPresent
   # Secrets for a private registry: [{name: …}]

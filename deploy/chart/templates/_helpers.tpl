@@ -61,8 +61,9 @@
 {{- /* Prints the image of both containers. */}}
 {{- define "weave.image" }}
   {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
-  {{- if and .Values.image.digest (contains "@" $tag) }}
-    {{- fail "image.tag and image.digest both have a digest: remove one of them" }}
+  {{- /* The default tag of a published chart has a digest, too. */}}
+  {{- if .Values.image.digest }}
+    {{- $tag = splitList "@" $tag | first }}
   {{- end }}
   {{- .Values.image.repository }}:{{ $tag }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}

@@ -206,7 +206,8 @@ fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
     let digest = format!("sha256:{}", "a".repeat(64));
     let pinned = render(&format!("image.tag=new,image.digest={digest}"))?;
     ensure!(pinned.matches(&format!("image: weave-net:new@{digest}\n")).count() == 2, "{pinned}");
-    check_refused(render(&format!("image.tag=new@{digest},image.digest={digest}")), "both have a digest")
+    let both = format!("image.tag=new@sha256:{},image.digest={digest}", "b".repeat(64));
+    check_rendered(&both, &format!("image: weave-net:new@{digest}\n"))
 }
 
 #[test]
