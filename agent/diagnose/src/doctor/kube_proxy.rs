@@ -7,7 +7,6 @@
 mod configz;
 mod settings;
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -37,10 +36,10 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         Some(status) => pod_cidrs(node.range, &status.node),
         None => vec![node.range],
     };
-    match request_blocking((Ipv4Addr::LOCALHOST, PORT).into()) {
+    match request_blocking(PORT) {
         Ok(configuration) => judge(&configuration, &ranges),
         Err(error) => {
-            let text = format!("its configuration cannot be read on 127.0.0.1:{PORT} ({error})");
+            let text = format!("its configuration cannot be read on localhost:{PORT} ({error})");
             vec![Finding::skipped(CHECK, text)]
         }
     }

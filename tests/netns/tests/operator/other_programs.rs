@@ -93,3 +93,18 @@ fn migration_warns_until_weave_encrypts_as_weave_net_does() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs root: make test"]
+fn kube_proxy_is_found_on_the_ipv6_loopback() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        launch(&api, &host, &[])?;
+        let proxy = host.ns()?.enter(|| TcpListener::bind("[::1]:10249"))??;
+        proxy.set_nonblocking(true)?;
+        eventually("the status names kube-proxy's pod CIDR", || {
+            respond(&proxy, "/configz", r#"{"clusterCIDR": "10.244.0.0/16"}"#)?;
+            ensure_shown(&host, "status", "10.244.0.0/16")
+        })
+    });
+}

@@ -1,7 +1,7 @@
 //! Requests the configuration that a running kube-proxy serves as JSON at `/configz`.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub(super) enum ConfigzError {
 /// Returns the configuration of this node's kube-proxy. `None` if the node has no kube-proxy, or after an
 /// error, which is logged. The agent works without this configuration.
 pub async fn running_configuration() -> Option<Value> {
-    match request((Ipv4Addr::LOCALHOST, PORT).into()).await {
+    match request(PORT).await {
         Ok(configuration) => Some(configuration),
         Err(ConfigzError::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => None,
         Err(error) => {
@@ -46,14 +46,23 @@ pub async fn running_configuration() -> Option<Value> {
 }
 
 /// Like [`request`], for a caller without a runtime.
-pub(super) fn request_blocking(address: SocketAddr) -> Result<Value, ConfigzError> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(address))
+pub(super) fn request_blocking(port: u16) -> Result<Value, ConfigzError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(request(port))
 }
 
-/// Requests the configuration from the kube-proxy at this address.
-async fn request(address: SocketAddr) -> Result<Value, ConfigzError> {
+/// Connects to a loopback address. kube-proxy listens on that of IPv6 if its `bindAddress` is of that family.
+async fn connect(port: u16) -> io::Result<TcpStream> {
+    match TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await {
+        Ok(stream) => Ok(stream),
+        // The first error says more, because the node may have no IPv6.
+        Err(error) => TcpStream::connect(SocketAddr::from((Ipv6Addr::LOCALHOST, port))).await.or(Err(error)),
+    }
+}
+
+/// Requests the configuration from the kube-proxy at this port of the node.
+async fn request(port: u16) -> Result<Value, ConfigzError> {
     let exchange = async {
-        let (status, body) = weave_http_client::get(TcpStream::connect(address).await?, "/configz").await?;
+        let (status, body) = weave_http_client::get(connect(port).await?, "/configz").await?;
         if !status.is_success() {
             return Err(ConfigzError::Status(status));
         }
@@ -81,7 +90,7 @@ mod tests {
                     BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
                     write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
                 });
-                request_blocking(listener.local_addr().unwrap())
+                request_blocking(listener.local_addr().unwrap().port())
             })
         };
         assert_eq!(with_status("200 OK").unwrap(), serde_json::json!({}));
