@@ -31,6 +31,8 @@ pub struct AgentContext {
     pub carries_packets: bool,
     /// Whether the operator has set the IPv6 prefix, even if only to `off`.
     pub has_ipv6_setting: bool,
+    /// Whether the operator has set the pod CIDR.
+    pub has_range_setting: bool,
     /// The initial allocation of the pod CIDR to peers, if this agent knows it.
     pub founding: Option<Founding>,
     /// The peer that this node was before it lost its store, if pods still have addresses of it.

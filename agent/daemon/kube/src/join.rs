@@ -19,6 +19,7 @@ mod ranges;
 mod waiting;
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -34,7 +35,7 @@ use weave_state_files::data_dir::DataFile;
 use zeroize::Zeroizing;
 
 use self::error::{JoinError, WaitReason};
-use self::ranges::RangeSteps;
+use self::ranges::{FoundCidr, Origin, RangeSteps};
 use self::waiting::{WaitReporter, retry_interval};
 use super::api::{self, ApiBackoff, ApiErrorKind, random_delay};
 use super::membership::has_pods;
@@ -77,7 +78,7 @@ impl Cluster {
     ) -> JoinResult {
         let joiner = Joiner {
             cluster: self,
-            ranges: RangeSteps { cluster: self, choice, names },
+            ranges: RangeSteps { cluster: self, choice, names, unstated_since: OnceLock::new() },
             secret_empty_since: None,
             universe_empty_since: None,
         };
@@ -151,7 +152,8 @@ impl Joiner<'_> {
         let nodes = self.nodes()?;
         self.register(&nodes).await?;
 
-        let pod_cidr = if *has_ring { None } else { self.ranges.find_pod_cidr(&nodes).await? };
+        let FoundCidr { cidr: pod_cidr, origin } =
+            if *has_ring { FoundCidr::IN_SETTINGS } else { self.ranges.find_pod_cidr(&nodes).await? };
         let range = pod_cidr.unwrap_or(self.cluster.range);
         self.ranges.check_overlaps(range, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
@@ -159,8 +161,11 @@ impl Joiner<'_> {
         }
 
         let needs_founding = !has_ring && matches!(init, IpallocInit::Consensus(_));
-        let founding =
-            if needs_founding { Some(self.read_or_decide_founding(&nodes, range).await?) } else { None };
+        let founding = if needs_founding {
+            Some(self.read_or_decide_founding(&nodes, range, origin).await?)
+        } else {
+            None
+        };
         // An automatic IPv6 prefix is derived from the first split, so the check above could not include it.
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
             self.ranges.check_overlaps(range, founding.as_ref()).await?;
@@ -188,7 +193,7 @@ impl Joiner<'_> {
         // The store may be from a former cluster, and must not give its pod CIDR to this one. Asking for the
         // cluster's pod CIDR may cause a wait, so a node with running pods does not ask.
         let pod_cidr = if self.ranges.choice == PodCidrChoice::MeshOrCluster && !may_have_pods() {
-            self.ranges.find_pod_cidr(&self.nodes()?).await?
+            self.ranges.find_pod_cidr(&self.nodes()?).await?.cidr
         } else {
             None
         };
@@ -278,7 +283,12 @@ impl Joiner<'_> {
     }
 
     /// Reads the first split from the ConfigMap. Decides it if the ConfigMap is empty.
-    async fn read_or_decide_founding(&mut self, nodes: &Nodes, range: Cidr) -> Result<Founding, JoinError> {
+    async fn read_or_decide_founding(
+        &mut self,
+        nodes: &Nodes,
+        range: Cidr,
+        origin: Origin,
+    ) -> Result<Founding, JoinError> {
         let Cluster { node: own, name, .. } = self.cluster;
         let api: Api<ConfigMap> = self.cluster.objects();
         let found = api::request("read the ConfigMap", api.get_opt(universe::NAME)).await?;
@@ -294,7 +304,9 @@ impl Joiner<'_> {
             FoundingStep::Bootstrap(founders) => founders,
         };
         let founding = Founding { founders, nonce: u64::from_ne_bytes(random_bytes()) };
-        api::fill(&api, &found, Decision::new(range, founding.clone()).content()).await?;
+        let decision = Decision::new(range, founding.clone());
+        let content = if origin == Origin::Guess { decision.guessed_content() } else { decision.content() };
+        api::fill(&api, &found, content).await?;
         tracing::info!(name = universe::NAME, %range, "wrote the first split of the range to the ConfigMap");
         Ok(founding)
     }

@@ -14,7 +14,7 @@ use kube::runtime::watcher::Config;
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 use weave_controllers::membership::secret_copy;
 use weave_manifests::mesh_secret;
@@ -27,6 +27,7 @@ use zeroize::Zeroizing;
 use super::Cluster;
 use super::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 use super::context::AgentContext;
+use super::pod_cidr::warn_of_guess;
 use super::universe::{self, Decision};
 use super::watcher::{ObjectCache, run_watcher};
 
@@ -56,14 +57,22 @@ impl Cluster {
         .await;
     }
 
-    /// Fills the ConfigMap with the first split if it is empty.
+    /// Fills the ConfigMap with the first split if it is empty. Warns if it records a guessed pod CIDR.
     pub(super) async fn sync_universe(&self, context: &AgentContext) {
         let Some(founding) = context.founding.clone() else { return };
         let own = Decision::new(self.range, founding);
-        sync(self.objects(), universe::NAME, ProblemKind::FirstSplit, context, |found| {
+        let found_guess = Notify::new();
+        let syncing = sync(self.objects(), universe::NAME, ProblemKind::FirstSplit, context, |found| {
+            if universe::is_guess(found) && !context.has_range_setting {
+                found_guess.notify_one();
+            }
             react_to_universe(found, &own)
-        })
-        .await;
+        });
+        let warning = async {
+            found_guess.notified().await;
+            Box::pin(warn_of_guess(self.range, &context.notes)).await;
+        };
+        tokio::join!(syncing, warning);
     }
 }
 

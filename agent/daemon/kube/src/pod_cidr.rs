@@ -9,14 +9,19 @@
 //! | the ConfigMaps `kube-proxy` and `kubeadm-config` | kubeadm, kind, minikube |
 //! | `spec.podCIDRs` of the Nodes, which are parts of it | also k3s and RKE2 |
 //!
+//! The last source only allows a guess. An agent first gives kube-proxy time to start, and the status warns
+//! of a guess ([`guess`]).
+//!
 //! Agents may see different sources. Only one of them writes the initial allocation, and the others then
 //! follow it.
 
+mod guess;
 mod stated;
 
 use std::net::IpAddr;
 
 use weave_cni_server::running_pods::running_pods;
+use weave_diagnose::doctor::kube_proxy::GUESSED_PREFIX;
 use weave_kernel::KernelError;
 use weave_proto::Cidr;
 use weave_settings::table::RANGE;
@@ -25,9 +30,7 @@ use weave_settings::values::ValueError;
 use self::stated::StatedCidr;
 use super::nodes::{Node, Nodes};
 
-/// The Nodes show only parts of the pod CIDR. This is the length of the whole in k3s, RKE2, kind, k0s and
-/// Talos.
-const USUAL_PREFIX: u8 = 16;
+pub(super) use self::guess::warn_of_guess;
 
 /// Who decides the pod CIDR of an agent that has stored none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,7 +135,7 @@ pub(super) fn check_running_pods(cidr: Cidr) -> Result<(), PodCidrError> {
 /// Returns the smallest block of at least the usual size that includes all parts. `None` without parts.
 fn block_around(parts: &[Cidr]) -> Option<Cidr> {
     let address = parts.first()?.first();
-    let mut blocks = (0..=USUAL_PREFIX).rev().filter_map(|prefix| Cidr::containing(address, prefix));
+    let mut blocks = (0..=GUESSED_PREFIX).rev().filter_map(|prefix| Cidr::containing(address, prefix));
     blocks.find(|&block| parts.iter().all(|&part| includes(block, part)))
 }
 

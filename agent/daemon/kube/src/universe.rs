@@ -35,6 +35,8 @@ use super::nodes::{self, Nodes};
 pub(super) const NAME: &str = "weave-net-universe";
 /// The key of the decision in the ConfigMap.
 const DECISION: &str = "universe";
+/// The ConfigMap has this key if the decision's pod CIDR is a guess.
+const GUESSED: &str = "guessed";
 
 /// How long an agent that finds the object empty waits for the agents of other Nodes to register. A
 /// DaemonSet's pods start within a few seconds of each other. Nodes that register later get addresses by
@@ -133,6 +135,18 @@ impl Decision {
     pub(super) fn content(&self) -> Value {
         json!({ "data": { DECISION: json!(self).to_string() }, "immutable": true })
     }
+
+    /// Like [`Self::content`], but records that the pod CIDR is a guess.
+    pub(super) fn guessed_content(&self) -> Value {
+        let mut content = self.content();
+        content["data"][GUESSED] = "true".into();
+        content
+    }
+}
+
+/// Returns whether the object records that the pod CIDR is a guess.
+pub(super) fn is_guess(object: &ConfigMap) -> bool {
+    object.data.as_ref().is_some_and(|data| data.contains_key(GUESSED))
 }
 
 /// Decides what to do about an empty object. `own` is the name of this Node and `peer` that of its peer.

@@ -26,7 +26,10 @@ pub use self::settings::cluster_cidrs;
 const CHECK: &str = "kube-proxy";
 const MASQUERADE_ALL_REMEDY: &str = "remove masqueradeAll from kube-proxy's configuration";
 /// How often the agent reads the configuration. kube-proxy restarts with another one without notice.
-const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+pub const WATCH_INTERVAL: Duration = Duration::from_secs(15);
+/// The prefix length that agents guess for the pod CIDR if only the Nodes show parts of it. This is the length
+/// in k3s, RKE2, kind, k0s and Talos.
+pub const GUESSED_PREFIX: u8 = 16;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     if node.ranges().is_empty() {
@@ -89,9 +92,23 @@ fn pod_cidr_error(settings: &ProxySettings<'_>, range: Cidr) -> Option<String> {
     if covers(cidr, range) {
         return None;
     }
+    let remedy = wrong_guess_remedy(cidr, range).unwrap_or_else(|| {
+        format!("let kube-proxy's clusterCIDR {cidr} contain {range}, and restart kube-proxy")
+    });
     Some(format!(
-        "servers behind a Service see a node in place of their client, and network policies would deny it: let \
-         kube-proxy's clusterCIDR {cidr} contain {range}, and restart kube-proxy"
+        "servers behind a Service see a node in place of their client, and network policies would deny it: {remedy}"
+    ))
+}
+
+/// Returns the fix if the pod CIDR `range` looks like too large a guess for kube-proxy's `cidr`. Other networks may
+/// use the rest of it, so a wider clusterCIDR would be the wrong fix.
+fn wrong_guess_remedy(cidr: Cidr, range: Cidr) -> Option<String> {
+    if range.prefix() != GUESSED_PREFIX || cidr == range || !covers(range, cidr) {
+        return None;
+    }
+    Some(format!(
+        "the pod CIDR {range} is larger than kube-proxy's clusterCIDR. Unless you have set it, it is a wrong guess \
+         that may hide other networks: run `kubectl weave uninstall`, and install weave with the pod CIDR {cidr}"
     ))
 }
 
@@ -146,7 +163,11 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
     if local_mode == LocalMode::ClusterCidr && !suits_all {
         let shown = if cidrs.is_empty() { "not set".to_owned() } else { cidrs.join(",") };
         let text = format!("clusterCIDR is {shown}, but pods have addresses of {pod_cidrs}");
-        found.push(Finding::warning(CHECK, text, format!("set clusterCIDR to {pod_cidrs}")));
+        let remedy = ranges
+            .iter()
+            .find_map(|&range| valid.iter().find_map(|&cidr| wrong_guess_remedy(cidr, range)))
+            .unwrap_or_else(|| format!("set clusterCIDR to {pod_cidrs}"));
+        found.push(Finding::warning(CHECK, text, remedy));
     }
     or_ok(found, CHECK, "its settings suit the range of pods")
 }
@@ -181,6 +202,17 @@ mod tests {
             let warning = policy_warning(&ProxySettings::new(&node_cidr), &ranges).unwrap();
             assert!(warning.ends_with(&format!("clusterCIDR to {expected}")), "{warning}");
             assert_eq!(policy_warning(&ProxySettings::new(&serde_json::json!({})), &ranges), None);
+        }
+    }
+
+    #[test]
+    fn advice_never_widens_kube_proxy_to_a_guess() {
+        let configuration = serde_json::json!({ "clusterCIDR": "10.42.16.0/20" });
+        let range = "10.42.0.0/16".parse().unwrap();
+        let of_status = pod_cidr_error(&ProxySettings::new(&configuration), range).unwrap();
+        let of_doctor = judge(&configuration, &[range]).remove(0).remedy.unwrap();
+        for advice in [of_status, of_doctor] {
+            assert!(advice.ends_with("install weave with the pod CIDR 10.42.16.0/20"), "{advice}");
         }
     }
 

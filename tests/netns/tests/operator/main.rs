@@ -17,6 +17,7 @@ mod nodes;
 mod optimised_build;
 mod other_programs;
 mod platforms;
+mod pod_cidr_guess;
 mod prometheus;
 mod readme;
 mod releases;

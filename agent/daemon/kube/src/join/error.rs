@@ -1,6 +1,7 @@
 //! Why an agent has not joined its cluster yet.
 
 use tower::BoxError;
+use weave_proto::Cidr;
 
 use crate::api::ApiError;
 use crate::object_sync::missing_object_warning;
@@ -30,6 +31,10 @@ pub(super) enum WaitReason {
     /// The text says what other agents must do first.
     #[error("{0}")]
     OtherAgents(String),
+    #[error(
+        "waiting briefly for kube-proxy to report the pod CIDR; otherwise the agent guesses {0} from the Nodes"
+    )]
+    KubeProxy(Cidr),
     /// The text says what else uses the addresses of pods, and how to change that.
     #[error("{0}")]
     Overlap(String),

@@ -73,7 +73,7 @@ impl Cluster {
     }
 }
 
-fn cidr_of_kube_proxy(configuration: &Value) -> Option<Cidr> {
+pub(super) fn cidr_of_kube_proxy(configuration: &Value) -> Option<Cidr> {
     kube_proxy::cluster_cidrs(configuration).into_iter().find_map(parse_ipv4)
 }
 

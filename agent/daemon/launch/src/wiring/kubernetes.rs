@@ -16,7 +16,7 @@ use weave_policy::Change;
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
-use weave_settings::table::IPV6_PREFIX;
+use weave_settings::table::{IPV6_PREFIX, RANGE};
 use weave_state_files::data_dir::SECRET_HISTORY;
 use weave_status::{StatusReceiver, StatusSnapshot};
 
@@ -66,6 +66,7 @@ impl Wiring {
             is_migrating: settings.migration.migrate_from.is_some(),
             carries_packets: crate::derived::carries_packets(&self.settings.borrow().settings),
             has_ipv6_setting: self.settings.borrow().chosen(&IPV6_PREFIX).source.is_explicit(),
+            has_range_setting: self.settings.borrow().chosen(&RANGE).source.is_explicit(),
             founding,
             former_peer,
             notes: self.notes.clone(),

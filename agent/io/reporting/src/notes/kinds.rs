@@ -125,6 +125,8 @@ kinds! {
     Some("WeavePodCidr") => {
         /// kube-proxy masquerades the connections of pods, because its clusterCIDR does not contain their addresses.
         HiddenClients: HiddenClients,
+        /// The pod CIDR is a guess that neither kube-proxy nor the operator has confirmed.
+        GuessedPodCidr: Warning,
     }
     Some("WeavePolicies") => {
         /// The objects for network policies cannot be read for another reason.
