@@ -155,7 +155,7 @@ impl Joiner<'_> {
         let FoundCidr { cidr: pod_cidr, origin } =
             if *has_ring { FoundCidr::IN_SETTINGS } else { self.ranges.find_pod_cidr(&nodes).await? };
         let range = pod_cidr.unwrap_or(self.cluster.range);
-        self.ranges.check_overlaps(range, None).await?;
+        self.ranges.check_overlaps(range, origin, None).await?;
         if let Some(copy) = self.cluster.secret_copy.clone() {
             self.copy_or_create_secret(&nodes, &copy).await?;
         }
@@ -168,7 +168,7 @@ impl Joiner<'_> {
         };
         // An automatic IPv6 prefix is derived from the first split, so the check above could not include it.
         if self.cluster.ipv6_prefix == Some(Ipv6Prefix::Auto) {
-            self.ranges.check_overlaps(range, founding.as_ref()).await?;
+            self.ranges.check_overlaps(range, origin, founding.as_ref()).await?;
         }
 
         let targets = self.cluster.targets(&nodes).into_iter().collect();

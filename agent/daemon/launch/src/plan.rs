@@ -17,11 +17,12 @@ use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::migration::old_network;
 use weave_controllers::policy_dir::Folder;
 use weave_kube::Cluster;
-use weave_node::net::overlap;
+use weave_node::net::overlap::{self, RangeChoice};
 use weave_node::net::own::has_device;
 use weave_peer::Secrets;
 use weave_proto::names::USUAL;
-use weave_settings::sources::{Invocation, MeshValues};
+use weave_settings::resolve::Resolved;
+use weave_settings::sources::{Invocation, MeshValues, Source};
 use weave_settings::table::{IPV6_PREFIX, RANGE};
 use weave_settings::{ListenAddress, Settings};
 use weave_state_files::data_dir::SECRET;
@@ -61,7 +62,7 @@ impl StartPlan {
         // After the initial allocation the pod CIDR is fixed, so the agent only warns of an overlap with a
         // route. The cluster's pod CIDR is checked when the agent joins.
         if loaded.founding().is_none() && !leaves_range_to_cluster {
-            check_overlaps(settings)?;
+            check_overlaps(&start.resolved)?;
         }
 
         let has_pods_of_other_peer = lost_pods::replaced_peer(loaded)?.is_some();
@@ -86,11 +87,16 @@ impl StartPlan {
 }
 
 /// Refuses a pod CIDR that overlaps with a network of the node.
-fn check_overlaps(settings: &Settings) -> Result<()> {
+fn check_overlaps(resolved: &Resolved) -> Result<()> {
+    let settings = &resolved.settings;
     for range in settings.network.ranges() {
-        if let Some(overlap) = overlap::find(settings.names, range)? {
-            let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-            bail!("{overlap}. For another range, {}", setting.advice_for_this_node("CIDR"));
+        let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
+        // A token leaves out the range of its mesh if that is the default.
+        let is_default =
+            resolved.chosen(setting).source == Source::Default && settings.identity.join.is_none();
+        let choice = if is_default { RangeChoice::Default } else { RangeChoice::Deliberate };
+        if let Some(overlap) = overlap::find_conflict(settings.names, range, choice)? {
+            bail!(overlap.refusal(|value| setting.advice_for_this_node(value)));
         }
     }
     Ok(())

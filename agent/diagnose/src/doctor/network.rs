@@ -73,14 +73,24 @@ pub(super) fn range(node: &Node) -> Vec<Finding> {
 
 /// Describes a route that overlaps the pod CIDR, and how to delete it.
 fn overlap_finding(check: &'static str, node: &Node, route: &AssessedOverlap) -> Finding {
-    let Overlap { destination, device, table, .. } = &route.overlap;
+    let Overlap { mesh_range, destination, device, table, .. } = &route.overlap;
+    if route.is_harmless() || (route.overlap.is_aggregate && node.agent.status().is_none()) {
+        let text = format!("pods take {mesh_range} out of the wider route {destination}");
+        if node.agent.status().is_some() {
+            return Finding::ok(check, text);
+        }
+        let remedy =
+            "set --ipalloc-range, even to its default, to addresses that no host behind that route has";
+        return Finding::warning(check, text, remedy);
+    }
+
     let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
     let remedy = format!(
         "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
     );
 
     if node.agent.status().is_none() {
-        // Without a running agent, any overlap is a problem, because a new agent refuses to start with it.
+        // Without a running agent, any other overlap is a problem, because a new agent refuses to start with it.
         Finding::problem(check, route.overlap.to_string(), remedy)
     } else if route.is_sample_diverted {
         Finding::problem(check, route.to_string(), remedy)

@@ -46,3 +46,4 @@ mod scale;
 mod shared_limits;
 mod traffic;
 mod tunnels;
+mod wide_routes;

@@ -338,7 +338,8 @@ mod tests {
     #[test]
     fn failed_listing_blocks_the_range_until_a_retry_succeeds() {
         let range: Cidr = "fd00:1::a20:0/108".parse().unwrap();
-        let overlap = Overlap { mesh_range: range, destination: range, device: None, table: 0 };
+        let overlap =
+            Overlap { mesh_range: range, destination: range, device: None, table: 0, is_aggregate: false };
         for (found, is_blocked) in [(Some(overlap), false), (None, true)] {
             let mut ranges = OtherRanges::default();
             let error = KernelError::Observe { what: "routes", error: io::ErrorKind::Interrupted.into() };

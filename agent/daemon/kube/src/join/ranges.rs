@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
-use weave_node::net::overlap;
+use weave_node::net::overlap::{self, RangeChoice};
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, Names};
 use weave_settings::table::{IPV6_PREFIX, RANGE};
@@ -108,6 +108,7 @@ impl RangeSteps<'_> {
     pub(super) async fn check_overlaps(
         &self,
         range: Cidr,
+        origin: Origin,
         founding: Option<&Founding>,
     ) -> Result<(), JoinError> {
         let Cluster { ipv6_prefix, has_ring, .. } = *self.cluster;
@@ -122,7 +123,7 @@ impl RangeSteps<'_> {
         // from starting.
         if !has_ring {
             for &range in &ranges {
-                self.check_other_networks(range)?;
+                self.check_other_networks(range, origin)?;
             }
         }
         match self.cluster.find_service_overlap(&ranges).await? {
@@ -132,11 +133,13 @@ impl RangeSteps<'_> {
     }
 
     /// Checks that no other network of this node uses addresses of `range`.
-    fn check_other_networks(&self, range: Cidr) -> Result<(), JoinError> {
-        let found = overlap::find(self.names, range).map_err(|error| WaitReason::Networks(error.into()))?;
+    fn check_other_networks(&self, range: Cidr, origin: Origin) -> Result<(), JoinError> {
+        let is_default = origin == Origin::Default && range.first().is_ipv4();
+        let choice = if is_default { RangeChoice::Default } else { RangeChoice::Deliberate };
+        let found = overlap::find_conflict(self.names, range, choice)
+            .map_err(|error| WaitReason::Networks(error.into()))?;
         let Some(overlap) = found else { return Ok(()) };
         let setting = if range.first().is_ipv4() { &RANGE } else { &IPV6_PREFIX };
-        let advice = setting.advice_for_this_node("CIDR");
-        Err(WaitReason::Overlap(format!("{overlap}. For another range, {advice}")).into())
+        Err(WaitReason::Overlap(overlap.refusal(|value| setting.advice_for_this_node(value))).into())
     }
 }

@@ -4,6 +4,10 @@
 //! packets for pods. So at its first start, an agent refuses to run and names the route. Once the peers
 //! have divided the range, it cannot be changed. Then the agent only warns, for as long as the route exists.
 //!
+//! An *aggregate* is no conflict: a wider route through a gateway, such as 10.0.0.0/8 for a cloud's private
+//! network. The agent's longer prefix wins, and like a default route, it does not say that hosts have addresses of
+//! the range. They may have, so an agent still refuses the default range, which no operator has checked.
+//!
 //! Default routes, and the two halves by which VPN programs override them, are ignored. So are routes on the
 //! agent's own devices or with its protocol number.
 
@@ -11,7 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use weave_kernel::names::is_own_device;
 use weave_kernel::netlink::route::is_unroutable;
 use weave_kernel::uapi::RT_TABLE_MAIN;
@@ -32,8 +36,8 @@ const MAX_DEFAULT_PREFIX6: u8 = 8;
 /// A route that shares addresses with the mesh's range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the range {mesh_range} overlaps the existing route {destination}{}{}: choose another range with \
-     {}, or remove the route", device_text(.device.as_ref()), table_text(*.table), range_option(*.mesh_range)
+    "the range {mesh_range} overlaps the existing route {destination}{}{}: {}{}",
+    device_text(.device.as_ref()), table_text(*.table), route_fix(*.destination, *.mesh_range), range_fix(*.mesh_range)
 )]
 pub struct Overlap {
     /// The range that the peers share.
@@ -44,6 +48,36 @@ pub struct Overlap {
     pub device: Option<String>,
     /// The route's table.
     pub table: u32,
+    /// Whether the route is wider than the range, and neither this node nor a neighbour needs addresses of the range.
+    pub is_aggregate: bool,
+}
+
+impl Overlap {
+    /// Returns why an agent does not start, and what helps. `how_to_set` returns the steps that set the range to a
+    /// value.
+    pub fn refusal(&self, how_to_set: impl Fn(&str) -> String) -> String {
+        let Self { mesh_range, destination, .. } = self;
+        if self.is_aggregate {
+            format!(
+                "the default range {mesh_range} would hide a part of the route {destination}. If no host behind that \
+                 route has such an address, {}. Otherwise give a new mesh another range in the same way",
+                how_to_set(&mesh_range.to_string())
+            )
+        } else if mesh_range.first().is_ipv4() {
+            format!("{self}. To give a new mesh another range, {}", how_to_set("CIDR"))
+        } else {
+            format!("{self}. For another prefix, {}", how_to_set("CIDR"))
+        }
+    }
+}
+
+/// Who has decided a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RangeChoice {
+    /// Nobody: it is the agent's default.
+    Default,
+    /// The operator, the mesh or the cluster.
+    Deliberate,
 }
 
 /// An [`Overlap`], with an estimate of its effect on this node.
@@ -56,9 +90,17 @@ pub struct AssessedOverlap {
     pub is_sample_diverted: bool,
 }
 
+impl AssessedOverlap {
+    /// Returns whether the route is an aggregate that takes no packets from pods. In the main table, it never can.
+    pub fn is_harmless(&self) -> bool {
+        self.overlap.is_aggregate
+            && (self.overlap.table == u32::from(RT_TABLE_MAIN) || !self.is_sample_diverted)
+    }
+}
+
 impl fmt::Display for AssessedOverlap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Overlap { mesh_range, destination, device, table } = &self.overlap;
+        let Overlap { mesh_range, destination, device, table, .. } = &self.overlap;
         write!(f, "the route {destination}{}{} ", device_text(device.as_ref()), table_text(*table))?;
         if self.is_sample_diverted {
             write!(f, "takes packets for pods of the range {mesh_range} away: remove it")
@@ -66,15 +108,29 @@ impl fmt::Display for AssessedOverlap {
             write!(
                 f,
                 "overlaps the range {mesh_range}: hosts behind that route cannot be reached at addresses in both, because \
-                 these lead to pods"
+                 these lead to pods; {}",
+                route_fix(*destination, *mesh_range)
             )
         }
     }
 }
 
-/// Returns the option that sets a range.
-const fn range_option(range: Cidr) -> &'static str {
-    if range.first().is_ipv4() { "--ipalloc-range" } else { "--ipv6-prefix" }
+/// Returns how to end an overlap without changing the range.
+const fn route_fix(destination: Cidr, range: Cidr) -> &'static str {
+    if destination.prefix() < range.prefix() {
+        "replace the route with narrower ones outside the range, and renumber any host inside it"
+    } else {
+        "remove the route, or renumber its network"
+    }
+}
+
+/// Returns the end of a sentence that says whether the range can change instead.
+const fn range_fix(range: Cidr) -> &'static str {
+    if range.first().is_ipv4() {
+        "; an existing mesh cannot change its --ipalloc-range"
+    } else {
+        ", or choose another --ipv6-prefix"
+    }
 }
 
 fn device_text(device: Option<&String>) -> String {
@@ -90,17 +146,33 @@ pub fn find(names: &Names, mesh_range: Cidr) -> Result<Option<Overlap>, KernelEr
     Ok(find_all(names, mesh_range)?.into_iter().next())
 }
 
+/// Returns the first route because of which a new agent must not use the range.
+pub fn find_conflict(
+    names: &Names,
+    range: Cidr,
+    choice: RangeChoice,
+) -> Result<Option<Overlap>, KernelError> {
+    let mut overlaps = find_all(names, range)?;
+    overlaps.retain(|overlap| !overlap.is_aggregate || choice == RangeChoice::Default);
+    // Confirming the range would not help against another kind of route, so that comes first.
+    Ok(overlaps.into_iter().min_by_key(|overlap| overlap.is_aggregate))
+}
+
 /// Returns all routes of other programs that overlap a range.
 pub fn find_all(names: &Names, range: Cidr) -> Result<Vec<Overlap>, KernelError> {
     list_overlaps(&Netlink::open_route()?, names, range)
 }
 
-/// Like [`find`], but `None` if the node already has a route of the agent for the range. Pods may use it
+/// Like [`find_conflict`], but `None` if the node already has a route of the agent for the range. Pods may use it
 /// then.
 pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, KernelError> {
     let own =
         observe::own_routes(&Netlink::open_route()?, &BTreeMap::new(), &[], IpFamily::of(range.first()))?;
-    if own.iter().any(|(key, _)| key.destination == range) { Ok(None) } else { find(names, range) }
+    if own.iter().any(|(key, _)| key.destination == range) {
+        Ok(None)
+    } else {
+        find_conflict(names, range, RangeChoice::Deliberate)
+    }
 }
 
 /// Like [`find_all`], but also estimates the effect of each overlap by one route lookup.
@@ -148,7 +220,7 @@ fn is_sample_diverted(
 fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result<Vec<Overlap>, KernelError> {
     let by_index = observe::names_by_index(&observe::devices(rtnetlink)?);
     let request = listings::list_routes(None, IpFamily::of(mesh_range.first()));
-    rtnetlink.list_with("routes", request, |kind, payload| {
+    let routes = rtnetlink.list_with("routes", request, |kind, payload| {
         if raw::is_our_route(payload) {
             return None;
         }
@@ -156,7 +228,24 @@ fn list_overlaps(rtnetlink: &Netlink, names: &Names, mesh_range: Cidr) -> Result
             return None;
         };
         parse_overlap(names, mesh_range, &message, &by_index)
-    })
+    })?;
+
+    // A cloud gives a node a /32 address. Then only the wider route shows that its network is inside the range.
+    let has_address_inside = routes.iter().any(|route| matches!(route, ForeignRoute::NodeAddress));
+    let overlaps = routes.into_iter().filter_map(|route| match route {
+        ForeignRoute::NodeAddress => None,
+        ForeignRoute::Other(overlap) => {
+            Some(Overlap { is_aggregate: overlap.is_aggregate && !has_address_inside, ..overlap })
+        }
+    });
+    Ok(overlaps.collect())
+}
+
+/// A route of another program that shares addresses with the range.
+enum ForeignRoute {
+    /// The local route for an address of this node.
+    NodeAddress,
+    Other(Overlap),
 }
 
 /// Returns `None` if the route is outside the range, or of a kind that is ignored.
@@ -165,8 +254,8 @@ fn parse_overlap(
     mesh_range: Cidr,
     message: &RouteMessage,
     by_index: &BTreeMap<u32, String>,
-) -> Option<Overlap> {
-    let RouteAttributes { destination, device, table, .. } = RouteAttributes::new(message, by_index);
+) -> Option<ForeignRoute> {
+    let RouteAttributes { destination, device, gateway, table, .. } = RouteAttributes::new(message, by_index);
     let destination = destination?;
     if !destination.overlaps(mesh_range) {
         return None;
@@ -179,8 +268,26 @@ fn parse_overlap(
         message.header.kind,
         RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit
     );
-    if is_on_own_device || is_default || table == LOCAL_TABLE || !diverts_packets {
+    if is_on_own_device || is_default {
         return None;
     }
-    Some(Overlap { mesh_range, destination, device, table })
+    if message.header.kind == RouteType::Local {
+        return Some(ForeignRoute::NodeAddress);
+    }
+    if table == LOCAL_TABLE || !diverts_packets {
+        return None;
+    }
+
+    // Without a gateway, a unicast route says that the neighbours on its device may have any of its addresses.
+    let spares_neighbours = match gateway {
+        Some(gateway) => !mesh_range.contains(gateway),
+        None => message.header.kind != RouteType::Unicast || message.attributes.iter().any(is_next_hop),
+    };
+    let is_aggregate = destination.prefix() < mesh_range.prefix() && spares_neighbours;
+    Some(ForeignRoute::Other(Overlap { mesh_range, destination, device, table, is_aggregate }))
+}
+
+/// Returns true for a gateway of the other family, and for the next hops of a multipath route.
+const fn is_next_hop(attribute: &RouteAttribute) -> bool {
+    matches!(attribute, RouteAttribute::Via(_) | RouteAttribute::MultiPath(_))
 }

@@ -97,7 +97,7 @@ impl Reconciler {
         let mut found = Vec::new();
         for range in spec.pod_ranges() {
             match overlap::assess_all(spec.options.names, range) {
-                Ok(routes) => found.extend(routes),
+                Ok(routes) => found.extend(routes.into_iter().filter(|route| !route.is_harmless())),
                 Err(error) => {
                     tracing::debug!(%error, "cannot list routes that overlap the range");
                     return;
