@@ -70,16 +70,25 @@ impl Deployment {
     /// Detects the deployment from the environment and from systemd. That also works for a command in the
     /// agent's pod, which has the same variables as the agent.
     pub fn of_this_node() -> Self {
-        if has_variable("INSTALLED_BY_HELM") {
-            Self::Helm
-        } else if has_variable("KUBERNETES_SERVICE_HOST") && has_variable("NODE_NAME") {
-            Self::Manifest(DaemonSet::from_environment())
+        if let Some(deployment) = Self::of_this_pod() {
+            deployment
         } else if !has_unit() {
             Self::Manual
         } else if is_unit_active() {
             Self::Unit
         } else {
             Self::InactiveUnit
+        }
+    }
+
+    /// Returns `None` outside the agent's pod. Reads only the environment.
+    fn of_this_pod() -> Option<Self> {
+        if has_variable("INSTALLED_BY_HELM") {
+            Some(Self::Helm)
+        } else if has_variable("KUBERNETES_SERVICE_HOST") && has_variable("NODE_NAME") {
+            Some(Self::Manifest(DaemonSet::from_environment()))
+        } else {
+            None
         }
     }
 
@@ -241,6 +250,18 @@ fn option_text(name: &str, value: &str) -> String {
 /// Returns the command that starts the agent.
 pub fn start_command() -> &'static str {
     if has_unit() { "systemctl start weave" } else { "weave launch" }
+}
+
+/// Returns the command that removes a node which is gone for good. `weave rmpeer` would leave the node a member
+/// of a locked mesh, or a Node of its cluster.
+pub fn removal_command(is_locked: bool) -> &'static str {
+    if is_locked {
+        "`weave revoke` on the admin node"
+    } else if Deployment::of_this_pod().is_some() {
+        "`kubectl delete node` (for an external node, `kubectl weave rmpeer`)"
+    } else {
+        "`weave rmpeer`"
+    }
 }
 
 /// Returns a note for an agent that the operator starts by hand, although the unit is installed.

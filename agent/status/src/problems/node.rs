@@ -8,8 +8,10 @@ use weave_proto::local::status::Status;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::text::abridged;
 use weave_reporting::notes::ProblemKind;
+use weave_settings::advice::removal_command;
 
 use super::model::{Affected, MAX_NAMED, Problem, if_affected};
+use crate::peers::locked_membership;
 
 /// Free addresses are few below 1/20 of the range. New pods then soon wait for donations of other peers.
 const FEW_ADDRESSES_RATIO: u128 = 20;
@@ -104,9 +106,10 @@ pub(super) fn few_addresses(status: &Status) -> Option<Problem> {
 
     let reason = format!("{free} of {all} on the reachable peers");
     let affected = vec![Affected::this_node(reason)];
+    let command = removal_command(locked_membership(status).is_some());
     let remedy =
-        "delete pods that are not needed, and remove peers that will never return with `weave rmpeer`";
-    if_affected(ProblemKind::FewAddresses, "few addresses are free", affected, Some(remedy))
+        format!("delete pods that are not needed, and remove peers that will never return with {command}");
+    if_affected(ProblemKind::FewAddresses, "few addresses are free", affected, Some(&remedy))
 }
 
 /// Reports the pods that have announced an address other than their own by ARP. Unlike other drops, a single

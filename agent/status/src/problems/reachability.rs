@@ -8,6 +8,7 @@ use weave_proto::local::status::{MethodName, MethodStatus, Status};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_proto::{Names, PeerName};
 use weave_reporting::notes::ProblemKind;
+use weave_settings::advice::removal_command;
 
 use super::model::{Affected, Problem, if_affected};
 use super::other_peers::{OtherPeers, Role};
@@ -67,9 +68,7 @@ pub(super) fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPee
 }
 
 fn unreachable_remedy(names: &Names, status: &Status) -> String {
-    // `weave rmpeer` would leave a lost node a member.
-    let is_locked = locked_membership(status).is_some();
-    let command = if is_locked { "`weave revoke` on the admin node" } else { "`weave rmpeer`" };
+    let command = removal_command(locked_membership(status).is_some());
     format!(
         "check that an agent runs there and that UDP {} is open; remove peers that will never return with {command}",
         names.control_port

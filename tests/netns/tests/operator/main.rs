@@ -2,6 +2,7 @@
 
 mod check;
 mod datagrams;
+mod cluster_status;
 mod doctor;
 mod firewalls;
 mod flow_readers;

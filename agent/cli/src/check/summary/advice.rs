@@ -4,6 +4,7 @@ use weave_proto::Names;
 use weave_proto::local::control::FailureCode;
 use weave_proto::peer::check::PathProblem;
 use weave_proto::ports::SLEEVE_PORT;
+use weave_settings::advice::removal_command;
 use weave_settings::table::MTU;
 
 /// Why a node has sent no report.
@@ -29,7 +30,7 @@ impl Absence<'_> {
     /// Returns the fix. A locked mesh has another command that removes a node.
     pub(super) fn help(&self, control_port: u16, is_locked: bool) -> String {
         if self.code == FailureCode::Unreachable && self.is_silent {
-            let command = if is_locked { "`weave revoke` on the admin node" } else { "`weave rmpeer`" };
+            let command = removal_command(is_locked);
             return format!(
                 "start the node and its agent, or open UDP {control_port}; only if the node is gone for good, \
                  run {command}"
