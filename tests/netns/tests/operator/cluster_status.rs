@@ -1,6 +1,7 @@
 //! What the status of an agent in Kubernetes says while other parts of the cluster are down.
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use weave_netns::api_server::ApiServer;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
@@ -25,5 +26,28 @@ fn advice_for_a_lost_node_is_to_delete_its_node() {
             ensure!(problems.contains("will never return with `kubectl delete node`"), "{problems}");
             Ok(())
         })
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn restarted_agent_counts_its_saved_policies_at_once() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("a")?);
+        let metadata = json!({ "namespace": "lab", "name": "closed" });
+        api.put("networkpolicies", json!({ "metadata": metadata, "spec": { "podSelector": {} } }));
+        launch(&api, &host)?;
+        let _pod = api.start_pod(&host, "web")?;
+        host.stop_agent()?;
+        drop(api);
+
+        host.relaunch()?;
+        let node = eventually("the agent has applied its state", || {
+            let node = host.status(&[])?["node"].take();
+            ensure!(node["pods"] == 1 && !node["mtu"].is_null(), "{node}");
+            Ok(node)
+        })?;
+        ensure!(node["policies"]["policies"] == 1 && node["policies"]["pods"] == 1, "{node}");
+        Ok(())
     });
 }

@@ -163,6 +163,10 @@ impl NodeSync {
         }
         self.handles.policies.set_pods(spec.pods.clone()).await;
         self.handles.node.set_spec(spec);
+        if is_first_spec {
+            // Wait until the policies have counted these pods, because the next report is valid for seconds.
+            self.handles.policies.read(|_| ()).await;
+        }
     }
 
     /// Moves the routes from encrypted tunnels to VXLAN, because the tunnels end with the agent. VXLAN may be

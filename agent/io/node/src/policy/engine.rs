@@ -133,7 +133,7 @@ impl PolicyEngine {
         let last_run = LastRun { has_saved_policies: cluster.is_some(), has_rules: table.exists()? };
         let table = Arc::new(Mutex::new(table));
 
-        let engine = Self {
+        let mut engine = Self {
             requests,
             inputs,
             startup: Startup::new(last_run, now),
@@ -158,6 +158,8 @@ impl PolicyEngine {
             unknown_pods: UnknownPods::default(),
             status: watch::Sender::default(),
         };
+
+        engine.publish();
 
         let resolutions = Arc::clone(engine.domains.resolutions());
         let awaits_policies = Arc::clone(&engine.awaits_policies);
@@ -247,10 +249,15 @@ impl PolicyEngine {
                 self.waiting.push(reply);
             }
             Request::Pods(pods) => {
+                let is_first_list = !self.startup.has_pods();
                 self.startup.on_pods_listed();
                 self.pods.set_listed(&pods, Instant::now());
                 self.update_attached();
                 self.compiler.remove_unused_uids();
+                // The rules of the last run may stay in force, and then no write updates the status.
+                if is_first_list {
+                    self.publish();
+                }
             }
             Request::Ipv6 { range, reply } => {
                 self.compiler.set_ipv6(range);
