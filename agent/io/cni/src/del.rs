@@ -28,7 +28,7 @@ use super::{AddressAllocator, Cni, PortManager, routes};
 pub(super) enum Keep {
     /// Those whose ADD started after this time.
     NewerThan(BootTime),
-    /// All that have weave's alias. The caller has just found none.
+    /// All. The caller has just found none.
     AnyVeth,
 }
 
@@ -234,9 +234,10 @@ impl VethSearch {
     }
 
     fn is_newer(&self, device: &FoundDevice) -> bool {
-        let Some(alias) = &device.alias else { return false };
         match &self.keep {
-            Keep::NewerThan(time) => alias.is_newer_than(time, &self.boot),
+            Keep::NewerThan(time) => {
+                device.alias.as_ref().is_some_and(|alias| alias.is_newer_than(time, &self.boot))
+            }
             Keep::AnyVeth => true,
         }
     }

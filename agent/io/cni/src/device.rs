@@ -151,12 +151,17 @@ pub(super) fn find_device(netlink: &Netlink, name: &str) -> Result<Option<FoundD
 
 /// Returns the veth devices that have a [`DeviceAlias`]. These are the host ends of pods.
 pub(super) fn devices_with_alias(host: &Netlink) -> Result<Vec<FoundDevice>, KernelError> {
+    Ok(veth_devices(host)?.into_iter().filter(|device| device.alias.is_some()).collect())
+}
+
+/// Returns all veth devices, including host ends whose alias another program has replaced.
+pub(super) fn veth_devices(host: &Netlink) -> Result<Vec<FoundDevice>, KernelError> {
     let messages = host.list_objects("devices", RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
     let devices = messages.iter().filter_map(|message| match message {
         RouteNetlinkMessage::NewLink(device) => Some(FoundDevice::from(device)),
         _ => None,
     });
-    Ok(devices.filter(|device| device.is_veth && device.alias.is_some()).collect())
+    Ok(devices.filter(|device| device.is_veth).collect())
 }
 
 /// Removes a device, and so both ends of its pair. Succeeds if it no longer exists.

@@ -1,7 +1,11 @@
 //! Regularly frees the addresses and names of containers that have ended without a DEL.
 //!
-//! No runtime deletes what `weave attach` has attached. And while the agent is down, Docker may move the
-//! interface of a container (its *endpoint*) back to the node.
+//! A runtime can lose a DEL, for example if a later plugin of the chain fails, and no runtime deletes what
+//! `weave attach` has attached. The kernel removes the veth pair together with the container's network
+//! namespace, so a missing veth pair shows that the container has ended.
+//!
+//! While the agent is down, Docker may instead move the interface of a container (its *endpoint*) back to the
+//! node.
 
 use std::time::Duration;
 
@@ -25,7 +29,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Frees the addresses and names of containers that are gone without a DEL. Never returns.
     pub(super) async fn watch_ended_containers(&self) {
         loop {
-            let has_attached = match self.stored_pods(ends_without_del).await {
+            let has_attached = match self.stored_pods(|_| true).await {
                 Ok(containers) => {
                     let has_attached = containers.iter().any(|pod| is_attached_interface(&pod.key.interface));
                     let freed = self.free_ended_containers(containers).await;
@@ -125,9 +129,4 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             }
         }
     }
-}
-
-/// Returns whether a container may end without a DEL: it belongs to `weave attach` or to Docker.
-fn ends_without_del(key: &AttachmentKey) -> bool {
-    is_attached_interface(&key.interface) || is_endpoint(key)
 }

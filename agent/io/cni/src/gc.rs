@@ -15,7 +15,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 
 use super::attachments::Attachment;
 use super::del::{DetachRequest, Keep};
-use super::device::{FoundDevice, devices_with_alias};
+use super::device::{FoundDevice, devices_with_alias, veth_devices};
 use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager};
 
@@ -105,8 +105,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         is_wanted: impl Fn(&AttachmentKey) -> bool,
     ) -> Result<Vec<StoredPod>, CniError> {
-        // The veth pairs are listed after the attachments. So a pod that is being added now is not taken for
-        // one without a veth pair.
+        // The veth pairs are listed after the attachments. A pod that is being added now can still lack its
+        // veth pair, so `detach_without_veth` looks again once it has the attachment's lock.
         let mut keys = BTreeSet::new();
         for allocation in self.addresses.list().await? {
             if allocation.port.is_some() && !allocation.key.is_reserved() {
@@ -124,7 +124,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Ok(Vec::new());
         }
 
-        let devices = self.with_netlink(devices_with_alias).await?;
+        let devices = self.with_netlink(veth_devices).await?;
         let mut pods = Vec::new();
         for key in keys {
             let host_end = devices.iter().find(|device| device.is_host_end_of(&key)).cloned();

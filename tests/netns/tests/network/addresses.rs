@@ -152,10 +152,15 @@ fn full_range_refuses_pods_and_names_the_remedy() {
         let hosts = lab.mesh_with(&["a", "b"], |options| options.range("10.32.0.0/27"))?;
         let register = Register::default();
         let mut count = 0;
+        // The agent would free the address of a pod that is dropped.
+        let mut pods = Vec::new();
         // The first node gets the free space of the second and fills the range alone.
         let refusal = loop {
             match hosts[0].pod(&format!("p{count}")) {
-                Ok(pod) => register.add(&pod)?,
+                Ok(pod) => {
+                    register.add(&pod)?;
+                    pods.push(pod);
+                }
                 Err(refusal) => break refusal,
             }
             count += 1;
