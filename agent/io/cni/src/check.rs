@@ -26,6 +26,7 @@ use weave_proto::local::cni::{
 use self::difference::{difference, expect_index, expect_mac, expect_up};
 use self::pod_interface::{PodInterface, read_interface};
 use super::device::{FoundDevice, find_device};
+use super::plan::default_destination;
 use super::pod::PodNetns;
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
@@ -53,7 +54,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         check_address(&pod_end, address)?;
         if let Some(gateway) = gateway {
             check_neighbour(&pod_end, &port, gateway, &bridge)?;
-            check_routes(&pod_end, &check.expected.routes, gateway)?;
+            check_routes(&pod_end, &check.expected.routes, gateway, &bridge)?;
         }
         self.check_ipv6(check, pod, &port, &bridge).await?;
         self.ports.check(port).await.map_err(|reason| difference(&reason.to_string()))
@@ -75,7 +76,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let pod_end = self.read_pod_end(pod, &check.key.interface, reported.address, Some(gateway)).await?;
         check_address(&pod_end, reported.address)?;
         check_neighbour(&pod_end, port, gateway, bridge)?;
-        check_routes(&pod_end, &check.expected.routes, gateway)
+        check_routes(&pod_end, &check.expected.routes, gateway, bridge)
     }
 
     async fn read_host_end(&self, key: &AttachmentKey, port: &PodPort) -> Result<FoundDevice, CniError> {
@@ -198,11 +199,22 @@ fn check_neighbour(
 
 /// Checks the routes through the gateway, and that replies leave by the interface on which the requests
 /// arrive.
-fn check_routes(pod_end: &PodInterface, expected: &[Route], gateway: IpAddr) -> Result<(), CniError> {
+fn check_routes(
+    pod_end: &PodInterface,
+    expected: &[Route],
+    gateway: IpAddr,
+    bridge: &BridgeInfo,
+) -> Result<(), CniError> {
     let name = &pod_end.device.name;
     // Routes of other plugins in the chain have another gateway, or none.
     let mut routes = expected.iter().filter(|route| route.gw == Some(gateway));
-    if let Some(route) = routes.find(|route| !pod_end.routes.contains(route)) {
+    // `sbr` replaces the route to the pod CIDR with a default route in its own table.
+    let has_default =
+        pod_end.routes.contains(&Route { dst: default_destination(gateway), gw: Some(gateway) });
+    let is_pod_cidr = |dst: Cidr| dst == bridge.range || bridge.ipv6.is_some_and(|range| range.cidr() == dst);
+    let is_present =
+        |route: &Route| pod_end.routes.contains(route) || (has_default && is_pod_cidr(route.dst));
+    if let Some(route) = routes.find(|route| !is_present(route)) {
         return Err(difference(&format!("the pod lacks the route to {} via {gateway} on {name}", route.dst)));
     }
     if pod_end.reply_interface.is_some_and(|index| index != pod_end.device.index) {

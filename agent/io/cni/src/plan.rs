@@ -2,9 +2,9 @@
 //! parameter `delegated` is the address from another IPAM plugin, if the configuration names one.
 //!
 //! A pod's interface has its address as a /32 or /128. One route leads to the gateway, which is the node's
-//! address on the bridge, and the default route leads through it. The configuration can name other routes
-//! instead of the default one. The network's own range is then routed too, because an interface is expected
-//! to reach its own subnet.
+//! address on the bridge. The route to the pod CIDR and the default route lead through it. The configuration
+//! can name other routes instead of the default one. The pod CIDR always has its own route, because a network
+//! that is added later, as with Multus, can bring a default route that takes precedence.
 //!
 //! A pod's IPv6 address gets its routes in the same way. Its gateway is [`IPV6_GATEWAY`].
 
@@ -97,9 +97,8 @@ fn routes_via(
     subnet: Option<Cidr>,
     node_address: Option<IpAddr>,
 ) -> Result<Vec<Route>, CniError> {
-    let Some(wanted) = &settings.routes else {
-        return Ok(vec![Route { dst: default_destination(gateway), gw: Some(gateway) }]);
-    };
+    let default = [Route { dst: default_destination(gateway), gw: None }];
+    let wanted = settings.routes.as_deref().unwrap_or(&default);
 
     let mut routes = Vec::new();
     if let Some(dst) = subnet {

@@ -76,6 +76,7 @@ fn add_configures_both_ends_of_the_link() {
         pod.ip("route").lines().map(str::trim).collect::<Vec<_>>(),
         [
             format!("default via {GATEWAY} dev eth0 proto static"),
+            format!("10.32.0.0/12 via {GATEWAY} dev eth0 proto static"),
             format!("{GATEWAY} dev eth0 proto static scope link"),
         ]
     );
@@ -99,7 +100,8 @@ fn pods_can_have_ipv6_addresses() {
         if version < "0.3.0" {
             assert!(result["ip6"]["ip"].as_str().unwrap().ends_with("/128") && result.get("ip4").is_none());
         } else {
-            assert_eq!(result["routes"], json!([{ "dst": "::/0", "gw": "fd00:32::1" }]));
+            let routes = ["fd00:32::/64", "::/0"].map(|dst| json!({ "dst": dst, "gw": "fd00:32::1" }));
+            assert_eq!(result["routes"], json!(routes));
         }
         let conf = with(conf, "prevResult", &result);
         if version >= "0.4.0" {

@@ -15,3 +15,4 @@ mod lost_del;
 mod podman;
 mod policy_dir;
 mod printed_names;
+mod second_default_route;

@@ -72,7 +72,7 @@ fn configured_routes_replace_the_default_route() {
     let own = "10.32.0.1".parse().unwrap();
     type Case = (&'static str, Option<Vec<Route>>, &'static [&'static str]);
     let table: [Case; 6] = [
-        ("no list", None, &["0.0.0.0/0 via 10.32.0.1"]),
+        ("no list", None, &["10.32.0.0/12 via 10.32.0.1", "0.0.0.0/0 via 10.32.0.1"]),
         ("an empty list", Some(vec![]), &["10.32.0.0/12 via 10.32.0.1"]),
         (
             "one without a gateway",

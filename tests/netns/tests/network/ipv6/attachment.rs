@@ -16,11 +16,12 @@ fn add_answers_with_both_addresses_in_each_version() {
             let (pod, conf) = (host.bare_pod(&format!("v{version}"))?, cni::weave_conf(version, host));
             let result = Call::new(host.shim_program(), "ADD", &pod, &conf).succeed(&node)?;
             let address = json!(format!("{}/128", twin(cni::first_address(&result)?)));
-            let route = json!({ "dst": "::/0", "gw": "fe80::1" });
+            let routes = [RANGE, "::/0"].map(|dst| json!({ "dst": dst, "gw": "fe80::1" }));
             let is_right = if version == "0.2.0" {
-                result["ip6"] == json!({ "ip": address, "gateway": "fe80::1", "routes": [route] })
+                result["ip6"] == json!({ "ip": address, "gateway": "fe80::1", "routes": routes })
             } else {
-                result["ips"][1]["address"] == address && result["routes"][1] == route
+                result["ips"][1]["address"] == address
+                    && result["routes"].as_array().is_some_and(|all| all.ends_with(&routes))
             };
             ensure!(is_right, "{result}");
             // The first packet passes: the address is not tentative.

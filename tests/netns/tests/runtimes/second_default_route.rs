@@ -1,0 +1,53 @@
+//! A pod gets a further network whose default route takes precedence, as in the quickstart of Multus.
+
+use anyhow::{Result, ensure};
+use weave_netns::cni::{self, Call};
+use weave_netns::{Family, Lab, Pair, PathKind, Pod, in_both_families};
+
+/// Connects the pod to another network, whose gateway answers, and prefers that network's default routes.
+fn add_network(lab: &Lab, pod: &Pod) -> Result<()> {
+    lab.underlay().ip_batch(&format!(
+        "link add other0 type veth peer name net1 netns {}\nlink set other0 up\n\
+         addr add 192.168.22.1/24 dev other0\naddr add 2001:db8:22::1/64 dev other0 nodad\n",
+        pod.ns().name()
+    ))?;
+    let commands = "link set net1 up\n\
+         addr add 192.168.22.2/24 dev net1\naddr add 2001:db8:22::2/64 dev net1 nodad\n\
+         route prepend default via 192.168.22.1\nroute add ::/0 via 2001:db8:22::1 metric 1\n";
+    pod.ns().ip_batch(commands).map(drop)
+}
+
+/// Returns the pod CIDR in the family of the pod's tests.
+const fn pod_cidr(pod: &Pod) -> &'static str {
+    if pod.ip().is_ipv6() { "fd00:6::a20:0/108" } else { "10.32.0.0/12" }
+}
+
+in_both_families!(pod_still_reaches_other_pods);
+fn pod_still_reaches_other_pods(family: Family) {
+    family.run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        add_network(lab, &pair.one)?;
+        let outside = if pair.one.ip().is_ipv6() { "2001:db8:99::1" } else { "203.0.113.1" };
+        let route = pair.one.ns().ip(&format!("route get {outside}"))?;
+        ensure!(route.contains("dev net1"), "the other default route is not preferred: {route}");
+
+        pair.ensure_reachable()?;
+        pair.one.call(&pair.hosts[0], "CHECK").map(drop)
+    });
+}
+
+in_both_families!(check_accepts_a_pod_without_the_pod_cidr_route);
+fn check_accepts_a_pod_without_the_pod_cidr_route(family: Family) {
+    family.run_in_lab(|lab| {
+        let host = lab.single_node()?;
+        let pod = host.pod("old")?;
+        // Up to 0.5.0, neither the pod nor the result of ADD had this route.
+        pod.ns().ip(&format!("route del {}", pod_cidr(&pod)))?;
+        let mut conf = cni::weave_conf("1.0.0", &host);
+        conf["prevResult"] = pod.result().clone();
+        if let Some(routes) = conf["prevResult"]["routes"].as_array_mut() {
+            routes.retain(|route| route["dst"] != pod_cidr(&pod));
+        }
+        Call::new(host.shim_program(), "CHECK", pod.ns(), &conf).succeed(&*host.ns()?).map(drop)
+    });
+}
