@@ -61,6 +61,10 @@ pub struct TraceReport {
     /// The source of the packet. For pings, the port is their identifier.
     #[serde(default)]
     pub source: Option<SocketAddr>,
+    /// The packet was accepted, but the pod's own packets to this destination do not leave by weave's
+    /// interface. Agents before 0.6.0 do not test that.
+    #[serde(default)]
+    pub is_routed_elsewhere: bool,
 }
 
 /// The answer to a [`TracePacket`].

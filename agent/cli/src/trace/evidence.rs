@@ -46,7 +46,7 @@ pub(super) struct Evidence {
 
 impl Evidence {
     pub(super) fn is_accepted(&self) -> bool {
-        self.end_to_end.answer == TraceAnswer::Accepted
+        self.end_to_end.answer == TraceAnswer::Accepted && !self.end_to_end.is_routed_elsewhere
     }
 
     /// Returns the step for a ping over one part of the path. A lost ping is no failure if the packet over
@@ -89,6 +89,11 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
 
     let mut steps = Vec::new();
     steps.extend(evidence.source_pod_ping.as_ref().map(|report| pod_step("sender", from, report)));
+    if evidence.end_to_end.is_routed_elsewhere {
+        // The other steps would describe a path that the pod's packets do not take.
+        steps.push(pod_route_step(evidence));
+        return steps;
+    }
     if let Some(service) = evidence.service {
         let text = format!("{service} is translated to {}", to.address);
         steps.push(TraceStep::untimed("service", StepResult::Ok, text));
@@ -113,6 +118,18 @@ pub(super) fn steps(evidence: &Evidence) -> Vec<TraceStep> {
     steps.extend(reply_firewall);
     steps.push(answer_step(evidence));
     steps
+}
+
+/// Returns the step for a pod that does not send its packets for the destination to weave.
+fn pod_route_step(Evidence { from, to, service, .. }: &Evidence) -> TraceStep {
+    let address = service.map_or(to.address, |service| service.ip());
+    let text = format!("{} does not send its packets for {address} through weave", from.name);
+    let advice = format!(
+        "run `ip route get {address}` in {}. If that shows another network's interface, weave does not carry \
+         this connection; otherwise, look for a firewall in the container",
+        from.name
+    );
+    TraceStep::untimed("route", StepResult::Failed(Loss { proof: LossProof::Rule, advice }), text)
 }
 
 fn describe_end(end: &TraceEnd) -> String {

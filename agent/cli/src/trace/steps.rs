@@ -59,7 +59,7 @@ pub(super) struct Loss {
 /// cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LossProof {
-    /// A policy or a firewall has a rule against the packet.
+    /// A policy or a firewall has a rule against the packet, or the sender routes it elsewhere.
     Rule,
     /// A ping over this part of the path is lost, too.
     Ping,

@@ -13,6 +13,7 @@ fn report(answer: TraceAnswer) -> TraceReport {
         device: Some("weave-vxlan".to_owned()),
         translated: None,
         source: None,
+        is_routed_elsewhere: false,
     }
 }
 
@@ -179,4 +180,14 @@ fn old_agent_or_one_without_policies_causes_no_step() {
     for code in [FailureCode::Invalid, FailureCode::Unsupported, FailureCode::NotReady] {
         assert_eq!(policy_step_after(code), None);
     }
+}
+
+#[test]
+fn answered_packet_fails_if_the_pod_routes_it_elsewhere() {
+    let mut traced = evidence(TraceAnswer::Accepted);
+    traced.end_to_end.is_routed_elsewhere = true;
+    traced.service = Some(([10, 96, 0, 1], 443).into());
+    let text = printed(&traced);
+    assert!(!traced.is_accepted() && text.contains("at the step \"route\""), "{text}");
+    assert!(text.contains("`ip route get 10.96.0.1` in shop/web"), "{text}");
 }

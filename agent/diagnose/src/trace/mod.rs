@@ -4,10 +4,12 @@
 //! firewalls and network policies. The pod gets the answer, and ignores it, because it has not asked. The
 //! agent sees the answer on the pod's port.
 //!
-//! If there is no answer, [`firewalls`] finds the rule that drops the packet.
+//! If there is no answer, [`firewalls`] finds the rule that drops the packet. If there is one, [`pod_route`]
+//! tests whether the pod itself would have sent the packet this way.
 
 mod firewalls;
 mod packet;
+mod pod_route;
 mod sender;
 mod sockets;
 #[cfg(test)]
@@ -35,6 +37,7 @@ use weave_proto::peer::trace::{FirewallReport, PacketContent, TraceAnswer, Trace
 use weave_status::{StatusReceiver, complete_status};
 
 use self::packet::TestPacket;
+use self::pod_route::RouteTest;
 use self::sender::{Sender, sender};
 use self::sockets::{Receiver, send_from_node};
 
@@ -101,6 +104,7 @@ impl Tracer {
             request.from.map(|from| self.node.translation(status.node.to_ipv4(from)).unwrap_or(from));
         let sender = sender(&status, asker, &request)?;
         let source = self.source(&status, &sender, &request)?;
+        let node_address = status.node.address;
         drop(status);
 
         let packet = TestPacket { source, to: request.to, content: request.content };
@@ -112,9 +116,19 @@ impl Tracer {
             Sender::Node(_) => Receiver::for_node(&packet),
         };
         let receivers = receivers.map_err(failed)?;
+        let route_test = match &sender {
+            Sender::Pod { interface, .. } => Some(RouteTest::start(interface, &packet).map_err(failed)?),
+            Sender::Node(_) => None,
+        };
         let answered = self.exchange_until_answered(&sender, &packet, &receivers).await.map_err(failed)?;
+
+        let is_accepted = answered.is_some_and(|answered| answered.answer == TraceAnswer::Accepted);
+        let is_routed_elsewhere = match route_test {
+            Some(test) if is_accepted => test.is_routed_elsewhere(node_address).await.map_err(failed)?,
+            Some(_) | None => false,
+        };
         // `report` makes blocking netlink requests.
-        Ok(block_in_place(|| report(&packet, answered)))
+        Ok(TraceReport { is_routed_elsewhere, ..block_in_place(|| report(&packet, answered)) })
     }
 
     /// Returns the sender's address in the family of the destination, and a port. Packets of one `flow` have
@@ -204,5 +218,6 @@ fn report(packet: &TestPacket, answered: Option<Answered>) -> TraceReport {
         device: mtu::output_device(translated.map_or(packet.to, |translated| translated.ip())),
         translated,
         source: Some(packet.source),
+        is_routed_elsewhere: false,
     }
 }

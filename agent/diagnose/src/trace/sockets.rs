@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
+use etherparse::{EtherType, Ethernet2Header};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -16,6 +17,8 @@ use super::packet::TestPacket;
 
 /// Length of an Ethernet header in bytes.
 const ETHERNET_HEADER: usize = 14;
+/// The source of frames that are sent into a pod. Its replies go to its gateway, so any local address will do.
+const SOURCE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 /// Selects all types of frames. Only with this type does a packet socket see outgoing frames.
 const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 /// Larger than any answer. An ICMP error, the longest one, has at most 1280 bytes.
@@ -37,6 +40,17 @@ pub(super) fn send_from_node(packet: &TestPacket) -> io::Result<Instant> {
     let to = SocketAddr::new(packet.to, 0);
     rustix::net::sendto(&socket, &packet.encode(), SendFlags::empty(), &to)?;
     Ok(now)
+}
+
+/// Sends a packet straight into the pod with this host interface, past the node's routes and firewalls.
+pub(super) fn send_to_pod(interface: &str, packet: &TestPacket) -> io::Result<()> {
+    let ether_type = if packet.to.is_ipv6() { EtherType::IPV6 } else { EtherType::IPV4 };
+    // A chained plugin may have changed the pod's MAC address, but every interface accepts a broadcast.
+    let header = Ethernet2Header { source: SOURCE_MAC, destination: [0xff; 6], ether_type };
+    let frame = [&header.to_bytes()[..], &packet.encode()].concat();
+    let socket = sys::sending_packet_socket(sys::device_index(interface)?)?;
+    rustix::net::send(&socket, &frame, SendFlags::empty())?;
+    Ok(())
 }
 
 fn raw_socket(packet: &TestPacket, protocol: Protocol) -> io::Result<OwnedFd> {

@@ -51,3 +51,32 @@ fn check_accepts_a_pod_without_the_pod_cidr_route(family: Family) {
         Call::new(host.shim_program(), "CHECK", pod.ns(), &conf).succeed(&*host.ns()?).map(drop)
     });
 }
+
+in_both_families!(trace_fails_if_the_pod_routes_elsewhere);
+fn trace_fails_if_the_pod_routes_elsewhere(family: Family) {
+    family.run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        add_network(lab, &pair.one)?;
+        let service = pair.other.service();
+        let ensure_traced = |is_routed_by_weave: bool| -> Result<()> {
+            for to in [service.to_string(), format!("{service}/udp"), service.ip().to_string()] {
+                let traced = pair.hosts[1].try_weave(&["trace", "lab/one", &to])?;
+                let blames_route = traced.stdout.contains("at the step \"route\"");
+                ensure!(traced.success() == is_routed_by_weave, "{to}: {}", traced.output());
+                ensure!(blames_route != is_routed_by_weave, "{to}: {}", traced.output());
+            }
+            Ok(())
+        };
+        ensure_traced(true)?;
+
+        // A pod that drops unexpected packets and pings reveals nothing about its routes.
+        pair.one
+            .ns()
+            .nft("table inet closed { chain input { type filter hook input priority 0; policy drop; }; }")?;
+        ensure_traced(true)?;
+        pair.one.ns().nft("delete table inet closed")?;
+
+        pair.one.ns().ip(&format!("route del {}", pod_cidr(&pair.one)))?;
+        ensure_traced(false)
+    });
+}
