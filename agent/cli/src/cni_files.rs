@@ -173,6 +173,10 @@ fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Te
     for path in programs(names, bin_dir).into_iter().chain(portmap) {
         writeln!(terminal.out, "installed {}", path.display())?;
     }
+    // This is no error, because the runtime may have rights that an init container lacks.
+    if let Err(error) = conflist::try_shim(names, bin_dir) {
+        writeln!(terminal.err, "note: {error}")?;
+    }
     Ok(())
 }
 

@@ -48,6 +48,9 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         found.push(Finding::bare_problem(CHECK, hidden.to_string()));
     }
     if !has_only_docker(&node.root) {
+        if let Err(error) = conflist::try_shim(node.names, bin_dir) {
+            found.push(Finding::bare_problem(CHECK, error.to_string()));
+        }
         // A container does not see the targets of links that lead to other directories of the host.
         if !node.is_container() {
             found.extend(conflist::broken_links(bin_dir).map(|link| Finding::bare_problem(CHECK, link)));

@@ -33,7 +33,7 @@ pub use plugins::{
     ChainedPlugin, MissingPlugin, StandardPlugin, broken_links, find_standard_plugins,
     missing_chained_plugins,
 };
-pub use shim::{install_program, install_shim, own_loopback};
+pub use shim::{BrokenShim, install_program, install_shim, own_loopback, try_shim};
 use versions::{NEWEST_VERSION, VERSION};
 
 /// The CNI versions that the configuration always offers.

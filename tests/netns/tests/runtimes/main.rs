@@ -16,3 +16,4 @@ mod podman;
 mod policy_dir;
 mod printed_names;
 mod second_default_route;
+mod unusable_plugin;

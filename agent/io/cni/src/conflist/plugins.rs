@@ -1,11 +1,15 @@
 //! Finds the standard CNI plugins that are installed, and the CNI versions that they support.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::versions::{NEWEST_VERSION, query_versions};
 
 /// The standard plugin that containerd calls for each pod. weave's own plugin can stand in for it.
 pub(super) const LOOPBACK: &str = "loopback";
+
+/// How long a standard plugin may take to print the versions that it supports.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An installed standard plugin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +127,7 @@ pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPl
 pub fn find_standard_plugins(bin_dir: &Path) -> (Vec<ChainedPlugin>, Vec<MissingPlugin>) {
     let mut chained = Vec::new();
     for plugin in installed_plugins(bin_dir) {
-        let supports_newest = match query_versions(&bin_dir.join(plugin.name())) {
+        let supports_newest = match query_versions(&bin_dir.join(plugin.name()), VERSION_TIMEOUT) {
             Ok(versions) => versions.iter().any(|version| version == NEWEST_VERSION),
             // The plugin gets only the versions that all plugins support.
             Err(error) => {

@@ -7,10 +7,12 @@ use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use weave_proto::Names;
 
 use super::plugins::{LOOPBACK, is_installed};
+use super::versions::query_versions;
 
 const IPAM_SHIM: &str = "weave-ipam";
 
@@ -18,6 +20,29 @@ const IPAM_SHIM: &str = "weave-ipam";
 const PLUGIN_MODE: u32 = 0o755;
 /// The bits of a mode that let the owner, the group and others execute a file.
 const EXECUTE_BITS: u32 = 0o111;
+
+/// How long the shim may take for a trial run. A busy node must not look like a broken one.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The installed shim does not run.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot run the CNI plugin {path}, so containers cannot be attached: {cause}; check that it is built for this \
+     machine, that its directory is not mounted with noexec, and that SELinux or AppArmor allow it"
+)]
+pub struct BrokenShim {
+    path: PathBuf,
+    cause: io::Error,
+}
+
+/// Runs the installed shim as a container runtime does, with a request that changes nothing.
+///
+/// # Errors
+/// Returns an error if the shim does not start, fails, or does not respond as a CNI plugin.
+pub fn try_shim(names: &Names, bin_dir: &Path) -> Result<(), BrokenShim> {
+    let path = bin_dir.join(names.plugin);
+    query_versions(&path, TRIAL_TIMEOUT).map(drop).map_err(|cause| BrokenShim { path, cause })
+}
 
 /// Returns the plugin `loopback` in `bin_dir` if it is known to be a copy of the installed shim. Only then
 /// may it be replaced or removed.

@@ -13,8 +13,6 @@ pub(super) const VERSION: &str = "1.0.0";
 /// The CNI version with GC and STATUS. A runtime uses it only if all plugins of the chain support it.
 pub(super) const NEWEST_VERSION: &str = "1.1.0";
 
-/// How long a plugin may take to print the versions that it supports.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two checks whether that plugin has exited. It usually needs a few milliseconds.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -33,8 +31,8 @@ struct VersionResponse {
     supported_versions: Vec<String>,
 }
 
-/// Calls a plugin with VERSION, and returns the versions that it supports. Ends a plugin that takes too long.
-pub(super) fn query_versions(plugin: &Path) -> io::Result<Vec<String>> {
+/// Calls a plugin with VERSION, and returns the versions that it supports. Ends the plugin after `timeout`.
+pub(super) fn query_versions(plugin: &Path, timeout: Duration) -> io::Result<Vec<String>> {
     let request = serde_json::to_vec(&VersionRequest { cni_version: VERSION })?;
     let mut process = Command::new(plugin)
         .env_clear()
@@ -43,19 +41,23 @@ pub(super) fn query_versions(plugin: &Path) -> io::Result<Vec<String>> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    if let Err(error) = send_and_wait(&mut process, &request) {
+    if let Err(error) = send_and_wait(&mut process, &request, timeout) {
         if let Err(error) = kill_and_reap(process) {
             tracing::debug!(plugin = %plugin.display(), %error, "cannot end a CNI plugin");
         }
         return Err(error);
     }
 
-    let response: VersionResponse = serde_json::from_slice(&process.wait_with_output()?.stdout)?;
+    let output = process.wait_with_output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(format!("it has ended with {}", output.status)));
+    }
+    let response: VersionResponse = serde_json::from_slice(&output.stdout)?;
     Ok(response.supported_versions)
 }
 
-/// Writes the plugin's input, and waits until it has exited, for at most [`VERSION_TIMEOUT`].
-fn send_and_wait(process: &mut Child, request: &[u8]) -> io::Result<()> {
+/// Writes the plugin's input, and waits until it has exited, for at most `timeout`.
+fn send_and_wait(process: &mut Child, request: &[u8], timeout: Duration) -> io::Result<()> {
     if let Some(mut input) = process.stdin.take() {
         match input.write_all(request) {
             Ok(()) => {}
@@ -65,7 +67,7 @@ fn send_and_wait(process: &mut Child, request: &[u8]) -> io::Result<()> {
         }
     }
 
-    let deadline = Instant::now() + VERSION_TIMEOUT;
+    let deadline = Instant::now() + timeout;
     while process.try_wait()?.is_none() {
         if Instant::now() >= deadline {
             return Err(ErrorKind::TimedOut.into());
