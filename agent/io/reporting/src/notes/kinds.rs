@@ -71,7 +71,7 @@ kinds! {
     Some("WeaveCniDirectory") => {
         /// The container runtime reads its networks from another directory.
         CniConfDir: NotReady,
-        /// The container runtime looks for plugins in another directory.
+        /// The container runtime looks for plugins in another directory, or cannot run weave's plugin.
         CniBinDir: NotReady,
     }
     Some("WeaveOtherNetwork") => {
