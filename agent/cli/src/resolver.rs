@@ -242,7 +242,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns the best matches of all agents that answer.
-    fn search_mesh(&self, text: &str) -> CommandResult<Vec<Candidate>> {
+    pub(super) fn search_mesh(&self, text: &str) -> Result<Vec<Candidate>, ClientError> {
         let status = self.status;
         let key = self.search_key(text);
         let mut found = self.local_candidates(render::allocations(status, std::slice::from_ref(&key)));
@@ -257,7 +257,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Returns the containers of other nodes that match `key` in any way. Records the nodes that fail.
-    fn ask_other_nodes(&self, key: &str) -> CommandResult<Vec<Candidate>> {
+    fn ask_other_nodes(&self, key: &str) -> Result<Vec<Candidate>, ClientError> {
         let others =
             self.status.router.peers.iter().filter(|peer| peer.reachable && peer.name != self.status.name);
         let query = PeerQuery {

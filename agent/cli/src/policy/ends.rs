@@ -12,6 +12,7 @@ use weave_status::answers::policies::Resolved;
 use weave_status::containers::{Match, best_matches, match_pod, split_name};
 
 use super::domains::{Judgement, judge};
+use super::secondary::SecondaryAddresses;
 use crate::error::{CommandError, CommandResult};
 use crate::family::Family;
 use crate::resolver::{Resolver, ambiguous};
@@ -26,14 +27,14 @@ pub(super) struct Objects<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
     Manifests { services: &'a [Service] },
-    Agent { resolved: &'a Resolved, resolver: &'a Resolver<'a> },
+    Agent { resolved: &'a Resolved, resolver: &'a Resolver<'a>, secondary: &'a SecondaryAddresses },
 }
 
 impl<'a> Objects<'a> {
     pub(super) fn judge(&self, connection: &Connection<'_>) -> Judgement<'a> {
         match self.origin {
             Origin::Manifests { .. } => judge(self.cluster, &Resolved::new(), connection),
-            Origin::Agent { resolved, .. } => judge(self.cluster, resolved, connection),
+            Origin::Agent { resolved, secondary, .. } => secondary.judge(self.cluster, resolved, connection),
         }
     }
 

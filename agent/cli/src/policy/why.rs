@@ -13,6 +13,7 @@ use super::gateways::{self, Routing};
 use super::lookup::{NO_POLICIES, request_named, resolve_destination, resolve_end};
 use super::published::Bypass;
 use super::question::{AnswerDocument, Question, answer};
+use super::secondary_lookup::find_secondary_addresses;
 use crate::client::AgentClient;
 use crate::destination::Destination;
 use crate::error::{CommandError, CommandResult, Exit};
@@ -29,13 +30,14 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         return inquiry.print_entry_decision(decision, terminal);
     }
 
-    let PolicyObjects { cluster, resolved, .. } = inquiry.request_objects()?;
+    let PolicyObjects { mut cluster, resolved, .. } = inquiry.request_objects()?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
         return inquiry.print_no_policies(terminal);
     }
-    let objects =
-        Objects { cluster: &cluster, origin: Origin::Agent { resolved: &resolved, resolver: &resolver } };
+    let secondary = find_secondary_addresses(&resolver, &mut cluster, &[&inquiry.from, &inquiry.to])?;
+    let origin = Origin::Agent { resolved: &resolved, resolver: &resolver, secondary: &secondary };
+    let objects = Objects { cluster: &cluster, origin };
     let mesh_name = inquiry.mesh_name();
     let question = Question { from: &inquiry.from, to: &inquiry.to, port, mesh_name: mesh_name.as_ref() };
     check_destination(agent, &objects, &question, terminal)?;

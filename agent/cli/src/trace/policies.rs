@@ -11,7 +11,8 @@ use weave_status::answers::policies::PolicyObjects;
 use super::ends::TraceEnd;
 use super::port_of;
 use crate::client::{AgentClient, ClientError};
-use crate::policy::{Bypass, Judgement, judge};
+use crate::policy::{Bypass, Judgement, find_secondary_addresses};
+use crate::resolver::Resolver;
 
 /// What the policies decide on the packet, with the reason for each direction.
 #[derive(Debug)]
@@ -45,12 +46,17 @@ pub(super) fn evaluate(
     let addresses =
         [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
     let pods = PodSelection::Named(addresses.iter().map(IpAddr::to_string).collect());
-    let Some(PolicyObjects { cluster, resolved, .. }) = &agent.enforced_policies(pods)? else {
+    let Some(PolicyObjects { mut cluster, resolved, .. }) = agent.enforced_policies(pods)? else {
         return Ok(None);
     };
     if cluster.policies.is_empty() {
         return Ok(None);
     }
+
+    let ends = [from, to].map(|end| status.node.to_ipv4(end.address).to_string());
+    let secondary =
+        find_secondary_addresses(&Resolver::new(agent, status), &mut cluster, &[&ends[0], &ends[1]])?;
+    let cluster = &cluster;
 
     let connection = Connection {
         source: endpoint(cluster, status, from.address),
@@ -62,7 +68,7 @@ pub(super) fn evaluate(
         },
         port: port_of(content),
     };
-    let Judgement { verdict, hint, is_uncertain } = judge(cluster, resolved, &connection);
+    let Judgement { verdict, hint, is_uncertain } = secondary.judge(cluster, &resolved, &connection);
 
     let mut ingress = verdict.ingress.to_string();
     if !verdict.ingress.is_allowed() {

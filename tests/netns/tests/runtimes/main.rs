@@ -16,4 +16,5 @@ mod podman;
 mod policy_dir;
 mod printed_names;
 mod second_default_route;
+mod secondary_network;
 mod unusable_plugin;
