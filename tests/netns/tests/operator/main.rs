@@ -1,8 +1,8 @@
 //! What an operator does: installs, updates, examines, monitors and removes weave.
 
 mod check;
-mod datagrams;
 mod cluster_status;
+mod datagrams;
 mod doctor;
 mod firewalls;
 mod flow_readers;
