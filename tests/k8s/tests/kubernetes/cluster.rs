@@ -375,7 +375,8 @@ fn check_network_policies(cluster: &Cluster, pods: &[(String, String)]) -> Resul
             .and_then(|()| allow(json!([pod])))
             .and_then(|_| expect_connections(cluster, &[(friend, web, false)]));
         cluster.shell("alone", "> /tmp/end")?;
-        checked.and(join(flow).context("an allowed connection while the agents restart"))
+        let lasted = join(flow).context("an allowed connection while the agents restart");
+        checked.and(lasted)
     })
 }
 
