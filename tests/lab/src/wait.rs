@@ -20,8 +20,13 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns how long a test waits for something that should happen. `WEAVE_TEST_DEADLINE` sets it in seconds, to see a failure sooner.
 pub fn deadline() -> Duration {
-    let seconds = std::env::var("WEAVE_TEST_DEADLINE").ok().map(|seconds| seconds.parse().unwrap());
-    seconds.map_or(DEFAULT_DEADLINE, Duration::from_secs)
+    let value = std::env::var("WEAVE_TEST_DEADLINE").unwrap_or_default();
+    if value.is_empty() {
+        return DEFAULT_DEADLINE;
+    }
+    let seconds = value.parse().unwrap_or(0);
+    assert!(seconds > 0, "WEAVE_TEST_DEADLINE={value} is not a positive number of seconds");
+    Duration::from_secs(seconds)
 }
 
 /// Calls `attempt` until it succeeds, and returns its value.

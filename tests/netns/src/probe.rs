@@ -131,7 +131,8 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Checks that the request is dropped or refused.
+    /// Checks that the request is dropped or refused. A closed port or a missing route passes too, so prefer
+    /// [`Self::ensure_dropped`].
     pub fn ensure_blocked(&self) -> Result<()> {
         self.send_forbidden().map(drop)
     }
@@ -139,8 +140,7 @@ impl<'a> Probe<'a> {
     /// Checks that the request is dropped or refused, and waits until `counter` has risen. This needs no other control.
     pub fn ensure_counted(&self, mut counter: impl FnMut() -> Result<u64>) -> Result<()> {
         let before = counter()?;
-        let outcome = self.send()?;
-        ensure!(!outcome.is_reply(), "{self} should be blocked: {outcome:?}");
+        self.wait_blocked(&mut self.start()?, SILENCE_STEPS)?;
         until(&format!("{self} raises a counter from {before}"), counter, |count| *count > before).map(drop)
     }
 
@@ -150,15 +150,18 @@ impl<'a> Probe<'a> {
 
     /// Fails if a request has got through. Otherwise sends the control, or leaves it to the lab to look for one.
     fn finish_forbidden(&self, mut request: Request, steps: u32) -> Result<Outcome> {
-        let mut outcome = self.wait(&mut request, steps)?;
-        if let Some(control) = &self.control {
-            control.reply().with_context(|| format!("the control of {self} fails"))?;
-            outcome = self.wait(&mut request, 1)?;
-        }
-        ensure!(!outcome.is_reply() && !request.is_connected(), "{self} should be blocked, but gets through");
-        if self.control.is_none() {
+        let outcome = self.wait_blocked(&mut request, steps)?;
+        let Some(control) = &self.control else {
             controls::record_blocked(self.from, &self.target);
-        }
+            return Ok(outcome);
+        };
+        control.reply().with_context(|| format!("the control of {self} fails"))?;
+        self.wait_blocked(&mut request, 1)
+    }
+
+    fn wait_blocked(&self, request: &mut Request, steps: u32) -> Result<Outcome> {
+        let outcome = self.wait(request, steps)?;
+        ensure!(!outcome.is_reply() && !request.is_connected(), "{self} should be blocked, but gets through");
         Ok(outcome)
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn ensure_controlled(is_selected: impl Fn(&str) -> bool) -> Result<()
         .collect();
     ensure!(
         without_control.is_empty(),
-        "these probes never got through, so their failure proves nothing; give them a control: {without_control:#?}"
+        "these probes never got through, so their failure proves nothing; use `with_control` or `ensure_counted`: {without_control:#?}"
     );
     Ok(())
 }

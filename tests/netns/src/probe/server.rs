@@ -34,7 +34,7 @@ pub struct Answer {
 }
 
 impl Server {
-    /// Serves on all addresses of the namespace. The server sends a greeting with its name and the client's address to each
+    /// Serves on all IPv4 addresses of the namespace. The server sends a greeting with its name and the client's address to each
     /// TCP client and for each datagram. Then it echoes the received bytes.
     pub fn start(namespace: &Netns, name: &str, port: u16) -> Result<Self> {
         Self::start_at(namespace, name, (Ipv4Addr::UNSPECIFIED, port).into())

@@ -1,6 +1,6 @@
 //! Tests of the probes themselves: none of them may take a slow reply or its own failure for a dropped packet.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,6 +62,18 @@ fn probe_that_cannot_be_sent_is_not_blocked() {
         let (_host, address) = server_host(lab)?;
         let probe = Probe::ping_with(lab.underlay(), address.ip(), "-I 192.0.2.1");
         ensure_fails(probe.ensure_blocked(), "ping has ended with Some(2)")
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn connection_without_a_greeting_is_not_blocked() {
+    run_in_lab(|lab| {
+        let (host, address) = server_host(lab)?;
+        let _listener = host.ns()?.enter(|| TcpListener::bind(address))??;
+        let probe = Probe::tcp(lab.underlay(), address);
+        ensure_fails(probe.ensure_blocked(), "gets through")?;
+        ensure_fails(probe.ensure_counted(|| Ok(0)), "gets through")
     });
 }
 
