@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest time between two checks of [`eventually`]. Most checks start a program, which takes processor time from other
 /// tests. So the interval grows to a tenth of the time that has passed.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long after its limit the last attempt of [`within`] may end. An attempt takes time, too.
+const LAST_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// Returns how long a test waits for something that should happen. `WEAVE_TEST_DEADLINE` sets it in seconds, to see a failure sooner.
 pub fn deadline() -> Duration {
@@ -55,7 +57,11 @@ pub(crate) fn accept<T: Debug>(seen: T, is_expected: impl FnOnce(&T) -> bool) ->
 /// Like [`eventually`], for something that the product promises to do within `limit`. Fails in a test that is not timed.
 pub fn within<T>(limit: Duration, expected: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
     require_timed_test(expected)?;
-    poll(POLL_INTERVAL, limit, expected, attempt)
+    let start = Instant::now();
+    let value = poll(POLL_INTERVAL, limit, expected, attempt)?;
+    // An attempt may block for longer than the limit.
+    ensure_at_most(limit + LAST_ATTEMPT, expected, start.elapsed())?;
+    Ok(value)
 }
 
 /// Checks that `what` took no longer than `limit`. Fails in a test that is not timed.
@@ -127,6 +133,16 @@ mod tests {
         });
         let expected = format!("expected within 5ms: no route is left: last seen: {routes}");
         assert_eq!(format!("{:#}", error.unwrap_err()), expected);
+    }
+
+    #[test]
+    fn timed_success_after_the_limit_fails() {
+        let slow = || {
+            pause(LAST_ATTEMPT + POLL_INTERVAL);
+            Ok(())
+        };
+        let error = within(Duration::ZERO, "the reply", slow).unwrap_err().to_string();
+        assert!(error.starts_with("the reply took"), "{error}");
     }
 
     #[test]
