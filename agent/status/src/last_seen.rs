@@ -140,6 +140,19 @@ mod tests {
         }
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn time_is_saved_while_the_agent_runs() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut shares = sample().ipam.unwrap().shares;
+        let mut last_seen = LastSeen::open(folder.path(), &Notes::default());
+        for (now, is_reachable) in [(1, true), (2, false)] {
+            shares[2].reachable = is_reachable;
+            last_seen.update(&shares, now);
+        }
+        let after_crash = || LastSeen::open(folder.path(), &Notes::default()).of(peer(3));
+        weave_lab::until("the file has the time", after_crash, |time| *time == Some(2));
+    }
+
     #[tokio::test]
     async fn time_is_saved_if_the_agent_stops_at_once() {
         let folder = tempfile::tempdir().unwrap();
