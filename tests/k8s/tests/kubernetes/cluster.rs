@@ -482,7 +482,8 @@ fn check_flow_cache(cluster: &Cluster) -> Result<()> {
     let service = kubectl.get(&["service", "server"])?;
     let address = service["spec"]["clusterIP"].as_str().context("no address")?;
     let script = format!(
-        "busybox seq 2000000 > /tmp/sent; busybox timeout 60 nc {address} 90 < /tmp/sent | busybox cmp - /tmp/sent"
+        "busybox seq 2000000 > /tmp/sent; busybox timeout {} nc {address} 90 < /tmp/sent | busybox cmp - /tmp/sent",
+        deadline().as_secs()
     );
     eventually("the flow cache works with the rights of the manifest", || {
         cluster.shell("client", &script)?;

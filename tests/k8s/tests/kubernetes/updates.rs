@@ -15,7 +15,7 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version;
 use weave_netns::prometheus::Prometheus;
-use weave_netns::wait::{ensure_at_most, pause};
+use weave_netns::wait::{deadline, ensure_at_most, pause};
 use weave_netns::{Host, Lab, run_in_lab};
 
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
@@ -275,7 +275,9 @@ fn upgrade(cluster: &KubeadmCluster, values: &str) -> Result<String> {
 
 /// Waits until each node has a new agent, and no other.
 fn wait_for_rollout(cluster: &KubeadmCluster) -> Result<()> {
-    kubectl(cluster, &format!("rollout status daemonset/weave-net {}", timeout_option()))?;
+    // The nodes take turns, so each has the whole deadline.
+    let seconds = deadline().as_secs() * u64::try_from(cluster.machines.len())?;
+    kubectl(cluster, &format!("rollout status daemonset/weave-net --timeout={seconds}s"))?;
     // A Node that registers late is no part of that rollout. Kubernetes would replace its unready pod outside of `maxSurge`.
     eventually("each node has one pod, which is ready", || {
         let pods = kubectl(cluster, "get pods -l name=weave-net --no-headers")?;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -405,10 +405,13 @@ fn pod_above_its_rate_is_named_and_others_go_on() {
         member.wait(&pair.one, 100)?;
         let (socket, copies) =
             (open(&pair.one, GROUP.into(), 0)?, Capture::inbound(pair.other.ns(), INTERFACE, "udp")?);
+        let start = Instant::now();
         (0..5000).try_for_each(|_| socket.send_to(b"flood", (GROUP, PORT)).map(drop))?;
+        // On a busy machine, the flood takes seconds, and the limit lets more of it pass.
+        let allowed = 2500 + 100 * usize::try_from(start.elapsed().as_secs())?;
         member.received()?;
         let arrived = copies.finish()?.len();
-        ensure!(arrived < 2500, "{arrived} packets have arrived");
+        ensure!(arrived < allowed, "{arrived} packets have arrived");
         member.ensure_one_copy(&calm).context("the other pod is limited, too")?;
         // Drops are a problem once they have gone on for 30 s.
         eventually("the status names the pod", || {

@@ -338,7 +338,7 @@ impl Nodes<'_> {
         }));
         eventually("the policy denies TCP and allows SCTP", || {
             self.fetch("SCTP", server)?;
-            let socat = format!("socat -u TCP:{server}:80,connect-timeout=5 - 2>&1 > /dev/null");
+            let socat = format!("socat -T 5 -u TCP:{server}:80,connect-timeout=5 - 2>&1 > /dev/null");
             let printed = self.one.run(&format!("{IP} netns exec client {socat} || true"))?;
             ensure!(printed.contains("timed out"), "TCP is not dropped: {printed:?}");
             self.fetch("SCTP", server)
