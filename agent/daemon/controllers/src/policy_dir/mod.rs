@@ -166,7 +166,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         tokio::select! {
             result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &references) => result,
             () = references.run() => Ok(()),
-            () = older_agents::watch(me, &event_loop, &engine, &older, &references) => Ok(()),
+            () = older_agents::watch(me, &event_loop, &engine, &older, || references.request_check()) => Ok(()),
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),

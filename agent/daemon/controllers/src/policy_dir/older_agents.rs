@@ -16,7 +16,6 @@ use weave_proto::local::control::FailureCode;
 use weave_proto::peer::Query;
 use weave_router::Router;
 
-use super::references::ReferenceMonitor;
 use super::summary::first_of;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,13 +33,13 @@ enum AgentVersion {
     Unknown,
 }
 
-/// Keeps the host names of the older agents in `names`, and requests a check after each change. Never returns.
+/// Keeps the host names of the older agents in `names`, and calls `on_change` after each change. Never returns.
 pub(super) async fn watch(
     me: PeerName,
     event_loop: &EventLoopHandle,
     engine: &PolicyHandle,
     names: &watch::Sender<Vec<String>>,
-    references: &ReferenceMonitor,
+    on_change: impl Fn(),
 ) {
     let mut versions = KnownVersions::default();
     loop {
@@ -59,7 +58,7 @@ pub(super) async fn watch(
             };
             if *names.borrow() != older {
                 names.send_replace(older);
-                references.request_check();
+                on_change();
             }
         }
     }
