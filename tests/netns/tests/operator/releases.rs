@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::cni::{self, Call};
 use weave_netns::lab::others;
@@ -63,8 +63,10 @@ impl Mesh {
                 ensure!(own["entries"] == first["entries"], "{own}\n{first}");
                 Ok(())
             })?;
-            let refused = &host.status(&[])?["router"]["refused"];
-            ensure!(*refused == json!({}), "{} has refused messages: {refused}", host.name());
+            let mut refused = host.status(&[])?["router"]["refused"].take();
+            // A message can be on its way while its link is closed, as when two peers dial each other at once.
+            refused.as_object_mut().context("no counters")?.remove("message on a closed link");
+            ensure!(refused == json!({}), "{} has refused messages: {refused}", host.name());
         }
         Ok(())
     }
