@@ -74,7 +74,7 @@ impl Node {
 
     /// Connects the `api` of a project to a database.
     fn connect_api(&self, project: &str, database: &str) -> Result<()> {
-        self.compose(project, &format!("exec -T api nc -w 1 {database} 6379"))
+        self.compose(project, &format!("exec -T api nc -w 1 {database} 6379 -e true"))
     }
 
     /// Returns the address of a service. With it, a timeout of `nc` cannot come from a slow DNS query.
