@@ -89,8 +89,19 @@ pub fn request(
     let socket = run_dir.join(SOCKET);
     let deadline = Deadline::after(timeout);
     let attempt = || exchange(&socket, call.clone(), descriptors, deadline);
-    let answer = if waits_for_restart { crate::restart::retry(run_dir, attempt) } else { attempt() };
+    let answer =
+        if waits_for_restart { crate::restart::retry_if(run_dir, is_temporary, attempt) } else { attempt() };
     answer.map_err(|reason| AgentUnavailable { socket, reason, code })
+}
+
+/// Returns whether the next agent may give a better answer. An agent that stops in the middle of a call refuses
+/// it with [`ErrorCode::TryAgain`].
+fn is_temporary(answer: &Result<Answer, ExchangeError>) -> bool {
+    match answer {
+        Ok(Answer::Refused(error)) => error.code == ErrorCode::TryAgain,
+        Ok(Answer::Attached(_) | Answer::Allocated(_) | Answer::Done) => false,
+        Err(_) => true,
+    }
 }
 
 /// Like [`request`], but turns a refusal by the agent into an error.

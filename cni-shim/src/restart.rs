@@ -12,11 +12,20 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Repeats `attempt` for as long as it fails during a restart. Returns the last result.
-pub fn retry<T, E>(run_dir: &Path, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+pub fn retry<T, E>(run_dir: &Path, attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    retry_if(run_dir, Result::is_err, attempt)
+}
+
+/// Like [`retry`], where `has_failed` says which results are failures.
+pub(crate) fn retry_if<T>(
+    run_dir: &Path,
+    has_failed: impl Fn(&T) -> bool,
+    mut attempt: impl FnMut() -> T,
+) -> T {
     loop {
         let was_restarting = is_restarting(run_dir);
         let result = attempt();
-        if result.is_ok() || !(was_restarting || is_restarting(run_dir)) {
+        if !has_failed(&result) || !(was_restarting || is_restarting(run_dir)) {
             return result;
         }
         std::thread::sleep(RETRY_INTERVAL);

@@ -328,6 +328,26 @@ fn error_of_the_agent_is_printed() {
 }
 
 #[test]
+fn add_that_a_restarting_agent_refuses_reaches_the_next_agent() {
+    let folder = Folder::new();
+    let add = || weave_ipam(&env("ADD"), &conf(&folder, "1.0.0"));
+    let stopping = FakeAgent::answering(folder.path(), refused(ErrorCode::TryAgain, "the agent is stopping"));
+    assert_error(&add(), 11, "stopping");
+    stopping.next();
+
+    std::fs::write(folder.join(weave_cni::restart::MARKER), "").unwrap();
+    std::thread::scope(|scope| {
+        let adding = scope.spawn(add);
+        stopping.next();
+        std::fs::remove_file(folder.join("cni.sock")).unwrap();
+        let address = Address { address: "10.32.0.7".parse().unwrap(), prefix: 12, gateway: None };
+        let _next =
+            FakeAgent::answering(folder.path(), Answer::Allocated(Allocated { addresses: vec![address] }));
+        assert_eq!(adding.join().unwrap().result()["ips"][0]["address"], "10.32.0.7/12");
+    });
+}
+
+#[test]
 fn timed_status_returns_code_50_within_a_second() {
     let folder = Folder::new();
     let status = |folder: &Folder| weave_net(&[("CNI_COMMAND", "STATUS")], &conf(folder, "1.1.0"));
