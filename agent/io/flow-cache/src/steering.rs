@@ -51,3 +51,25 @@ pub(crate) fn attach(loader: &mut EbpfLoader<'_>, steering: &Steering) -> Result
     program.load().map_err(LoadError::from)?;
     steering.attach(program.fd()?.as_fd()).map_err(SteeringError::Attach)
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_kernel::tun::Tun;
+    use weave_lab::TempNetns;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: make test"]
+    fn program_is_kept_for_the_replacement_of_a_deleted_device() {
+        let node = TempNetns::new();
+        let open = || node.inside(|| Tun::open("tun0", 3).unwrap());
+        let deleted = open();
+        let steering = deleted.steering().unwrap().unwrap();
+        node.run("ip link delete tun0");
+
+        attach(EbpfLoader::new().btf(None), &steering).unwrap();
+
+        steering.move_to(&open()).unwrap();
+    }
+}

@@ -114,7 +114,11 @@ impl Steering {
     pub fn attach(&self, program: BorrowedFd<'_>) -> io::Result<()> {
         let mut state = lock(&self.state);
         if let SteeringState::Waiting(queue) = &*state {
-            sys::tun_set_steering(queue.as_fd(), Some(program))?;
+            match sys::tun_set_steering(queue.as_fd(), Some(program)) {
+                // The device has just been deleted. `move_to` gives the program to its replacement.
+                Err(error) if error.raw_os_error() == Some(libc::EBADFD) => {}
+                result => result?,
+            }
             *state = SteeringState::Attached(program.try_clone_to_owned()?);
         }
         Ok(())
