@@ -170,6 +170,8 @@ fn agents_connect_although_segmentation_is_broken_from_their_start() {
             host.relaunch()?;
         }
         eventually("the pods connect", || pair.ensure_reachable())?;
+        // An agent's first test of the path may end without a result. Only traffic makes it test again.
+        let _traffic = start_traffic(&pair)?;
         wait_for_warning(first, "damages UDP packets")?;
         wait_for_warning(second, "damages UDP packets")?;
         pair.transfer(8 << 20).map(drop)
