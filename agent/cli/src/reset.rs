@@ -68,8 +68,8 @@ pub(super) struct ResetArgs {
 
 pub(super) const LONG_ABOUT: &str = "\
 Remove weave from this node: the bridge, tunnel devices, routes, firewall table, state, sockets, the CNI plugin and its \
-network. Pods that are still attached lose their network. Some sysctls stay, because other programs may need them: \
-net.ipv4.ip_forward, and with IPv6 also its forwarding and accept_ra.
+network. Pods that are still attached lose their network. Forwarding is switched off again where only pods needed it. \
+In Kubernetes it stays on. With IPv6, the sysctl accept_ra stays, too.
 
 Before this, remove the containers and networks of podman and Docker with the driver `weave`. Both need the driver for that.
 

@@ -155,6 +155,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         source_ports: if settings.node.masquerade_random { SourcePorts::Random } else { SourcePorts::Keep },
         keep_client_addresses: settings.keeps_client_addresses(),
         is_gateway: !settings.network.no_gateway,
+        forwards_all: settings.kubernetes.kubernetes,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
         // `None` leaves out the rules for address translation, which Kubernetes does not need.

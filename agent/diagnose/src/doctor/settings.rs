@@ -1,6 +1,6 @@
 //! The check of `weave doctor` for kernel settings that the agent does not change itself.
 //!
-//! The agent keeps `ip_forward` and the settings of its own devices right (`weave_node::net::sysctl`). The
+//! The agent enables forwarding, and keeps the settings of its own devices right (`weave_node::net`). The
 //! settings below belong to the operator.
 
 use std::io;
@@ -37,7 +37,7 @@ fn fix(node: &Node, setting: &str, value: String) -> Fix {
 }
 
 /// Finds out whether the kernel drops packets from other networks to pods. Each device has its own switch.
-/// The agent turns all of them on if `ip_forward` is off when it starts.
+/// The agent sets them itself while `ip_forward` is off.
 fn forwarding(node: &Node, device: &str) -> io::Result<Option<Finding>> {
     let setting = format!("net/ipv4/conf/{device}/forwarding");
     let is_off_for_device = read_number(&node.proc_sys.join(&setting))? == Some(0);

@@ -87,6 +87,8 @@ pub struct HostOptions {
     pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
+    /// Whether the agent enables forwarding for all packets, as Kubernetes requires. Otherwise it does so only for pods.
+    pub forwards_all: bool,
     /// What to do if another program's firewall drops forwarded packets.
     pub forward_accept: ForwardAccept,
     /// Whether pods send DNS queries to the node's address.
@@ -135,6 +137,7 @@ impl Default for HostOptions {
             keep_client_addresses: true,
             source_ports: SourcePorts::Keep,
             is_gateway: true,
+            forwards_all: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,
             translations: None,

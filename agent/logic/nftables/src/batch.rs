@@ -8,8 +8,9 @@ use crate::table::{SetId, Table, TableFamily};
 use crate::uapi::{
     NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE,
     NFT_MSG_DELSET, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE, NFT_TABLE_F_OWNER, NFTA_CHAIN_NAME, NFTA_OBJ_DATA,
-    NFTA_RULE_CHAIN, NFTA_RULE_HANDLE, NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET,
-    NFTA_SET_ID, NFTA_SET_NAME, NFTA_TABLE_FLAGS, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST,
+    NFTA_RULE_CHAIN, NFTA_RULE_HANDLE, NFTA_RULE_POSITION, NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_ELEMENTS,
+    NFTA_SET_ELEM_LIST_SET, NFTA_SET_ID, NFTA_SET_NAME, NFTA_TABLE_FLAGS, NLM_F_ACK, NLM_F_APPEND,
+    NLM_F_CREATE, NLM_F_REQUEST,
 };
 
 const DELETE_TABLE: u16 = kind::SUBSYSTEM | NFT_MSG_DELTABLE;
@@ -120,6 +121,15 @@ impl Batch {
     /// Inserts a rule at the start of a chain.
     pub fn insert_rule(&mut self, rule: &Object) {
         self.create(rule, Position::First);
+    }
+
+    /// Inserts a rule right after one that the kernel has listed. The transaction fails if that rule is gone.
+    pub fn insert_rule_after(&mut self, rule: &Object, listed: &Object) {
+        let mut message =
+            Message::new(rule.kind, NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND, rule.table_family);
+        message.raw(&rule.attributes);
+        message.bytes(NFTA_RULE_POSITION, listed.value(NFTA_RULE_HANDLE).unwrap_or_default());
+        self.0.push(message.finish());
     }
 
     /// Deletes a rule that the kernel has listed. Any other rule lacks a handle, and fails the transaction.

@@ -1,8 +1,11 @@
 //! Adds and removes the rules by which iptables and ip6tables accept forwarded packets of pods.
 //!
-//! There are three rules at the start of FORWARD. They accept packets from the bridge, to the bridge and to
-//! pods' ports. The agent adds them only if a probe was dropped, marks them with a comment, and removes them
-//! in `weave reset` and with `--forward-accept never`.
+//! Five rules in FORWARD accept the packets from and to the bridge and the tunnel devices, and those to pods' ports.
+//! The agent adds them only if a probe was dropped, marks them with a comment, and removes them in `weave reset` and
+//! with `--forward-accept never`.
+//!
+//! They follow the jump to DOCKER-USER, so that the operator's rules there apply to pods. Without that jump, they
+//! come first. Docker always inserts its jump at the start, so it does not matter which program runs first.
 
 use std::{fmt, io};
 
@@ -11,56 +14,74 @@ use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
 use weave_proto::Names;
 use weave_proto::names::USUAL;
 
-use super::foreign::{Backend, ForeignChain};
+use super::elements::TUNNEL_PREFIX;
+use super::foreign::ForeignChain;
 use super::iptables::{
-    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, has_rule, legacy_program,
-    nft_program, run,
+    COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, legacy_program, nft_program, run,
 };
 use super::iptables_legacy;
+use super::programs::DOCKER_USER;
+
+/// Which chains get the accept rules.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// All, because a probe was dropped.
+    Proven,
+    /// Only those that have some of them. These can be in the wrong place, or fewer if an older agent added them.
+    IfPresent,
+}
 
 /// The result of [`insert_accept_rules`].
 #[derive(Default)]
 #[must_use]
 pub(crate) struct Insertion {
-    /// The texts of the added rules. They stay in place after an error.
+    /// The texts of the added and moved rules. They stay in place after an error.
     pub(crate) added: Vec<String>,
     /// Why the other rules were not added.
     pub(crate) error: Option<io::Error>,
 }
 
-/// Adds the accept rules to FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain. Stops
-/// at the first error.
+/// Completes the accept rules in FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain, and moves
+/// them behind the jump to DOCKER-USER. Stops at the first error.
 pub(crate) fn insert_accept_rules(
     netfilter: &Netlink,
     names: &Names,
     family: IpFamily,
     chains: &[ForeignChain],
+    need: Need,
 ) -> Insertion {
-    let mut insertion = Insertion::default();
-    let forward_chains = || chains.iter().filter(|chain| is_iptables_forward(chain, family));
-    if forward_chains().any(|chain| chain.backend == Backend::Nftables(family.into())) {
-        match insert_nft(netfilter, names, family) {
-            Ok(added) => insertion.added = added,
-            Err(error) => return Insertion { added: Vec::new(), error: Some(error) },
+    let mut added = Vec::new();
+    let mut forward_chains = chains.iter().filter(|chain| is_iptables_forward(chain, family));
+    let result = forward_chains.try_for_each(|chain| {
+        if chain.is_legacy() {
+            insert_legacy(legacy_program(family), names, need, &mut added)
+        } else {
+            insert_nft(netfilter, names, family, need).map(|texts| added.extend(texts))
         }
-    }
-    if forward_chains().any(ForeignChain::is_legacy) {
-        let legacy = insert_legacy(legacy_program(family), names);
-        insertion.added.extend(legacy.added);
-        insertion.error = legacy.error;
-    }
-    insertion
+    });
+    Insertion { added, error: result.err() }
 }
 
 fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
-    chain.family == family && chain.table == IPTABLES_TABLE && chain.chain == IPTABLES_FORWARD
+    chain.family == family && chain.chain == IPTABLES_FORWARD && chain.is_iptables()
+}
+
+/// Splits the rules of FORWARD after the last jump to DOCKER-USER. The accept rules belong into the second part.
+fn split_after_docker_user<T>(rules: &[T], is_jump: impl Fn(&T) -> bool) -> (&[T], &[T]) {
+    rules.split_at(rules.iter().rposition(is_jump).map_or(0, |position| position + 1))
 }
 
 /// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
 /// agent adds them by netlink, because iptables refuses to change a chain with rules that it does not
 /// understand.
-fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Result<Vec<String>> {
-    let existing = our_rules(netfilter, family)?;
+fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) -> io::Result<Vec<String>> {
+    let rules = forward_rules(netfilter, family)?;
+    if need == Need::IfPresent && !rules.iter().any(contains_our_comment) {
+        return Ok(Vec::new());
+    }
+    let target = format!("{DOCKER_USER}\0");
+    let (before, after) = split_after_docker_user(&rules, |rule| contains(rule, &target));
+
     let mut batch = Batch::new();
     let mut changed = Vec::new();
     for devices in accepted_devices(names) {
@@ -69,10 +90,17 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily) -> io::Resul
             rule = device.add_to(rule);
         }
         let rule = rule.iptables_accept(COMMENT).object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD);
-        if !existing.iter().any(|found| rule.is_covered_by(found)) {
-            batch.insert_rule(&rule);
-            changed.push(format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), as_arguments(&devices)));
+        if after.iter().any(|found| rule.is_covered_by(found)) {
+            continue;
         }
+        match before.last() {
+            Some(jump) => batch.insert_rule_after(&rule, jump),
+            None => batch.insert_rule(&rule),
+        }
+        changed.push(format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), as_arguments(&devices)));
+    }
+    for misplaced in before.iter().filter(|rule| contains_our_comment(rule)) {
+        batch.delete_rule(misplaced);
     }
 
     if !batch.is_empty() {
@@ -152,14 +180,18 @@ fn as_arguments(devices: &[DeviceMatch]) -> String {
 }
 
 /// Returns the conditions of each accept rule.
-fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
+fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 5] {
     let bridge = DevicePattern::Name(names.bridge);
     let ports = DevicePattern::Prefix(names.port_prefix);
+    // Packets between other networks and the pods of other nodes pass only a tunnel device.
+    let tunnels = DevicePattern::Prefix(TUNNEL_PREFIX);
     if !names.are_second() {
         return [
             vec![DeviceMatch::input(bridge)],
             vec![DeviceMatch::output(bridge)],
             vec![DeviceMatch::output(ports)],
+            vec![DeviceMatch::input(tunnels)],
+            vec![DeviceMatch::output(tunnels)],
         ];
     }
     // The agent uses its second set of device names while its predecessor, Weave Net, may have the usual ones.
@@ -169,40 +201,62 @@ fn accepted_devices(names: &Names) -> [Vec<DeviceMatch>; 3] {
         vec![DeviceMatch::input(bridge), DeviceMatch::output(old).negated()],
         vec![DeviceMatch::input(old).negated(), DeviceMatch::output(bridge)],
         vec![DeviceMatch::input(old).negated(), DeviceMatch::output(ports)],
+        vec![DeviceMatch::input(tunnels), DeviceMatch::output(old).negated()],
+        vec![DeviceMatch::input(old).negated(), DeviceMatch::output(tunnels)],
     ]
+}
+
+fn forward_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
+    nftables::list(netfilter, kind::RULE, family.into(), &[IPTABLES_TABLE, IPTABLES_FORWARD])
+        .map_err(io::Error::other)
 }
 
 /// Returns the rules in FORWARD with the agent's comment.
 fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
-    let mut rules = nftables::list(netfilter, kind::RULE, family.into(), &[IPTABLES_TABLE, IPTABLES_FORWARD])
-        .map_err(io::Error::other)?;
+    let mut rules = forward_rules(netfilter, family)?;
     rules.retain(contains_our_comment);
     Ok(rules)
 }
 
-/// Searches all bytes of a rule for the comment, so that the rule's expressions need not be decoded.
 fn contains_our_comment(rule: &Object) -> bool {
-    rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes())
+    contains(rule, COMMENT)
 }
 
-/// Adds the missing accept rules with a `program` like `iptables-legacy`, one by one. Stops at the first error.
-fn insert_legacy(program: &str, names: &Names) -> Insertion {
-    let mut added = Vec::new();
-    for devices in accepted_devices(names) {
-        let rule =
-            format!("{IPTABLES_FORWARD} {} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
-        match has_rule(program, &rule) {
-            Ok(true) => continue,
-            Ok(false) => {}
-            // Insert it anyway. A missing rule cuts pods off, while a duplicate is harmless.
-            Err(error) => tracing::debug!(%error, "cannot check whether an accept rule exists"),
+/// Searches all bytes of a rule for a text, so that the rule's expressions need not be decoded.
+fn contains(rule: &Object, text: &str) -> bool {
+    rule.attributes.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+}
+
+/// Adds the missing accept rules with a `program` like `iptables-legacy`, one by one, and notes them in `added`. Then
+/// it deletes the misplaced ones, so that pods lose no packet.
+fn insert_legacy(program: &str, names: &Names, need: Need, added: &mut Vec<String>) -> io::Result<()> {
+    let listed = match run(program, Operation::ListChain(IPTABLES_FORWARD)) {
+        // No packet is dropped, and the table may have only rules of other programs.
+        Err(error) if need == Need::IfPresent => {
+            tracing::debug!(%error, "cannot search iptables-legacy for accept rules");
+            return Ok(());
         }
-        if let Err(error) = run(program, Operation::Insert(&rule)) {
-            return Insertion { added, error: Some(error) };
-        }
-        added.push(format!("{program} -I {rule}"));
+        result => result?,
+    };
+    let rules: Vec<_> = listed.lines().filter_map(|line| line.trim_end().strip_prefix("-A ")).collect();
+    if need == Need::IfPresent && !rules.iter().any(|rule| has_our_comment(rule)) {
+        return Ok(());
     }
-    Insertion { added, error: None }
+    let target = format!(" {DOCKER_USER}");
+    let (before, after) = split_after_docker_user(&rules, |rule| rule.ends_with(&target));
+
+    for devices in accepted_devices(names) {
+        let options = format!("{} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
+        if !after.contains(&format!("{IPTABLES_FORWARD} {options}").as_str()) {
+            let rule = format!("{IPTABLES_FORWARD} {} {options}", before.len() + 1);
+            run(program, Operation::Insert(&rule))?;
+            added.push(format!("{program} -I {rule}"));
+        }
+    }
+    for misplaced in before.iter().filter(|rule| has_our_comment(rule)) {
+        run(program, Operation::Delete(misplaced))?;
+    }
+    Ok(())
 }
 
 /// The result of [`remove_accepts`].
@@ -298,8 +352,6 @@ pub(crate) fn list_if_has_accepts(netfilter: &Netlink, chain: &ForeignChain) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use weave_proto::names::SECOND;
 
     use super::*;
@@ -307,24 +359,14 @@ mod tests {
     #[test]
     fn accept_rules_of_second_names_leave_out_the_bridge_of_weave_net() {
         let shown = |names| accepted_devices(names).map(|devices| as_arguments(&devices));
-        assert_eq!(shown(&USUAL), ["-i weave", "-o weave", "-o vethwe+"]);
-        assert_eq!(shown(&SECOND), ["-i weave2 ! -o weave", "! -i weave -o weave2", "! -i weave -o vethw2+"]);
-    }
-
-    #[test]
-    fn legacy_rule_is_inserted_unless_its_check_finds_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let program = dir.path().join("iptables").display().to_string();
-        // iptables exits with 1 if the rule is missing, and with 4 if another process keeps its lock.
-        for (check_code, expected) in [(0, 0), (1, 3), (4, 3)] {
-            let script = format!("#!/bin/sh\ncase \"$*\" in *' -C '*) exit {check_code} ;; esac");
-            // If this process wrote the file, another test's child could inherit it, and execve(2) would fail.
-            let write = r#"echo "$1" > "$0" && chmod +x "$0""#;
-            assert!(Command::new("sh").args(["-c", write, &program, &script]).status().unwrap().success());
-
-            let Insertion { added, error } = insert_legacy(&program, &USUAL);
-            assert!(error.is_none(), "exit code {check_code}: {error:?}");
-            assert_eq!(added.len(), expected, "exit code {check_code}");
-        }
+        assert_eq!(shown(&USUAL), ["-i weave", "-o weave", "-o vethwe+", "-i weave-+", "-o weave-+"]);
+        let second = [
+            "-i weave2 ! -o weave",
+            "! -i weave -o weave2",
+            "! -i weave -o vethw2+",
+            "-i weave-+ ! -o weave",
+            "! -i weave -o weave-+",
+        ];
+        assert_eq!(shown(&SECOND), second);
     }
 }

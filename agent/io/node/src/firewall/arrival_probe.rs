@@ -12,10 +12,8 @@ use weave_nftables::flow_counters::TEST_TTL;
 use weave_nftables::{Field, IpFamily};
 use weave_proto::Ipv6Range;
 
+use super::elements::TUNNEL_PREFIX;
 use super::hook_counters::{CHECK_TABLE, HookCounters, HookTest, PAYLOAD, PROTOCOL, Verdict, packets_to};
-
-/// The start of the names of all tunnel devices.
-const TUNNEL_PREFIX: &str = "weave-";
 
 /// Counts the test packets of peers until it is dropped.
 pub struct ArrivalProbe(HookCounters<2>);

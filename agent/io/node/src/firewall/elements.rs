@@ -23,6 +23,8 @@ pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
 pub const HOLD_TABLE: &str = "weave_hold";
 /// The table families of both tables.
 pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Bridge];
+/// The prefix of the names of the VXLAN and TUN devices.
+pub(super) const TUNNEL_PREFIX: &str = "weave-";
 /// The type of a frame that carries an IPv4 packet (RFC 894).
 pub(crate) const IPV4: [u8; 2] = [8, 0];
 /// The type of a frame that carries an IPv6 packet (RFC 2464).

@@ -1,7 +1,7 @@
 //! Names the variants of iptables, their table and chains, and runs them.
 
 use std::io;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use weave_nftables::IpFamily;
 
@@ -15,8 +15,6 @@ pub(super) const IPTABLES_FORWARD: &str = "FORWARD";
 pub(super) const IPTABLES_INPUT: &str = "INPUT";
 /// Seconds that iptables waits for another iptables process.
 const LOCK_TIMEOUT: &str = "5";
-/// The exit code of `iptables -C` for a rule that does not exist.
-const NO_SUCH_RULE: i32 = 1;
 
 /// What iptables does in its filter table. A rule is the name of its chain and its options, separated by spaces.
 #[derive(Clone, Copy)]
@@ -24,10 +22,9 @@ pub(super) enum Operation<'a> {
     /// Prints the rules of all chains.
     ListAll,
     ListChain(&'a str),
-    /// Fails unless the rule exists. See [`has_rule`].
-    Check(&'a str),
-    /// Adds the rule at the start of its chain.
+    /// Adds the rule at the position that follows the name of its chain, from 1.
     Insert(&'a str),
+    /// Deletes the first rule that equals this one.
     Delete(&'a str),
 }
 
@@ -36,7 +33,6 @@ impl Operation<'_> {
         match self {
             Self::ListAll => process.arg("-S"),
             Self::ListChain(chain) => process.args(["-S", chain]),
-            Self::Check(rule) => process.arg("-C").args(rule.split_whitespace()),
             Self::Insert(rule) => process.arg("-I").args(rule.split_whitespace()),
             Self::Delete(rule) => process.arg("-D").args(rule.split_whitespace()),
         };
@@ -77,39 +73,20 @@ pub(super) fn has_our_comment(line: &str) -> bool {
     line.split_whitespace().any(|word| word == COMMENT)
 }
 
-/// Returns whether a rule exists.
-///
-/// # Errors
-/// Returns an error if iptables cannot tell, for example because another process keeps its lock. Some versions
-/// also fail if a chain or a match that the rule names is missing.
-pub(super) fn has_rule(program: &str, rule: &str) -> io::Result<bool> {
-    let output = command(program, Operation::Check(rule)).output()?;
-    match output.status.code() {
-        Some(0) => Ok(true),
-        Some(NO_SUCH_RULE) => Ok(false),
-        Some(_) | None => Err(failure(program, &output)),
-    }
-}
-
 /// Runs a variant of iptables, and returns its output.
 ///
 /// # Errors
 /// Returns `NotFound` if the program is not installed, and the program's own message if it fails.
 pub(super) fn run(program: &str, operation: Operation<'_>) -> io::Result<String> {
-    let output = command(program, operation).output()?;
-    if !output.status.success() {
-        return Err(failure(program, &output));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
-}
-
-fn command(program: &str, operation: Operation<'_>) -> Command {
     let mut command = Command::new(program);
     command.args(["-w", LOCK_TIMEOUT]).stdin(Stdio::null());
     operation.add_to(&mut command);
-    command
-}
-
-fn failure(program: &str, output: &Output) -> io::Error {
-    io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim_end()))
+    let output = command.output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(format!(
+            "{program}: {}",
+            String::from_utf8_lossy(&output.stderr).trim_end()
+        )));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }

@@ -1,7 +1,7 @@
 //! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods'
 //! ports.
 //!
-//! This module reads and writes only these two tables, with the exceptions in `accept_rules` and
+//! This module reads and writes only these two tables, with the exceptions in `accept_rules`, `transit` and
 //! `hook_counters`. Network policies have their own table ([`crate::policy::table`]).
 //!
 //! # Skeleton and elements
@@ -34,6 +34,7 @@ pub(crate) mod observe;
 pub(crate) mod overridden;
 pub(crate) mod programs;
 pub(crate) mod render;
+pub(crate) mod transit;
 
 mod desired;
 mod drop_reason;

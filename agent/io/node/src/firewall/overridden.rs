@@ -226,7 +226,7 @@ mod tests {
             "-A FORWARD -d 203.0.113.2/32 -j DROP",
             "-A FORWARD -s 10.0.0.0/8 -o eth0 -m comment --comment \"not ! -s here\" -j DROP",
             "-A FORWARD -i eth0 -o veth+ -j REJECT --reject-with icmp-port-unreachable",
-            "-A FORWARD -j DOCKER-USER\n-A DOCKER-USER -p tcp -m comment --comment \"no -j ACCEPT\" -j DROP",
+            "-A FORWARD -j office\n-A office -p tcp -m comment --comment \"no -j ACCEPT\" -j DROP",
             "-A FORWARD -s 10.0.0.0/8 -g office\n-A office -j DROP",
             "-A FORWARD -j ufw-before-forward\n-A ufw-user-forward -s 10.32.0.5/32 -o eth0 -j DROP",
         ] {

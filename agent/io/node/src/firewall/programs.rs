@@ -5,6 +5,9 @@ use weave_nftables::IpFamily;
 /// The table of firewalld, which replaces rules that others add there.
 pub(super) const FIREWALLD_TABLE: &str = "firewalld";
 
+/// The chain that Docker provides for the operator's rules about containers.
+pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+
 /// Returns a chain that exists only while ufw is enabled.
 pub(super) const fn ufw_chain(family: IpFamily) -> &'static str {
     match family {
@@ -20,7 +23,7 @@ pub(crate) fn is_generated(name: &str) -> bool {
         "DOCKER", "KUBE-", "kube-", "CNI-", "NETAVARK", "WEAVE", "FLANNEL", "cali-", "CILIUM", "LIBVIRT",
         "ts-",
     ];
-    name != "DOCKER-USER" && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    name != DOCKER_USER && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Returns the chain with the operator's rules that forwarded packets reach by a jump to `target`. `None` if only a

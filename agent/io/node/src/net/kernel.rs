@@ -28,7 +28,7 @@ mod pods;
 pub(super) struct Kernel {
     pub(super) rtnetlink: Netlink,
     pub(super) netfilter: Netlink,
-    sysctls: Sysctls,
+    pub(super) sysctls: Sysctls,
     indices: Indices,
     /// The values of the counters when their tables were last replaced. A new table counts from zero, so
     /// these are added.

@@ -66,6 +66,7 @@ mod rules;
 mod state;
 mod step;
 mod sysctl;
+mod transit;
 mod validate;
 mod vxlan_usage;
 mod watch;

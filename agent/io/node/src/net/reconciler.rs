@@ -15,6 +15,7 @@
 //! | reports were lost, because the socket has overflowed | the same as after a report |
 //! | the number of nftables transactions has changed | a listing of other programs' chains |
 //! | the kernel reports a changed rule of another firewall ([`ForeignRuleWatch`]) | a probe of that firewall |
+//! | another program has changed a switch for forwarding, or its filter ([`Transit`]) | a pass |
 //! | the guard has seen a new MAC address of a pod ([`super::macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
@@ -48,6 +49,7 @@ use super::pods::Pods;
 use super::state::DesiredState;
 use super::step::Step;
 use super::sysctl::Sysctls;
+use super::transit::Transit;
 use super::watch::{FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
 use super::{desired, excerpt};
 use crate::firewall::{self, dynamic_sets};
@@ -123,6 +125,7 @@ struct Reconciler {
     /// deleted.
     released_addresses: BTreeSet<IpAddr>,
     foreign_firewalls: ForeignFirewalls,
+    transit: Transit,
     health: Health,
 }
 
@@ -161,6 +164,7 @@ impl Reconciler {
             known: KnownState::default(),
             released_addresses: BTreeSet::new(),
             foreign_firewalls: ForeignFirewalls::default(),
+            transit: Transit::default(),
             health: Health::default(),
         })
     }
@@ -170,7 +174,10 @@ impl Reconciler {
             match self.next_event().await {
                 Event::NewSpec => self.on_new_spec(),
                 Event::Requests(requests) => self.handle_requests(requests),
-                Event::RoutesChanged(scope) => self.on_route_change(scope),
+                Event::RoutesChanged(scope) => {
+                    self.on_route_change(scope);
+                    self.follow_forwarding_switch();
+                }
                 Event::FirewallChanged => self.on_firewall_change(),
                 Event::CheckDue => {}
                 Event::End => return,
@@ -225,6 +232,16 @@ impl Reconciler {
         self.schedule.request_pass(Instant::now());
     }
 
+    /// Lifts the filter without the delay of a pass, because podman enables forwarding just before a container sends
+    /// its first packet.
+    fn follow_forwarding_switch(&mut self) {
+        if self.transit.has_switch_changed(&self.kernel.sysctls)
+            && let Err(error) = self.update_transit()
+        {
+            tracing::debug!(%error, "cannot follow a switch for forwarding, so the next pass tries again");
+        }
+    }
+
     fn on_firewall_change(&mut self) {
         self.known.forget_tables();
         self.schedule.on_firewall_change(Instant::now());
@@ -254,6 +271,11 @@ impl Reconciler {
             return CheckOutcome::PassNeeded;
         }
 
+        // After a failed pass, the schedule decides on the next attempt.
+        if self.health.is_applied() && self.is_transit_outdated(changes) {
+            return CheckOutcome::PassNeeded;
+        }
+
         // Comparing only the tables is much cheaper than a complete pass.
         if changes == TableChanges::PossiblyOwn {
             match self.firewall_matches() {
@@ -266,6 +288,11 @@ impl Reconciler {
             }
         }
         CheckOutcome::NoPassNeeded(changes)
+    }
+
+    fn is_transit_outdated(&self, changes: TableChanges) -> bool {
+        self.transit.has_switch_changed(&self.kernel.sysctls)
+            || (changes != TableChanges::NoneNoticed && self.transit.has_filter_changed(&self.kernel))
     }
 
     fn read_generation(&self) -> Generation {

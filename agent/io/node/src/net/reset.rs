@@ -8,7 +8,7 @@ use std::io;
 
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
-use weave_nftables::{Batch, IpFamily};
+use weave_nftables::{Batch, IpFamily, TableFamily};
 use weave_proto::Names;
 
 use super::kernel::execute_deletion;
@@ -18,9 +18,11 @@ use super::rules::{OwnRule, RoutingRules};
 use super::state::{Route, RouteKey};
 use super::step::Step;
 use super::sysctl::{self, Sysctls};
+use super::transit;
 use crate::firewall;
 use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, TABLE, TABLE_FAMILIES};
 use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
+use crate::firewall::transit::TRANSIT_TABLE;
 
 /// The result of a reset.
 #[derive(Debug, Default)]
@@ -31,8 +33,8 @@ pub struct ResetReport {
     pub errors: Vec<KernelError>,
 }
 
-/// Removes the agent's objects from the network namespace of the calling thread. Kernel settings stay,
-/// because other programs may rely on them. The agent must not run, or it restores everything.
+/// Removes the agent's objects from the network namespace of the calling thread. Switches off the forwarding
+/// that only pods needed. Other kernel settings stay, because other programs may rely on them. The agent must not run, or it restores everything.
 ///
 /// # Errors
 /// Returns an error if a socket cannot be opened or the devices cannot be listed. Then nothing was removed.
@@ -66,6 +68,7 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
         });
     }
     remover.remove_accept_rules();
+    remover.restore_forwarding();
     Ok(remover.report)
 }
 
@@ -128,18 +131,33 @@ impl Remover<'_> {
     fn remove_tables(&mut self) {
         for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
             for table_family in TABLE_FAMILIES {
-                let object = format!("nftables table {} {name}", table_family.name());
-                let mut batch = Batch::new();
-                batch.delete_table(table_family, name);
-                match self.netfilter.transaction(&batch.finish()) {
-                    Ok(()) => self.report.removed.push(object),
-                    Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
-                    Err(error) => {
-                        let step = format!("remove the {object}");
-                        self.report.errors.push(KernelError::Step { step, error });
-                    }
-                }
+                self.remove_table(table_family, name);
             }
+        }
+    }
+
+    fn remove_table(&mut self, table_family: TableFamily, name: &str) {
+        let object = format!("nftables table {} {name}", table_family.name());
+        let mut batch = Batch::new();
+        batch.delete_table(table_family, name);
+        match self.netfilter.transaction(&batch.finish()) {
+            Ok(()) => self.report.removed.push(object),
+            Err(error) if weave_kernel::errno(&error) == Some(rustix::io::Errno::NOENT) => {}
+            Err(error) => {
+                let step = format!("remove the {object}");
+                self.report.errors.push(KernelError::Step { step, error });
+            }
+        }
+    }
+
+    /// Switches off the forwarding that only pods needed. Its filter stays unless that succeeds.
+    fn restore_forwarding(&mut self) {
+        match transit::restore(&Sysctls::new(sysctl::ROOT.as_ref())) {
+            Ok(keys) => {
+                self.report.removed.extend(keys.iter().map(|key| format!("setting {key}")));
+                self.remove_table(TableFamily::Inet, TRANSIT_TABLE);
+            }
+            Err(error) => self.report.errors.push(error),
         }
     }
 

@@ -20,7 +20,7 @@ const LOOPBACK: &str = "lo";
 /// Lets the devices of other programs that accept router advertisements now still accept them when the node
 /// forwards. `default` counts as a device, because an uplink that appears later gets its values.
 pub(super) fn keep_on_foreign_devices(sysctls: &Sysctls, names: &Names) -> io::Result<()> {
-    for device in sysctls.ipv6_devices()? {
+    for device in sysctls.devices(IpFamily::V6)? {
         let is_foreign = device != ALL_DEVICES && device != LOOPBACK && !is_own_device(names, &device);
         if is_foreign && would_lose_advertisements(sysctls, &device)? {
             accept_always(sysctls, &device)?;

@@ -144,18 +144,22 @@ const WITH_IPV6: [(&str, DesiredSetting); 5] = [
     (FORWARDING, ON),
 ];
 
-/// Returns the desired settings of the node and of the agent's `devices`.
+/// Returns the desired settings of the node and of the agent's `devices`. Without
+/// [`HostOptions::forwards_all`], [`super::transit`] sets the switches for forwarding outside these devices.
 pub(crate) fn desired<'a>(
     options: &HostOptions,
     devices: impl Iterator<Item = &'a str>,
 ) -> BTreeMap<SysctlKey, DesiredSetting> {
-    let mut settings = BTreeMap::from([(SysctlKey::ipv4_forwarding(), ON)]);
+    let mut settings = BTreeMap::new();
+    if options.forwards_all {
+        settings.insert(SysctlKey::ipv4_forwarding(), ON);
+    }
     // This lets replies of pods reach 127.0.0.1 on the node, for connections to a hostPort there. The
     // firewall drops all other packets to that address.
     settings.insert(SysctlKey::for_device(IpFamily::V4, options.names.bridge, "route_localnet"), ON);
 
     let has_ipv6 = options.ipv6.is_some();
-    if has_ipv6 {
+    if has_ipv6 && options.forwards_all {
         // Unlike in IPv4, the setting of a single device is not enough.
         settings.insert(SysctlKey::for_device(IpFamily::V6, ALL_DEVICES, FORWARDING), ON);
     }
@@ -211,10 +215,10 @@ impl Sysctls {
         })
     }
 
-    /// Lists the devices that have IPv6 settings, and the entries [`ALL_DEVICES`] and `default`.
-    pub(super) fn ipv6_devices(&self) -> io::Result<Vec<String>> {
+    /// Lists the devices that have settings of this family, and the entries [`ALL_DEVICES`] and `default`.
+    pub(super) fn devices(&self, family: IpFamily) -> io::Result<Vec<String>> {
         let mut devices = Vec::new();
-        for entry in std::fs::read_dir(self.root.join(devices_directory(IpFamily::V6)))? {
+        for entry in std::fs::read_dir(self.root.join(devices_directory(family)))? {
             devices.push(entry?.file_name().to_string_lossy().into_owned());
         }
         Ok(devices)

@@ -12,12 +12,11 @@ use weave_nftables::{BaseHook, Chain, Field, Layer, Rule, Table, octets};
 use weave_proto::{Cidr, Names};
 
 use crate::firewall::drop_reason::DropReason;
+pub(super) use crate::firewall::elements::TUNNEL_PREFIX;
 use crate::firewall::elements::{Set, device};
 
 /// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).
 const MASQUERADE_MARK: [u8; 4] = 0x4000_u32.to_ne_bytes();
-/// The prefix of the names of the VXLAN and TUN devices.
-pub(super) const TUNNEL_PREFIX: &str = "weave-";
 
 /// Source and type of a frame.
 pub(super) const FRAME_FROM: Field = Field::payload(Layer::Link, 6, 6);

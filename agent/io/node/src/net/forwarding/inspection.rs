@@ -7,6 +7,7 @@ use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
 use super::findings::Findings;
+use crate::firewall::accept_rules::Need;
 use crate::firewall::advice::{self, Blockage, Traffic};
 use crate::firewall::foreign::{self, ForeignChain};
 use crate::firewall::overridden::overridden_rule;
@@ -54,11 +55,11 @@ fn inspect_range(
     }
 
     let mut verdicts = forward_probe::probe(kernel, spec, family)?;
-    let may_add_rules = spec.options.forward_accept == ForwardAccept::Auto;
-    // A firewall that drops only packets between pods does so by an explicit rule of the operator. Accept
-    // rules would override it, so they are added only if packets to other networks are dropped.
-    if verdicts.to_outside == Verdict::Dropped && may_add_rules {
-        let has_added = add_accept_rules(kernel, family, &findings.chains);
+    if spec.options.forward_accept == ForwardAccept::Auto {
+        // A firewall that drops only packets between pods does so by an explicit rule of the operator. Accept
+        // rules would override it, so they are added only if packets to other networks are dropped.
+        let need = if verdicts.to_outside == Verdict::Dropped { Need::Proven } else { Need::IfPresent };
+        let has_added = add_accept_rules(kernel, family, need, findings);
         if has_added {
             // The new rules have changed the chains. That must not trigger another update.
             findings.chains = foreign_chains(kernel)?;
@@ -118,13 +119,14 @@ fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> 
     None
 }
 
-/// Adds the missing accept rules to those of `chains` that belong to iptables. Returns whether it has added
-/// any.
-fn add_accept_rules(kernel: &Kernel, family: IpFamily, chains: &[ForeignChain]) -> bool {
+/// Adds the missing accept rules to the chains that belong to iptables, and warns of a failure. Returns whether it has
+/// added any.
+fn add_accept_rules(kernel: &Kernel, family: IpFamily, need: Need, findings: &mut Findings) -> bool {
+    let names = kernel.options.names;
     let insertion =
-        accept_rules::insert_accept_rules(&kernel.netfilter, kernel.options.names, family, chains);
+        accept_rules::insert_accept_rules(&kernel.netfilter, names, family, &findings.chains, need);
     if let Some(error) = insertion.error {
-        tracing::warn!(%error, "cannot add accept rules to another program's firewall");
+        findings.warnings.push(format!("cannot add the rules weave-forward-accept to FORWARD: {error}"));
     }
     for rule in &insertion.added {
         tracing::info!(%rule, "accepted forwarded packets of pods, which another firewall dropped");

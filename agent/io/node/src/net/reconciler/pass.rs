@@ -69,10 +69,12 @@ impl Reconciler {
             self.known.on_complete_pass();
         }
         let Some(spec) = self.current_spec(scope) else { return Ok(()) };
-        let problems = match desired::desired(&spec) {
+        let mut problems = match desired::desired(&spec) {
             Ok(desired) => self.apply(&desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
+        // This follows `apply`, which takes the queued notifications as handled.
+        problems.extend(self.update_transit().err().map(|error| Problem::of_node(&error)));
 
         if problems.is_empty()
             && let Some(spec) = self.spec_for_probes()
@@ -90,6 +92,13 @@ impl Reconciler {
         self.schedule.on_pass(pass, Instant::now());
         self.publish_health();
         Ok(())
+    }
+
+    /// Enables forwarding for pods, and watches the devices of other programs while that depends on them.
+    pub(super) fn update_transit(&mut self) -> Result<(), KernelError> {
+        let result = self.transit.update(&self.kernel);
+        self.watch_filter.has_foreign_devices = self.transit.is_limited();
+        result
     }
 
     /// Updates the warnings about other programs' routes that overlap the range. After an error, the old ones stay.
@@ -187,6 +196,7 @@ impl Reconciler {
             pod_addresses: desired.ports.values().map(|pod| pod.address).collect(),
             mesh_range: Some(desired.mesh_range),
             ipv6: desired.ipv6,
+            has_foreign_devices: self.transit.is_limited(),
         };
     }
 }

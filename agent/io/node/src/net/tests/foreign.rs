@@ -51,7 +51,7 @@ fn accept_rules_are_added_to_a_dropping_forward_chain_and_removed_by_reset() {
             host_with_two_pods(|host| drop(host.run(&format!("{iptables} -P FORWARD DROP"))), spec(1));
         assert!(one.ping("10.33.0.3"), "{iptables}: {:?}", node.health());
         let rules = host.run(&format!("{iptables} -S FORWARD"));
-        assert_eq!(rules.matches("weave-forward-accept").count(), 3, "{rules}");
+        assert_eq!(rules.matches("weave-forward-accept").count(), 5, "{rules}");
         assert_eq!(node.health().foreign_firewall.concat(), "");
         // The probe has removed its objects.
         assert!(!host.run("ip link show").contains("probe"));

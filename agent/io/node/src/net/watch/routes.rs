@@ -48,6 +48,8 @@ pub(in crate::net) struct WatchFilter {
     pub(in crate::net) mesh_range: Option<Cidr>,
     /// Routes that overlap this IPv6 range are reported, too.
     pub(in crate::net) ipv6: Option<Ipv6Range>,
+    /// Whether the devices and settings of other programs are reported, too.
+    pub(in crate::net) has_foreign_devices: bool,
 }
 
 impl WatchFilter {
@@ -64,7 +66,7 @@ impl WatchFilter {
             RTM_NEWROUTE | RTM_DELROUTE => self.route_scope(header, payload),
             RTM_NEWRULE | RTM_DELRULE => Some(Scope::Complete),
             RTM_NEWNEIGH | RTM_DELNEIGH => self.neighbour_scope(payload),
-            RTM_NEWNETCONF if self.has_our_setting(payload) => Some(Scope::Local),
+            RTM_NEWNETCONF if self.has_foreign_devices || self.has_our_setting(payload) => Some(Scope::Local),
             _ => None,
         }
     }
@@ -76,6 +78,8 @@ impl WatchFilter {
             Some(Scope::Local)
         } else if self.is_on_our_device(payload) || is_own_device(self.names, name) {
             Some(Scope::Complete)
+        } else if self.has_foreign_devices {
+            Some(Scope::Local)
         } else {
             None
         }

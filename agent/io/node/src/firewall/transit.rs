@@ -1,0 +1,98 @@
+//! The table `inet weave_transit`, which drops the packets that the node forwards only because the agent has
+//! enabled forwarding for pods. `net::transit` decides which those are.
+//!
+//! *Transit* packets neither come from nor go to a device of the overlay. The table is separate from `inet weave`,
+//! because it changes with the devices of other programs.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use weave_kernel::names::DEVICE_PREFIX;
+use weave_kernel::nftables::list;
+use weave_kernel::{KernelError, Netlink};
+use weave_nftables::uapi::PACKET_HOST;
+use weave_nftables::{
+    BaseHook, Batch, Chain, Element, Field, Hook, Rule, Table, TableFamily, difference, kind,
+};
+use weave_proto::Names;
+
+use super::elements::device;
+
+pub(crate) const TRANSIT_TABLE: &str = "weave_transit";
+/// Before the filters of other programs, which never saw these packets while the node did not forward.
+const PRIORITY: i32 = -400;
+
+/// Which transit packets are dropped. Devices are matched by name, so that a saved ruleset also loads without them.
+#[derive(Debug, Default)]
+pub(crate) struct TransitFilter {
+    /// The devices whose IPv4 packets are dropped. `None` if the host itself forwards IPv4.
+    pub(crate) ipv4_dropped: Option<BTreeSet<String>>,
+    /// The only devices whose IPv6 packets pass. `None` unless it is the agent that has enabled IPv6 forwarding.
+    pub(crate) ipv6_passed: Option<BTreeSet<String>>,
+    /// The bridges of other programs. With `br_netfilter`, frames between their ports pass the hook as well.
+    pub(crate) bridges: BTreeSet<String>,
+}
+
+impl TransitFilter {
+    /// Returns whether the table is needed.
+    pub(crate) const fn is_active(&self) -> bool {
+        self.ipv4_dropped.is_some() || self.ipv6_passed.is_some()
+    }
+
+    /// Returns whether the kernel has this filter.
+    pub(crate) fn is_installed(&self, netfilter: &Netlink, names: &Names) -> Result<bool, KernelError> {
+        let list_kind = |kind| list(netfilter, kind, TableFamily::Inet, &[TRANSIT_TABLE]);
+        let mut found = list_kind(kind::TABLE)?;
+        if !self.is_active() {
+            return Ok(found.is_empty());
+        }
+        found.extend(list_kind(kind::CHAIN)?);
+        found.extend(list_kind(kind::RULE)?);
+        Ok(difference(&self.table(names).objects(), &found).is_none())
+    }
+
+    /// Replaces or removes the table, unless it is right.
+    pub(crate) fn install(&self, netfilter: &Netlink, names: &Names) -> Result<(), KernelError> {
+        if self.is_installed(netfilter, names)? {
+            return Ok(());
+        }
+        let mut batch = Batch::new();
+        if self.is_active() {
+            batch.replace_table(&self.table(names), |_| std::iter::empty::<&Element>());
+        } else {
+            batch.delete_table_if_exists(TableFamily::Inet, TRANSIT_TABLE);
+        }
+        netfilter.transaction(&batch.finish()).map_err(|error| KernelError::Step {
+            step: format!("change the nftables table {TRANSIT_TABLE}"),
+            error,
+        })
+    }
+
+    fn table(&self, names: &Names) -> Table {
+        let from = |rule: Rule, name: &str| rule.equals(Field::INPUT_NAME, device(name));
+        let mut rules = vec![
+            Rule::new().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX).accept(),
+            Rule::new().has_prefix(Field::OUTPUT_NAME, names.port_prefix).accept(),
+            Rule::new().has_prefix(Field::OUTPUT_NAME, DEVICE_PREFIX).accept(),
+            // Multicast routing does not depend on the switches for forwarding.
+            Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept(),
+        ];
+        for bridge in &self.bridges {
+            rules.push(from(Rule::new(), bridge).equals(Field::OUTPUT_NAME, device(bridge)).accept());
+        }
+        rules.extend(self.ipv4_dropped.iter().flatten().map(|name| from(Rule::new().ipv4(), name).drop()));
+        if let Some(passed) = &self.ipv6_passed {
+            rules.extend(passed.iter().map(|name| from(Rule::new().ipv6(), name).accept()));
+            rules.push(Rule::new().ipv6().drop());
+        }
+
+        let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
+        Table {
+            table_family: TableFamily::Inet,
+            name: TRANSIT_TABLE,
+            counters: Vec::new(),
+            sets: Vec::new(),
+            chains: vec![Chain { name: Cow::Borrowed("forward"), hook, rules }],
+        }
+    }
+}
