@@ -14,7 +14,7 @@ TOOLS := cc:gcc $(NETWORK_TOOLS) $(SYSTEM_TOOLS) shellcheck:shellcheck
 
 NEEDS_tools = $(TOOLS)
 NEEDS_build = $(COMPILER) readelf:binutils disk=3
-NEEDS_image = $(NEEDS_build) iptables-legacy:iptables $(if $(wildcard /usr/libexec/cni/portmap /opt/cni/bin/portmap),,$(CNI_PLUGINS_PACKAGE))
+NEEDS_image = $(NEEDS_build) iptables-legacy:iptables
 NEEDS_push = $(NEEDS_image) skopeo:skopeo
 NEEDS_deb = $(NEEDS_build) dpkg-deb:dpkg
 NEEDS_rpm = $(NEEDS_build) rpmbuild:rpm

@@ -65,7 +65,7 @@ impl CallPolicy {
         let usual = Self { timeout: CHECK_TIMEOUT, waits_for_restart: false, code: ErrorCode::TryAgain };
         match call {
             // podman and Nomad do not repeat a failed ADD.
-            Call::Add(_) | Call::Allocate(_) => {
+            Call::Add(_) | Call::Allocate(_) | Call::MapPorts(_) => {
                 Self { timeout: ADD_TIMEOUT, waits_for_restart: true, ..usual }
             }
             Call::Del(_) | Call::Release(_) => Self { timeout: DEL_TIMEOUT, ..usual },

@@ -6,6 +6,7 @@
 mod address_request;
 mod ipam;
 mod misspellings;
+mod port_request;
 mod runtime_config;
 mod section;
 
@@ -16,13 +17,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_proto::Cidr;
-use weave_proto::local::cni::{AttachmentKey, CniError, DATA_DIR, ErrorCode, MAX_LINE, RUN_DIR, Settings};
+use weave_proto::local::cni::{
+    AttachmentKey, CniError, DATA_DIR, ErrorCode, MAX_LINE, PortMapping, RUN_DIR, Settings,
+};
 
 use crate::env::is_cni_name;
 use crate::version::{VERSIONS, Version};
 use address_request::AddressRequest;
 use ipam::Ipam;
 pub(crate) use misspellings::warnings;
+pub(crate) use port_request::PortRequest;
 use runtime_config::RuntimeConfig;
 use section::Section;
 
@@ -50,6 +54,8 @@ pub(crate) struct Conf {
     pub(crate) unsupported_request: Option<CniError>,
     /// The addresses that the runtime requests by the capability `ips`.
     pub(crate) ips: Vec<String>,
+    /// The ports that the runtime requests by the capability `portMappings`. Only ADD returns the error.
+    pub(crate) host_ports: Result<Vec<PortMapping>, CniError>,
 }
 
 impl Conf {
@@ -134,6 +140,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
         valid_attachments,
         unsupported_setting: unsupported_setting(&mut section)?,
         unsupported_request: runtime_config.unsupported_request(),
+        host_ports: runtime_config.host_ports(),
         ips: runtime_config.into_ips()?,
         prev_result: section.take("prevResult")?,
     })

@@ -1,7 +1,6 @@
 //! `weave-net`, the CNI plugin. Under the name `weave-ipam` it is an IPAM plugin for other CNI plugins. It is
 //! also the network driver `weave` for podman 5, which no longer uses CNI ([`netavark`]). Under the name
-//! `loopback` it stands in for the standard plugin ([`loopback`]), and under the name `portmap` it starts
-//! that plugin ([`portmap`]).
+//! `loopback` it stands in for the standard plugin ([`loopback`]).
 //!
 //! The container runtime starts this program for each pod, with the verb in the environment and the network's
 //! configuration on standard input. The program is a shim: the agent does the work.
@@ -21,11 +20,11 @@
 mod conf;
 mod delegate;
 mod env;
+mod host_ports;
 mod ipam;
 mod loopback;
 mod netavark;
 mod pending_del;
-mod portmap;
 mod prev_result;
 mod result;
 mod verbs;
@@ -60,7 +59,6 @@ enum Plugin {
 /// What the program's name and arguments ask for.
 enum Invocation {
     Cni(Plugin),
-    Portmap,
     Netavark { subcommand: Subcommand, netns: String },
     Version,
 }
@@ -69,7 +67,6 @@ impl Invocation {
     fn parse(mut arguments: impl Iterator<Item = OsString>) -> Self {
         let program = arguments.next().map(PathBuf::from);
         let plugin = match program.as_deref().and_then(Path::file_name).and_then(OsStr::to_str) {
-            Some("portmap") => return Self::Portmap,
             Some("weave-ipam") => Plugin::WeaveIpam,
             Some("loopback") => Plugin::Loopback,
             // The main plugin is installed under several names.
@@ -93,8 +90,6 @@ impl Invocation {
 fn main() -> ExitCode {
     match Invocation::parse(std::env::args_os()) {
         Invocation::Cni(plugin) => serve_runtime(plugin),
-        // This call returns only if the standard plugin cannot be started.
-        Invocation::Portmap => Failure::from(portmap::execute()).report(),
         Invocation::Netavark { subcommand, netns } => netavark::run(subcommand, netns),
         Invocation::Version => print_line(concat!("weave-net ", env!("CARGO_PKG_VERSION"))),
     }

@@ -6,8 +6,8 @@
 //! | subcommand | effect |
 //! |---|---|
 //! | `create` | checks the settings of a new network |
-//! | `setup NETNS` | the CNI verb ADD, then the standard plugin `portmap` if the container publishes ports |
-//! | `teardown NETNS` | `portmap` removes the ports, then the CNI verb DEL |
+//! | `setup NETNS` | the CNI verb ADD, then the published ports: by the standard plugin `portmap` if the host has it, or else by the agent |
+//! | `teardown NETNS` | `portmap` removes its ports, then the CNI verb DEL |
 //! | `info` | prints the version |
 
 mod network;
@@ -150,7 +150,11 @@ fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> 
         return Err(unsupported(&format!("a container with the fixed MAC address {mac}")));
     }
 
-    let conf = Conf { ips: static_ips.clone().unwrap_or_default(), ..container.network.to_conf()? };
+    let conf = Conf {
+        ips: static_ips.clone().unwrap_or_default(),
+        host_ports: ports::for_agent(container.port_mappings(), &environment),
+        ..container.network.to_conf()?
+    };
     let result = verbs::add(&environment, &conf, None)?;
     let prev_result = result.to_json(conf.version);
     if let Err(error) = ports::publish(container.port_mappings(), &environment, &prev_result) {

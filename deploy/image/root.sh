@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Creates the folder of files for weave's image: weave, its CNI plugin, the standard plugin portmap, iptables and their libraries, but no shell.
+# Creates the folder of files for weave's image: weave, its CNI plugin, iptables and their libraries, but no shell.
 # usage: root.sh FOLDER-OF-BINARIES ROOT [MACHINE PACKAGES]
-# portmap, iptables and the libraries come from this machine. With a machine type, for example aarch64, they come from the directory
+# iptables and the libraries come from this machine. With a machine type, for example aarch64, they come from the directory
 # PACKAGES that deploy/release/packages.sh has filled. The image then also gets their licences, and the binaries' LICENSES.txt.
 set -euo pipefail
 umask 022
@@ -66,25 +66,11 @@ list_libraries() {
     done
 }
 
-portmap=
-for directory in /usr/lib/cni /usr/libexec/cni /opt/cni/bin; do
-    if [ -z "$portmap" ] && [ -x "$system$directory/portmap" ]; then portmap=$system$directory/portmap; fi
-done
-[ -n "$portmap" ] || { echo "the CNI plugin portmap is missing: install containernetworking-plugins" >&2; exit 1; }
-
-for program in "$root/usr/bin/weave" "$root"/usr/sbin/xtables-* "$portmap"; do list_libraries "$program"; done | sort -u | while read -r library; do
+for program in "$root/usr/bin/weave" "$root"/usr/sbin/xtables-*; do list_libraries "$program"; done | sort -u | while read -r library; do
     # An absolute link in a package refers to a file of the packages.
     file=$system$library link=$(readlink "$system$library" || true)
     if [[ $link == /* ]]; then file=$system$link; fi
     install -D "$file" "$root$library"
-done
-
-# `weave setup-cni` copies this directory to a node without portmap. cni-shim/src/portmap.rs says why it has the libraries.
-bundle=$root/usr/lib/weave-portmap
-install -D "$portmap" "$bundle/portmap"
-for library in $(list_libraries "$portmap"); do
-    name=$(basename "$library")
-    ln --symbolic --relative --force "$root$library" "$bundle/${name/#ld-*/ld.so}"
 done
 
 # Mount points must exist, because the container's root file system is read-only.

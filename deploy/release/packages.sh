@@ -6,7 +6,7 @@ set -euo pipefail
 export LC_ALL=C
 
 # gcc-12-base has the licence of libgcc-s1.
-packages=(containernetworking-plugins gcc-12-base iptables libc6 libgcc-s1 libip4tc2 libip6tc2 libmnl0 libnftnl11 libxtables12)
+packages=(gcc-12-base iptables libc6 libgcc-s1 libip4tc2 libip6tc2 libmnl0 libnftnl11 libxtables12)
 folder=$1
 new=$folder.new
 rm -rf "$new"

@@ -83,11 +83,11 @@ pub(super) struct CniDirs {
 pub(super) const LONG_ABOUT: &str = "\
 Install the CNI plugins weave-net and weave-ipam, and the network 10-weave.conflist. A network file that was changed by \
 hand is not replaced. If podman uses netavark instead of CNI, install the network driver `weave` for it, too. \
-If Docker is installed, do the same for Docker. If the plugin loopback is missing, install one. The container image does the same for portmap.
+If Docker is installed, do the same for Docker. If the plugin loopback is missing, install one.
 
 The network includes the standard plugins portmap (hostPort) and bandwidth if they are installed in the plugins' \
-directory, because a runtime refuses a network with a missing plugin. The command names missing plugins and what pods \
-cannot do without them. The network offers CNI 1.1.0 (with STATUS and GC) if all its plugins support it.";
+directory, because a runtime refuses a network with a missing plugin. Without portmap, the agent maps host ports itself. \
+The command names other missing plugins and what pods cannot do without them. The network offers CNI 1.1.0 (with STATUS and GC) if all its plugins support it.";
 
 pub(super) fn install(
     args: &SetupCniArgs,
@@ -157,7 +157,7 @@ fn find_chained_plugins(
     Ok(chained)
 }
 
-/// Installs the CNI plugins, and `portmap` if the node has none.
+/// Installs the CNI plugins.
 fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Terminal<'_>) -> CommandResult {
     let bin_dir = &args.dirs.bin_dir;
     let source = match &args.plugin {
@@ -169,9 +169,14 @@ fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Te
 
     conflist::install_shim(names, &source, bin_dir)
         .map_err(failed_to("install the CNI plugin in", bin_dir))?;
-    let portmap = portmap::install(&source, bin_dir).map_err(failed_to("install portmap in", bin_dir))?;
-    for path in programs(names, bin_dir).into_iter().chain(portmap) {
+    for path in programs(names, bin_dir) {
         writeln!(terminal.out, "installed {}", path.display())?;
+    }
+    for ResetItem { what, outcome } in portmap::remove_if_unused(names, bin_dir, &args.dirs.conf_dir) {
+        match outcome {
+            Ok(_) => writeln!(terminal.out, "removed {what}, which is no longer used")?,
+            Err(error) => writeln!(terminal.err, "note: cannot remove {what}: {error}")?,
+        }
     }
     // This is no error, because the runtime may have rights that an init container lacks.
     if let Err(error) = conflist::try_shim(names, bin_dir) {

@@ -1,14 +1,27 @@
 //! Reads the section `runtimeConfig`, in which the runtime passes the values of capabilities.
 
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use weave_cni::log::warn;
-use weave_proto::local::cni::CniError;
+use weave_proto::local::cni::{CniError, PortMapping};
 
 use super::section::Section;
-use super::{Dns, unsupported};
+use super::{Dns, PortRequest, unsupported};
 
 /// The capabilities by which a runtime requests a MAC address or a range for the pod.
 const UNSUPPORTED_CAPABILITIES: [&str; 2] = ["mac", "ipranges"];
+
+/// An element of the capability `portMappings`.
+#[derive(Deserialize)]
+struct RawPortMapping {
+    #[serde(rename = "hostport")]
+    host_port: i64,
+    #[serde(rename = "containerport")]
+    container_port: i64,
+    protocol: Option<String>,
+    #[serde(rename = "hostip")]
+    host_address: Option<String>,
+}
 
 /// The section, with all keys in lower case.
 pub(super) struct RuntimeConfig(Map<String, Value>);
@@ -37,6 +50,20 @@ impl RuntimeConfig {
         Some(unsupported(&format!("runtimeConfig.{key}"), value, remedy))
     }
 
+    /// Returns the ports of the capability `portMappings`.
+    pub(super) fn host_ports(&self) -> Result<Vec<PortMapping>, CniError> {
+        let raw: Option<Vec<RawPortMapping>> =
+            Section::new("runtimeConfig.", self.0.clone()).take("portmappings")?;
+        let mut mappings = Vec::new();
+        for RawPortMapping { host_port, container_port, protocol, host_address } in raw.unwrap_or_default() {
+            let protocol = protocol.as_deref().unwrap_or("tcp");
+            let host_address = host_address.as_deref().unwrap_or_default();
+            mappings
+                .push(PortRequest { protocol, host_address, host_port, container_port, count: 1 }.check()?);
+        }
+        Ok(mappings)
+    }
+
     /// Returns the addresses of the capability `ips`.
     pub(super) fn into_ips(self) -> Result<Vec<String>, CniError> {
         Ok(Section::new("runtimeConfig.", self.0).take("ips")?.unwrap_or_default())
@@ -46,14 +73,15 @@ impl RuntimeConfig {
 /// Converts the keys of an object and of its nested objects to lower case. containerd writes `Servers` where
 /// CRI-O writes `servers`.
 fn lower_case(object: Map<String, Value>) -> Map<String, Value> {
-    let mut lowered = Map::new();
-    for (key, mut value) in object {
-        if let Value::Object(inner) = value {
-            value = Value::Object(lower_case(inner));
-        }
-        lowered.insert(key.to_lowercase(), value);
+    object.into_iter().map(|(key, value)| (key.to_lowercase(), lower_nested_keys(value))).collect()
+}
+
+fn lower_nested_keys(value: Value) -> Value {
+    match value {
+        Value::Object(inner) => Value::Object(lower_case(inner)),
+        Value::Array(elements) => elements.into_iter().map(lower_nested_keys).collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
     }
-    lowered
 }
 
 /// Returns the strings in the list at `key` of the capability `dns`.

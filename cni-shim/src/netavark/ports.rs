@@ -1,10 +1,12 @@
-//! Publishes the ports of a podman container with the standard CNI plugin `portmap`.
+//! Publishes the ports of a podman container with the standard CNI plugin `portmap`. On a host without it, the
+//! agent maps them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_proto::local::cni::{CniError, ErrorCode};
+use weave_proto::local::cni::{self, CniError, ErrorCode};
 
 use super::{CNI_VERSION, NETWORK};
+use crate::conf::PortRequest;
 use crate::delegate::Delegate;
 use crate::env::{Environment, Verb};
 
@@ -67,6 +69,34 @@ impl PortMapping {
     }
 }
 
+fn has_portmap(environment: &Environment) -> bool {
+    Delegate::find("portmap", environment, &[]).is_ok()
+}
+
+/// Returns the ports that the agent must map: none if the host has `portmap`.
+pub(super) fn for_agent(
+    mappings: &[PortMapping],
+    environment: &Environment,
+) -> Result<Vec<cni::PortMapping>, CniError> {
+    let mut checked = Vec::new();
+    if has_portmap(environment) {
+        return Ok(checked);
+    }
+    for mapping in mappings {
+        for protocol in mapping.protocol.split(',') {
+            let request = PortRequest {
+                protocol,
+                host_address: &mapping.host_ip,
+                host_port: mapping.host_port.into(),
+                container_port: mapping.container_port.into(),
+                count: mapping.range.max(1),
+            };
+            checked.push(request.check()?);
+        }
+    }
+    Ok(checked)
+}
+
 /// Publishes the ports. `portmap` finds the container's addresses in `prev_result`, the result of ADD.
 pub(super) fn publish(
     mappings: &[PortMapping],
@@ -81,7 +111,7 @@ pub(super) fn unpublish(mappings: &[PortMapping], environment: &Environment) -> 
     call_portmap(Verb::Del, mappings, environment, None)
 }
 
-/// Does nothing without ports, so that only containers with published ports need `portmap` to be installed.
+/// Does nothing without ports, or without `portmap`.
 fn call_portmap(
     verb: Verb,
     mappings: &[PortMapping],
@@ -89,7 +119,7 @@ fn call_portmap(
     prev_result: Option<&Value>,
 ) -> Result<(), CniError> {
     let port_mappings: Vec<_> = mappings.iter().flat_map(PortMapping::to_cni).collect();
-    if port_mappings.is_empty() {
+    if port_mappings.is_empty() || !has_portmap(environment) {
         return Ok(());
     }
 

@@ -3,13 +3,18 @@
 //! If the configuration names another IPAM plugin, the *delegate*, that plugin chooses the pod's address. Its
 //! answer is a `Lease`.
 
-use weave_proto::local::cni::{Add, AddResult, Answer, BootTime, Call, CniError, ErrorCode, Settings};
+use weave_cni::log::warn;
+use weave_proto::local::cni::{
+    Add, AddResult, Answer, BootTime, Call, CniError, ErrorCode, HostPorts, PortMapping, Settings,
+};
 use weave_proto::ports::DNS_ADDRESS;
 
+use super::detach::del_without_delegate;
 use crate::agent::{now, request_accepted, unexpected};
 use crate::conf::{Conf, Dns};
 use crate::delegate::{Delegate, Lease};
 use crate::env::Environment;
+use crate::host_ports;
 use crate::netns::PodNetns;
 use crate::prev_result::parse_routes;
 use crate::result::CniResult;
@@ -22,12 +27,14 @@ pub(crate) fn add(
 ) -> Result<CniResult, CniError> {
     let begun = now();
     refuse_unsupported(environment, conf)?;
+    let mappings = conf.host_ports.clone()?;
     let previous = conf.prev_result.as_ref().map(CniResult::read).transpose()?;
     let netns = PodNetns::open(&environment.netns)?;
 
     let lease = delegate.map(Delegate::add).transpose()?;
-    let outcome =
-        add_call(environment, conf, lease.as_ref(), begun).and_then(|call| attach(conf, call, &netns));
+    let outcome = add_call(environment, conf, lease.as_ref(), begun)
+        .and_then(|call| attach(conf, call, &netns))
+        .and_then(|attached| map_ports(environment, conf, &attached, mappings).map(|()| attached));
     let attached = match (outcome, delegate) {
         (Ok(attached), _) => attached,
         (Err(error), Some(delegate)) => return Err(delegate.release_after_failure(error)),
@@ -93,6 +100,23 @@ fn attach(conf: &Conf, call: Add, netns: &PodNetns) -> Result<AddResult, CniErro
         Answer::Attached(attached) => Ok(attached),
         other @ (Answer::Allocated(_) | Answer::Done | Answer::Refused(_)) => Err(unexpected(&other)),
     }
+}
+
+/// Gives the attached pod its host ports. If that fails, detaches it again.
+fn map_ports(
+    environment: &Environment,
+    conf: &Conf,
+    attached: &AddResult,
+    mappings: Vec<PortMapping>,
+) -> Result<(), CniError> {
+    let addresses = attached.addresses.iter().map(|assigned| assigned.address).collect();
+    let mapped = host_ports::map(environment, conf, HostPorts { addresses, mappings });
+    if mapped.is_err()
+        && let Err(error) = del_without_delegate(environment, conf)
+    {
+        warn(format_args!("cannot undo the failed ADD: {error}"));
+    }
+    mapped
 }
 
 /// Returns an error if the configuration or the runtime wants something for the pod that weave does not

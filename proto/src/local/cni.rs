@@ -10,6 +10,7 @@
 
 mod attachment_key;
 mod error;
+mod host_ports;
 
 use std::net::IpAddr;
 
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::attachment_key::AttachmentKey;
 pub use self::error::{CniError, ErrorCode};
+pub use self::host_ports::{HostPorts, MapPorts, PortMapping, PortProtocol};
 use crate::Cidr;
 pub use crate::name::{mac_from_text, mac_to_text};
 use crate::peer::labels::ContainerLabels;
@@ -36,8 +38,8 @@ pub const DATA_DIR: &str = "/var/lib/weave";
 /// The folder of pending DELs in the data directory.
 pub const PENDING_DELS: &str = "cni/del";
 
-/// The directory next to the shim with the standard plugin `portmap` and its C library, on a node that had no
-/// `portmap`.
+/// The directory next to the shim in which the image of 0.5.0 installed the standard plugin `portmap`, on a node
+/// that had none.
 pub const PORTMAP_BUNDLE: &str = "weave-portmap";
 
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
@@ -112,6 +114,8 @@ pub enum Call {
     Prune(Gc),
     /// Replaces the name and the labels of an attached container. No descriptors.
     Describe(Describe),
+    /// Follows ADD if the runtime requests host ports. No descriptors.
+    MapPorts(MapPorts),
 }
 
 /// Replaces the name and the labels of an attached container.

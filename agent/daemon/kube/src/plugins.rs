@@ -2,8 +2,9 @@
 //!
 //! The container runtime starts such a pod without an error, and does not call the plugin once it is
 //! installed. So the agent records for each pod whether the network configuration had the plugin in time. The
-//! record is a file in the run directory, because it must outlast the agent: operators usually reinstall
-//! `portmap` by deleting the agent's pod.
+//! record is a file in the run directory, because it must outlast the agent.
+//!
+//! The agent stands in for `portmap`, so only a pod that started under an older release can lack its host ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -137,8 +138,10 @@ fn warning(
         if users.is_empty() {
             continue;
         }
+        let mut remedy = "Create them again";
         if let Some((_, problem)) = missing.iter().find(|(absent, _)| *absent == plugin) {
             warnings.push(problem.to_string());
+            remedy = "Once it is installed, create them again";
         }
         let affected: BTreeSet<_> = users
             .iter()
@@ -147,7 +150,7 @@ fn warning(
             .collect();
         if !affected.is_empty() {
             warnings.push(format!(
-                "these pods need the CNI plugin {}, but have started without it: {}. Once it is installed, create them again",
+                "these pods need the CNI plugin {}, but have started without it: {}. {remedy}",
                 plugin.name(),
                 abridged(&affected, MAX_NAMED_PODS)
             ));
@@ -193,8 +196,8 @@ mod tests {
         needed_plugins(&serde_json::from_value(pod).unwrap())
     }
 
-    fn host_port_of(pod: &str, has_address: bool) -> PluginUse {
-        PluginUse { pod: format!("shop/{pod}"), uid: format!("uid-{pod}"), has_address, plugin: Portmap }
+    fn limit_of(pod: &str, has_address: bool) -> PluginUse {
+        PluginUse { pod: format!("shop/{pod}"), uid: format!("uid-{pod}"), has_address, plugin: Bandwidth }
     }
 
     #[test]
@@ -214,18 +217,18 @@ mod tests {
         let missing = conflist::missing_chained_plugins(dir.path());
         assert_eq!(warning(&missing, &[], &Starts::new()), None);
 
-        let mut uses = vec![host_port_of("early", true)];
+        let mut uses = vec![limit_of("early", true)];
         let starts = update_starts(&Starts::new(), &uses, &[]);
-        uses.push(host_port_of("broken", false));
-        let starts = update_starts(&starts, &uses, &[Portmap]);
+        uses.push(limit_of("broken", false));
+        let starts = update_starts(&starts, &uses, &[Bandwidth]);
         let text = warning(&missing, &uses, &starts).unwrap();
-        assert!(text.contains("portmap is not in") && text.contains(": shop/broken."), "{text}");
-        assert!(!text.contains("bandwidth") && !text.contains("early"), "{text}");
+        assert!(text.contains("bandwidth is not in") && text.contains(": shop/broken."), "{text}");
+        assert!(!text.contains("portmap") && !text.contains("early"), "{text}");
 
         // The plugin is back, and the agent has restarted.
         let file = dir.path().join(POD_PLUGINS);
         write_starts(&file, &starts);
-        uses.push(host_port_of("late", true));
+        uses.push(limit_of("late", true));
         let starts = update_starts(&read_starts(&file), &uses, &[]);
         let text = warning(&[], &uses, &starts).unwrap();
         assert!(text.contains(": shop/broken.") && !text.contains("is not in"), "{text}");

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
-use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort};
+use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, HostPorts, PodPort};
 use weave_proto::{Cidr, Ipv6Range};
 
 /// Assigns addresses to attachments. All changes are on the disk before a method returns.
@@ -73,6 +73,9 @@ pub trait PortManager: Send + Sync + 'static {
 
     /// Returns an error that says what is missing, if the port's state is incomplete.
     fn check(&self, port: PodPort) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Replaces the host ports of all pods. If several pods want one port, the last of them gets it.
+    fn set_host_ports(&self, pods: Vec<HostPorts>) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Updates the identities of containers and the network policies from
     /// [`Cni::containers`](crate::Cni::containers), and waits until they are in force. Does nothing by

@@ -81,6 +81,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             );
             return Err(CniError::new(ErrorCode::AlreadyAttached, msg).with_details("DEL must come first"));
         }
+        self.unmap_ports(key).await?;
         // The allocator keeps the attachment's address, so that this ADD can get it again.
         self.ports.detach(port).await.map_err(|reason| CniError::new(ErrorCode::Kernel, reason.to_string()))
     }

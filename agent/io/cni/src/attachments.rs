@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, PodPort};
+use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, HostPorts, PodPort};
 
 pub use self::files::{AttachmentFiles, FileError};
 use super::docker_names::{self, container_name, has_endpoint_id, is_endpoint};
@@ -27,6 +27,8 @@ pub struct Attachment {
     pub(crate) kind: AttachmentKind,
     /// The container's name and labels. `None` if its runtime has not reported any.
     pub(crate) description: Option<ContainerDescription>,
+    /// `None` unless the agent maps ports of the node to the container.
+    pub(crate) host_ports: Option<HostPorts>,
 }
 
 /// Why an attachment needs a file.
@@ -38,7 +40,7 @@ pub(crate) enum AttachmentKind {
     AddressOnly { network: String },
     /// An endpoint of Docker. The allocator has its port.
     Endpoint(Endpoint),
-    /// A container with a name or labels. The allocator has everything else.
+    /// A container with a name, labels or host ports. The allocator has everything else.
     DescriptionOnly,
 }
 
@@ -64,7 +66,7 @@ pub(crate) struct JoinedEndpoint {
 
 impl Attachment {
     pub(crate) const fn new(key: AttachmentKey, begun: BootTime, kind: AttachmentKind) -> Self {
-        Self { key, begun, kind, description: None }
+        Self { key, begun, kind, description: None, host_ports: None }
     }
 
     /// Returns the port of a pod whose address another IPAM plugin assigned.
@@ -77,7 +79,7 @@ impl Attachment {
         matches!(self.kind, AttachmentKind::ExternalPod { .. })
     }
 
-    /// Returns whether the file exists only for the container's name and labels.
+    /// Returns whether the file exists only for the container's name, labels and host ports.
     pub const fn is_only_description(&self) -> bool {
         matches!(self.kind, AttachmentKind::DescriptionOnly)
     }
@@ -137,6 +139,8 @@ struct StoredAttachment {
     description: Option<ContainerDescription>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     joined: Option<JoinedEndpoint>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host_ports: Option<HostPorts>,
 }
 
 /// Stores `None` as `""`, because released versions require a string.
@@ -158,7 +162,8 @@ mod none_as_empty {
 
 impl From<StoredAttachment> for Attachment {
     fn from(stored: StoredAttachment) -> Self {
-        let StoredAttachment { key, network, begun, port, has_ipv6, description, joined } = stored;
+        let StoredAttachment { key, network, begun, port, has_ipv6, description, joined, host_ports } =
+            stored;
         // Only an external pod has its port in the file. A description has no network and has joined nothing.
         // The two other kinds differ by their keys.
         let kind = match port {
@@ -167,7 +172,7 @@ impl From<StoredAttachment> for Attachment {
             None if is_endpoint(&key) => AttachmentKind::Endpoint(Endpoint { has_ipv6, joined }),
             None => AttachmentKind::AddressOnly { network },
         };
-        Self { key, begun, kind, description }
+        Self { key, begun, kind, description, host_ports }
     }
 }
 
@@ -181,6 +186,7 @@ impl From<Attachment> for StoredAttachment {
             key: attachment.key,
             begun: attachment.begun,
             description: attachment.description,
+            host_ports: attachment.host_ports,
         }
     }
 }

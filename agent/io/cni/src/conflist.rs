@@ -10,6 +10,7 @@
 //! Both files are replaced by renaming a temporary file within the directory. A running program cannot be
 //! overwritten, and containerd does not notice a file that is moved in from another directory.
 
+mod bundled_portmap;
 mod networks;
 mod plugins;
 mod shim;
@@ -26,6 +27,7 @@ use weave_proto::Names;
 use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 
 use super::Paths;
+pub use bundled_portmap::portmap_launcher;
 pub use networks::{EARLY_FILE, FILE, PreferredNetwork, networks, path, preferred_network, uses_shim};
 use networks::{plugins_of, read};
 use plugins::installed_plugins;
@@ -33,7 +35,7 @@ pub use plugins::{
     ChainedPlugin, MissingPlugin, StandardPlugin, broken_links, find_standard_plugins,
     missing_chained_plugins,
 };
-pub use shim::{BrokenShim, install_program, install_shim, own_loopback, try_shim};
+pub use shim::{BrokenShim, install_shim, own_loopback, try_shim};
 use versions::{NEWEST_VERSION, VERSION};
 
 /// The CNI versions that the configuration always offers.
@@ -84,6 +86,9 @@ struct ShimEntry<'a> {
     #[serde(rename = "type")]
     plugin: &'static str,
     hairpin_mode: bool,
+    /// Makes the runtime pass the host ports to the shim, if no `portmap` follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capabilities: Option<PortmapCapabilities>,
     #[serde(skip_serializing_if = "Option::is_none")]
     run_dir: Option<&'a Path>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -122,12 +127,15 @@ impl From<StandardPlugin> for StandardEntry {
     }
 }
 
-/// Returns the standard plugins that the configuration at `path` does not run. The list is empty if the file
-/// is missing, unreadable or invalid, because no pod can start then.
+/// Returns the standard plugins that the configuration at `path` neither runs nor replaces. The list is empty
+/// if the file is missing, unreadable or invalid, because no pod can start then.
 pub fn omitted_plugins(path: &Path) -> Vec<StandardPlugin> {
     let Some(network) = read(path) else { return Vec::new() };
     let mut omitted = StandardPlugin::ALL.to_vec();
     omitted.retain(|standard| !plugins_of(&network).any(|plugin| type_of(plugin) == Some(standard.name())));
+    if plugins_of(&network).any(|plugin| plugin["capabilities"]["portMappings"] == true) {
+        omitted.retain(|&standard| standard != StandardPlugin::Portmap);
+    }
     omitted
 }
 
@@ -159,8 +167,8 @@ impl Conflist {
             for supports_newest in [false, true] {
                 let chained =
                     plugins.iter().map(|&plugin| ChainedPlugin { plugin, supports_newest }).collect();
-                let earlier = Self { chained, paths: self.paths.clone() };
-                if earlier.render() == *found {
+                let earlier = Self { chained, paths: self.paths.clone() }.render();
+                if earlier == *found || without_shim_capabilities(earlier) == *found {
                     return true;
                 }
             }
@@ -202,6 +210,14 @@ impl KubeletConflist {
     }
 }
 
+/// Returns a configuration as releases up to 0.5.0 wrote it.
+fn without_shim_capabilities(mut network: Value) -> Value {
+    if let Some(shim) = network.pointer_mut("/plugins/0").and_then(Value::as_object_mut) {
+        shim.remove("capabilities");
+    }
+    network
+}
+
 /// Returns the list of plugins in the file at `path`. It is empty if the file is missing or invalid, because
 /// the runtime then runs no plugins either.
 fn read_chain(path: &Path) -> io::Result<Vec<Value>> {
@@ -224,14 +240,17 @@ fn read_chain(path: &Path) -> io::Result<Vec<Value>> {
 /// Returns the entries of the shim and of the standard plugins that follow it.
 fn own_plugins(paths: &Paths, standard: impl Iterator<Item = StandardPlugin>) -> Vec<Value> {
     let Paths { run_dir, data_dir, names } = paths;
+    let standard: Vec<_> = standard.collect();
+    let has_portmap = standard.contains(&StandardPlugin::Portmap);
     let shim = ShimEntry {
         plugin: names.plugin,
         hairpin_mode: true,
+        capabilities: if has_portmap { None } else { Some(PortmapCapabilities { port_mappings: true }) },
         run_dir: if run_dir == Path::new(RUN_DIR) { None } else { Some(run_dir) },
         data_dir: if data_dir == Path::new(DATA_DIR) { None } else { Some(data_dir) },
     };
     let mut plugins = vec![json!(shim)];
-    plugins.extend(standard.map(|plugin| json!(StandardEntry::from(plugin))));
+    plugins.extend(standard.into_iter().map(|plugin| json!(StandardEntry::from(plugin))));
     plugins
 }
 

@@ -1,4 +1,4 @@
-//! DEL: removes a pod's veth pair, the state of its port, its file and its address, in this order.
+//! DEL: removes a pod's veth pair, its host ports, the state of its port, its file and its address, in this order.
 //!
 //! The stored attachment names the veth pair. Without it, the veth pair is searched by the names that this
 //! attachment can have, and recognised by its alias. If it is not found, and the shim could open the pod's
@@ -107,6 +107,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if let Some(names) = &self.names {
             names.remove_container(key);
         }
+        self.unmap_ports(key).await?;
         if let Some(port) = port {
             let name = port.host_interface.clone();
             self.ports.detach(port).await.map_err(|reason| {

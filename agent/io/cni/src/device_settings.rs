@@ -31,3 +31,10 @@ pub(super) fn arp_notify() -> LinkAttribute {
     settings.arp_notify = 1;
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
 }
+
+/// Returns the setting `route_localnet`: packets from 127.0.0.1 may be routed to the interface.
+pub(super) fn route_localnet() -> LinkAttribute {
+    let mut settings = InetDevConf::default();
+    settings.route_localnet = 1;
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])])
+}

@@ -62,6 +62,7 @@ mod failures;
 mod former_addresses;
 mod forwarding;
 mod gc;
+mod host_ports;
 mod ipam;
 mod locks;
 mod neighbours;
@@ -132,6 +133,8 @@ pub struct Cni<A, P> {
     attached: Notify,
     /// True when the stale addresses of the last run are freed.
     has_started: watch::Sender<bool>,
+    /// Locked while the host ports are read from the files and written to the kernel.
+    host_ports_update: tokio::sync::Mutex<()>,
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -150,6 +153,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             failures: watch::Sender::default(),
             attached: Notify::new(),
             has_started: watch::Sender::new(false),
+            host_ports_update: tokio::sync::Mutex::default(),
             paths,
         }
     }

@@ -81,6 +81,10 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
         self.cni.run_pending_dels().await;
         self.cni.free_stale_addresses().await;
         self.cni.remove_stale_names().await;
+        if let Err(error) = self.cni.update_host_ports().await {
+            // The status names both causes: unreadable files, and rules that the kernel refuses.
+            tracing::debug!(%error, "cannot restore the host ports of pods");
+        }
         self.cni.has_started.send_replace(true);
 
         let mut requests = JoinSet::new();
@@ -177,6 +181,7 @@ const fn verb(call: &Call) -> &'static str {
         Call::Verify(_) => "ipam-check",
         Call::Prune(_) => "ipam-gc",
         Call::Describe(_) => "describe",
+        Call::MapPorts(_) => "map-ports",
     }
 }
 
@@ -204,6 +209,7 @@ async fn perform<A: AddressAllocator, P: PortManager>(
         Call::Verify(verify) => cni.verify(verify).await?,
         Call::Prune(gc) => cni.prune(gc).await?,
         Call::Describe(describe) => cni.describe(&describe.key, describe.description.clone()).await?,
+        Call::MapPorts(request) => cni.map_ports(request).await?,
     }
     Ok(Answer::Done)
 }

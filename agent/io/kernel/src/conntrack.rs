@@ -12,7 +12,7 @@ use weave_nftables::uapi::NFPROTO_IPV4;
 use weave_nftables::{IpFamily, Message};
 
 pub use self::connection::Connection;
-pub use self::delete::{delete_entries, delete_udp_entries, delete_untranslated};
+pub use self::delete::{delete_connections, delete_entries, delete_udp_entries, delete_untranslated};
 pub use self::entry::Tuple;
 use self::entry::{SUBSYSTEM, for_each_entry, list_all, tuples};
 pub use self::label::{LabelChanges, set_label};

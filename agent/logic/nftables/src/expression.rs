@@ -104,6 +104,8 @@ pub enum Expression {
     DestinationNat(IpAddr),
     /// Looks the value up in a map of addresses, and translates the destination to the result.
     DestinationNatByMap(IpFamily, String),
+    /// Looks the value up in a map of addresses with ports, and translates the destination to the result.
+    DestinationNatToEndpoint(IpFamily, String),
     /// Translates the source address of the connection, and chooses a random source port.
     SourceNat(IpAddr),
     /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
@@ -295,6 +297,16 @@ impl Rule {
     /// Translates the destination if it is a key of the map.
     pub fn destination_nat_by_map(self, family: IpFamily, map: &str) -> Self {
         self.load([family.destination()]).with(Expression::DestinationNatByMap(family, map.to_owned()))
+    }
+
+    /// Translates the destination's address and port if the fields together are a key of the map.
+    pub fn destination_nat_to_endpoint(
+        self,
+        fields: impl IntoIterator<Item = Field>,
+        family: IpFamily,
+        map: &str,
+    ) -> Self {
+        self.load(fields).with(Expression::DestinationNatToEndpoint(family, map.to_owned()))
     }
 
     /// Translates the source address, and chooses a random source port.

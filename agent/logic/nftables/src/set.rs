@@ -84,6 +84,8 @@ pub enum MapValue {
     Verdict,
     /// A value of this type.
     Data(KeyField),
+    /// An address of this family and a port, each padded to four bytes.
+    Endpoint(IpFamily),
 }
 
 /// A set, or a map from keys to verdicts or values.
@@ -169,6 +171,11 @@ impl Set {
             Some(MapValue::Data(value)) => {
                 set.number(NFTA_SET_DATA_TYPE, value.type_number());
                 set.number(NFTA_SET_DATA_LEN, value.length());
+            }
+            Some(MapValue::Endpoint(family)) => {
+                let address = KeyField::address(family);
+                set.number(NFTA_SET_DATA_TYPE, address.type_number() << TYPE_BITS | TYPE_INET_SERVICE);
+                set.number(NFTA_SET_DATA_LEN, address.length() + REGISTER_LEN);
             }
             None => {}
         }

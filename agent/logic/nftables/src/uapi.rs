@@ -178,6 +178,7 @@ pub const NFTA_META_SREG: u16 = 3;
 pub const NFTA_NAT_TYPE: u16 = 1;
 pub const NFTA_NAT_FAMILY: u16 = 2;
 pub const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+pub const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 pub const NFTA_NAT_FLAGS: u16 = 7;
 
 pub const NFTA_OBJ_TABLE: u16 = 1;

@@ -153,6 +153,10 @@ impl PortManager for FakePorts {
         self.state().bridge.clone()
     }
 
+    async fn set_host_ports(&self, _: Vec<weave_proto::local::cni::HostPorts>) -> Result<(), String> {
+        Ok(())
+    }
+
     async fn wait_for_bridge(&self) -> Result<BridgeInfo, String> {
         self.bridge()
     }

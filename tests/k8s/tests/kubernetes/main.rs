@@ -13,6 +13,7 @@ mod ipv6;
 mod live_migration;
 mod migration;
 mod one_mesh;
+mod outside_clients;
 mod pod_cidr;
 mod policies;
 mod push;

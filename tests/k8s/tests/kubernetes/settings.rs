@@ -50,7 +50,7 @@ fn long_password_from_a_secret_encrypts_packets_and_missing_plugins_are_reported
         cluster.wait_ready()?;
         check_encryption(&cluster)?;
         check_warnings_in_logs(&cluster)?;
-        check_host_port_needs_portmap(&cluster).with_context(|| cluster.diagnosis())
+        check_installing_plugins(&cluster).with_context(|| cluster.diagnosis())
     });
 }
 
@@ -131,33 +131,33 @@ fn check_warnings_in_logs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the Node names a pod that has started without `portmap` for as long as the pod exists, and that a link to the plugin helps without a restart.
-fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
+/// Checks that the Node names a pod that has started without `bandwidth` for as long as the pod exists, and that the agent
+/// uses links to the standard plugins without a restart.
+fn check_installing_plugins(cluster: &Cluster) -> Result<()> {
     let (kubectl, node) = (cluster.kubectl(), cluster.node("node2")?);
     let create = |name: &str, port: u16| {
         let mut pod = pod(name, "node2");
+        pod["metadata"]["annotations"] = json!({"kubernetes.io/ingress-bandwidth": "8M"});
         pod["spec"]["containers"][0]["ports"][0]["hostPort"] = json!(port);
-        kubectl.apply(&pod.to_string())
+        kubectl.apply(&pod.to_string())?;
+        eventually("the hostPort responds", || {
+            http_get_from_host(cluster.plane().host(), &node.host().address().to_string(), port, "hostname")
+        })
     };
     let conditions = || anyhow::Ok(kubectl.get(&["node", "node2"])?["status"]["conditions"].to_string());
     cluster.responding_pod("two", "127.0.0.1", HTTP_PORT).context("without the standard loopback")?;
     ensure!(!conditions()?.contains("WeaveMissingPlugin"), "a plugin is reported that no pod needs");
-    node.run("rm", &["/opt/cni/bin/portmap"])?;
-    eventually("the agent misses the plugin", || {
-        let conflist = node.run("cat", &["/etc/cni/net.d/10-weave.conflist"])?;
-        ensure!(!conflist.contains("portmap"), "{conflist}");
-        Ok(())
-    })?;
     create("early", 8888)?;
     eventually("the Node names the plugin and the pod", || {
         let shown = conditions()?;
-        let words = ["WeaveMissingPlugin", "portmap", "default/early"];
-        ensure!(words.iter().all(|word| shown.contains(word)), "{shown}");
+        let words = ["WeaveMissingPlugin", "bandwidth", "default/early"];
+        ensure!(words.iter().all(|word| shown.contains(word)) && !shown.contains("portmap"), "{shown}");
         Ok(())
     })?;
-    node.run("ln", &["-s", "/usr/lib/cni/portmap", "/opt/cni/bin/"])?;
-    eventually("the agent has found the plugin", || {
-        node.run("grep", &["portmap", "/etc/cni/net.d/10-weave.conflist"])?;
+    node.run("ln", &["-s", "/usr/lib/cni/portmap", "/usr/lib/cni/bandwidth", "/opt/cni/bin/"])?;
+    eventually("the agent has found the plugins", || {
+        let conflist = node.run("cat", &["/etc/cni/net.d/10-weave.conflist"])?;
+        ensure!(conflist.contains("portmap") && conflist.contains("bandwidth"), "{conflist}");
         let shown = conditions()?;
         ensure!(shown.contains("default/early") && !shown.contains("is not in"), "{shown}");
         Ok(())
@@ -169,10 +169,11 @@ fn check_host_port_needs_portmap(cluster: &Cluster) -> Result<()> {
         Ok(())
     })?;
     create("late", 8889)?;
-    eventually("the hostPort responds", || {
-        http_get_from_host(cluster.plane().host(), &node.host().address().to_string(), 8889, "hostname")
+    eventually("only the node's portmap has rules", || {
+        let rules = node.run("bash", &["-c", "iptables-save -t nat && nft list tables"])?;
+        ensure!(rules.contains("CNI-DN-") && !rules.contains("weave_ports"), "{rules}");
+        Ok(())
     })
-    .map(drop)
 }
 
 fn check_pods_reach_each_other(cluster: &Cluster, one: &str, two: &str) -> Result<()> {

@@ -11,6 +11,7 @@ mod docker;
 mod external_ipam;
 mod faulty_disk;
 mod gvisor;
+mod host_ports;
 mod lost_del;
 mod podman;
 mod policy_dir;

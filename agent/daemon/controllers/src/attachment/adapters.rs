@@ -13,9 +13,11 @@ use tokio::time::sleep;
 use weave_cni_server::{AddressError, BridgeInfo, PortManager};
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
+use weave_kernel::KernelError;
+use weave_node::host_ports::HostPortTable;
 use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
-use weave_proto::local::cni::{AttachmentKey, PodPort};
+use weave_proto::local::cni::{AttachmentKey, HostPorts, PodPort};
 use weave_proto::{Cidr, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
@@ -45,6 +47,7 @@ pub struct AllocatorAdapter {
 pub struct NodeAdapter {
     pub names: &'static Names,
     pub node: NodeNetwork,
+    pub host_ports: HostPortTable,
     pub policies: PolicyHandle,
     pub flow_log: FlowLogHandle,
     /// `None` in Kubernetes.
@@ -81,6 +84,8 @@ pub enum PortError {
     Policies(Box<dyn Error + Send + Sync>),
     #[error(transparent)]
     Network(#[from] net::NetError),
+    #[error(transparent)]
+    HostPorts(KernelError),
     #[error(transparent)]
     Update(#[from] UpdateError),
 }
@@ -250,6 +255,10 @@ impl PortManager for NodeAdapter {
 
     async fn check(&self, port: PodPort) -> Result<(), PortError> {
         self.node.check(port).await.map_err(PortError::Network)
+    }
+
+    async fn set_host_ports(&self, pods: Vec<HostPorts>) -> Result<(), PortError> {
+        self.host_ports.set(pods).await.map_err(PortError::HostPorts)
     }
 
     async fn update_containers(&self) -> Result<(), PortError> {

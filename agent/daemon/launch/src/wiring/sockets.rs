@@ -15,6 +15,7 @@ use weave_controllers::flow_log::MeshFlows;
 use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_dns::ServiceRegistry;
+use weave_node::host_ports::HostPortTable;
 use weave_node::policy::PolicyHandle;
 use weave_settings::Settings;
 
@@ -87,7 +88,8 @@ impl Wiring {
 
     /// Starts the socket for the CNI plugin in Kubernetes, where the cluster supplies identities and policies.
     pub(super) fn serve_pods(&mut self, settings: &Settings, traffic: &TrafficHandles) -> Result<()> {
-        let cni = self.new_cni(self.node_adapter(settings, traffic));
+        let node = self.node_adapter(settings, traffic)?;
+        let cni = self.new_cni(node);
         self.spawn_cni_socket(cni)
     }
 
@@ -100,7 +102,7 @@ impl Wiring {
         traffic: &TrafficHandles,
     ) -> Result<()> {
         let ContainerParts { policy_sources, follower, dns_services } = parts;
-        let mut node = self.node_adapter(settings, traffic);
+        let mut node = self.node_adapter(settings, traffic)?;
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
@@ -141,9 +143,13 @@ impl Wiring {
         }
     }
 
-    /// Returns an adapter that does not report new containers to the tasks for identities and policies.
-    fn node_adapter(&self, settings: &Settings, traffic: &TrafficHandles) -> NodeAdapter {
-        NodeAdapter {
+    /// Returns an adapter that does not report new containers to the tasks for identities and policies. Starts the
+    /// task for its host ports.
+    fn node_adapter(&mut self, settings: &Settings, traffic: &TrafficHandles) -> Result<NodeAdapter> {
+        let host_ports = HostPortTable::open(self.notes.clone())?;
+        self.spawn_endless("the table of host ports", EarlyEnd::Unexpected, host_ports.clone().keep());
+        Ok(NodeAdapter {
+            host_ports,
             identity_updates: None,
             policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),
@@ -157,7 +163,7 @@ impl Wiring {
             dns_domain: derived::dns_domain(settings),
             is_hidden: self.hidden.subscribe(),
             notes: self.notes.clone(),
-        }
+        })
     }
 
     /// Creates the handler that attaches and detaches containers.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::bundled_portmap::portmap_launcher;
 use super::versions::{NEWEST_VERSION, query_versions};
 
 /// The standard plugin that containerd calls for each pod. weave's own plugin can stand in for it.
@@ -23,7 +24,7 @@ pub struct ChainedPlugin {
 /// A plugin of the package containernetworking-plugins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StandardPlugin {
-    /// Forwards host ports.
+    /// Forwards host ports. Without it, the agent does that.
     Portmap,
     /// Limits a pod's bandwidth.
     Bandwidth,
@@ -41,11 +42,11 @@ impl StandardPlugin {
         }
     }
 
-    /// Returns what does not work without the plugin.
-    const fn consequence(self) -> &'static str {
+    /// Returns what does not work without the plugin. `None` if weave stands in for it.
+    const fn consequence(self) -> Option<&'static str> {
         match self {
-            Self::Portmap => "hostPort of pods has no effect",
-            Self::Bandwidth => "the bandwidth annotations of pods have no effect",
+            Self::Portmap => None,
+            Self::Bandwidth => Some("the bandwidth annotations of pods have no effect"),
         }
     }
 }
@@ -108,14 +109,19 @@ pub fn broken_links(bin_dir: &Path) -> impl Iterator<Item = String> {
 }
 
 pub(super) fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
-    StandardPlugin::ALL.into_iter().filter(|plugin| is_installed(bin_dir, plugin.name()))
+    StandardPlugin::ALL.into_iter().filter(|&plugin| {
+        let is_bundled = plugin == StandardPlugin::Portmap && portmap_launcher(bin_dir).is_some();
+        is_installed(bin_dir, plugin.name()) && !is_bundled
+    })
 }
 
-/// Returns the standard plugins that the configuration must leave out.
+/// Returns the standard plugins that are not installed, if pods cannot do something without them.
 pub fn missing_chained_plugins(bin_dir: &Path) -> Vec<(StandardPlugin, MissingPlugin)> {
     let mut all = Vec::new();
     for plugin in StandardPlugin::ALL {
-        if let Some(missing) = MissingPlugin::find(bin_dir, plugin.name(), plugin.consequence()) {
+        if let Some(consequence) = plugin.consequence()
+            && let Some(missing) = MissingPlugin::find(bin_dir, plugin.name(), consequence)
+        {
             all.push((plugin, missing));
         }
     }

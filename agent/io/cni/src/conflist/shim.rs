@@ -91,7 +91,7 @@ pub fn install_shim(names: &Names, shim: &Path, bin_dir: &Path) -> io::Result<()
 }
 
 /// Writes an executable file, unless it has this content already.
-pub fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
+fn install_program(path: &Path, binary: &[u8]) -> io::Result<()> {
     let is_same = read_program(path).is_some_and(|installed| installed == binary);
     if is_same && std::fs::metadata(path)?.permissions().mode() & EXECUTE_BITS == EXECUTE_BITS {
         return Ok(());

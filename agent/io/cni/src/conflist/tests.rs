@@ -71,9 +71,37 @@ fn version_1_1_0_is_listed_only_if_all_plugins_support_it() {
 fn directories_other_than_the_default_are_written() {
     let paths = Paths { run_dir: "/run/other".into(), data_dir: "/data".into(), names: &USUAL };
     let document = Conflist { paths, chained: vec![] }.render();
-    let shim =
-        json!({ "type": "weave-net", "hairpinMode": true, "runDir": "/run/other", "dataDir": "/data" });
+    let shim = json!({
+        "type": "weave-net", "hairpinMode": true, "runDir": "/run/other", "dataDir": "/data",
+        "capabilities": { "portMappings": true },
+    });
     assert_eq!(document["plugins"], json!([shim]));
+}
+
+#[test]
+fn shim_gets_the_host_ports_unless_the_node_has_its_own_portmap() {
+    let dir = tempfile::tempdir().unwrap();
+    let (own, path) = (for_kubelet(dir.path()), dir.path().join(FILE));
+    let mapper = || {
+        own.install(&path).unwrap();
+        assert_eq!(omitted_plugins(&path), [StandardPlugin::Bandwidth]);
+        let network = read(&path).unwrap();
+        let mappers = plugins_of(&network).filter(|plugin| plugin["capabilities"]["portMappings"] == true);
+        mappers.filter_map(type_of).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(mapper(), "weave-net");
+    std::fs::create_dir(dir.path().join("weave-portmap")).unwrap();
+    std::fs::write(dir.path().join("portmap"), "the launcher of weave-portmap").unwrap();
+    assert_eq!(mapper(), "weave-net");
+    std::fs::write(dir.path().join("portmap"), "the node's own").unwrap();
+    assert_eq!(mapper(), "portmap");
+}
+
+#[test]
+fn configuration_of_an_earlier_release_counts_as_unchanged() {
+    let mut released = conflist(vec![]).render();
+    released["plugins"] = json!([{ "type": "weave-net", "hairpinMode": true }]);
+    assert!(conflist(vec![]).matches_except_standard_plugins(&released));
 }
 
 #[test]

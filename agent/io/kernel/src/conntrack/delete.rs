@@ -74,6 +74,21 @@ pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Res
     })
 }
 
+/// Deletes the entries for which `is_obsolete` returns true. It gets the original direction, and that of the replies.
+pub fn delete_connections(netfilter: &Netlink, is_obsolete: impl Fn(Tuple, Tuple) -> bool) -> io::Result<()> {
+    let mut deletions = Vec::new();
+    for family in [IpFamily::V4, IpFamily::V6] {
+        for_each_entry(netfilter, &list_all(family), |entry| {
+            if let Some((original, replies)) = tuples(entry)
+                && is_obsolete(original, replies)
+            {
+                deletions.push(deletion(entry, original));
+            }
+        })?;
+    }
+    change(netfilter, &deletions)
+}
+
 /// Deletes the entries that have had neither source NAT nor a reply, if `needs_nat` returns true for their
 /// client and their server.
 pub fn delete_untranslated(

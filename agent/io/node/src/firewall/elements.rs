@@ -21,6 +21,8 @@ pub const TABLE: &str = "weave";
 pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
 /// The name of the inet table that delays the first packets of containers.
 pub const HOLD_TABLE: &str = "weave_hold";
+/// The name of the inet table with the host ports of pods ([`crate::host_ports`]).
+pub const PORTS_TABLE: &str = "weave_ports";
 /// The table families of both tables.
 pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Bridge];
 /// The prefix of the names of the VXLAN and TUN devices.
@@ -200,7 +202,7 @@ impl Element {
 }
 
 /// Joins several fields to one key.
-fn join(fields: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn join(fields: &[&[u8]]) -> Vec<u8> {
     let mut key = Vec::new();
     for field in fields {
         key.extend_from_slice(field);

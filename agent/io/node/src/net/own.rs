@@ -27,7 +27,7 @@ pub fn all_addresses(has_ipv6: bool) -> Result<Vec<IpAddr>, KernelError> {
 }
 
 /// Returns the node's addresses on these devices. Each is a route of the kernel's local table.
-fn local_addresses(
+pub(crate) fn local_addresses(
     is_wanted: impl Fn(&str) -> bool,
     families: &[IpFamily],
 ) -> Result<Vec<IpAddr>, KernelError> {

@@ -20,7 +20,7 @@ use super::step::Step;
 use super::sysctl::{self, Sysctls};
 use super::transit;
 use crate::firewall;
-use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, TABLE, TABLE_FAMILIES};
+use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, TABLE, TABLE_FAMILIES};
 use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 use crate::firewall::transit::TRANSIT_TABLE;
 
@@ -129,7 +129,7 @@ impl Remover<'_> {
     }
 
     fn remove_tables(&mut self) {
-        for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
+        for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PORTS_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
             for table_family in TABLE_FAMILIES {
                 self.remove_table(table_family, name);
             }

@@ -12,7 +12,7 @@ use weave_proto::text::abridged;
 pub const IPVS_PROBLEM: &str = "kube-proxy runs in IPVS mode, in which connections to Services bypass ingress rules and \
      fail egress rules";
 /// The device that kube-proxy creates in IPVS mode.
-pub(super) const IPVS_DEVICE: &str = "kube-ipvs0";
+pub(crate) const IPVS_DEVICE: &str = "kube-ipvs0";
 
 /// How long the status reports that another program has changed the rules. A slow scrape of the metrics still
 /// sees it.

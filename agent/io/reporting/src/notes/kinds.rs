@@ -180,6 +180,10 @@ kinds! {
         /// The node lacks a standard CNI plugin that its pods need.
         MissingPlugin: Warning,
     }
+    Some("WeaveHostPorts") => {
+        /// The kernel lacks the rules for the host ports of pods.
+        HostPorts: Warning,
+    }
     Some("WeaveAddresses") => {
         /// The addresses of containers that have ended cannot be freed.
         EndedContainers: Warning,

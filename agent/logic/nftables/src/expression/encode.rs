@@ -59,6 +59,10 @@ impl Expression {
                 look_up(list, map, Lookup::LoadInto(FIRST_REGISTER));
                 nat(list, NFT_NAT_DNAT, *family, SourcePorts::Keep);
             }
+            Self::DestinationNatToEndpoint(family, map) => {
+                look_up(list, map, Lookup::LoadInto(FIRST_REGISTER));
+                nat_to_endpoint(list, *family);
+            }
             Self::SourceNat(address) => {
                 load_constant(list, Register::FIRST, &octets(*address));
                 nat(list, NFT_NAT_SNAT, IpFamily::of(*address), SourcePorts::Random);
@@ -277,5 +281,17 @@ fn nat(list: &mut Message, kind: u32, family: IpFamily, ports: SourcePorts) {
         // Later kernels add this flag themselves and list it. Without it, `crate::difference` would
         // report the rule as changed.
         data.number(NFTA_NAT_FLAGS, nat_flags(ports) | NF_NAT_RANGE_MAP_IPS);
+    });
+}
+
+/// Translates the destination to the address in the first register, and to the port that follows it.
+fn nat_to_endpoint(list: &mut Message, family: IpFamily) {
+    let port = Register::FIRST.after(family.destination().length);
+    append(list, "nat", |data| {
+        data.number(NFTA_NAT_TYPE, NFT_NAT_DNAT);
+        data.number(NFTA_NAT_FAMILY, u32::from(family.number()));
+        data.number(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER);
+        data.number(NFTA_NAT_REG_PROTO_MIN, port.number());
+        data.number(NFTA_NAT_FLAGS, NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED);
     });
 }

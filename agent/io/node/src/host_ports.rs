@@ -1,0 +1,183 @@
+//! Leads ports of the node to pods, on a node without the standard CNI plugin `portmap`.
+//!
+//! The table `inet weave_ports` ([`rules`]) exists only while a pod has a host port. It stays when the agent
+//! stops. It changes rarely, so each change replaces it in one transaction. Open connections do not notice
+//! that, because only their first packet passes the rules.
+
+mod rules;
+mod targets;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify};
+use tokio::time::sleep;
+use weave_kernel::nftables::{elements, list};
+use weave_kernel::{KernelError, Netlink, conntrack};
+use weave_nftables::uapi::IPPROTO_UDP;
+use weave_nftables::{Batch, IpFamily, SetId, TableFamily, difference, kind};
+use weave_proto::local::cni::HostPorts;
+use weave_reporting::notes::{Notes, ProblemKind};
+
+use self::rules::PortRules;
+use self::targets::Targets;
+use crate::firewall::elements::PORTS_TABLE;
+use crate::net::{FirewallWatch, own};
+use crate::policy::IPVS_DEVICE;
+
+/// How often the table is compared without a notification. That repeats a failed change, and finds new
+/// addresses of a node with IPVS.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between two repairs, so that a program that keeps deleting the table costs little.
+const REPAIR_DELAY: Duration = Duration::from_millis(200);
+
+/// Keeps the host ports of the node's pods in the kernel.
+#[derive(Debug, Clone)]
+pub struct HostPortTable(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    /// The lock is held while the kernel is changed. `None` until the pods are known.
+    pods: Mutex<Option<Arc<[HostPorts]>>>,
+    changed: Notify,
+    netfilter: Netlink,
+    notes: Notes,
+}
+
+impl HostPortTable {
+    /// Opens the socket. The kernel does not change before [`Self::set`].
+    pub fn open(notes: Notes) -> Result<Self, KernelError> {
+        let netfilter = Netlink::open_netfilter()?;
+        Ok(Self(Arc::new(Shared { pods: Mutex::default(), changed: Notify::new(), netfilter, notes })))
+    }
+
+    /// Replaces the host ports of all pods. If several pods want one port, the last of them gets it.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel refuses. The status then says so, and [`Self::keep`] tries again.
+    pub async fn set(&self, pods: Vec<HostPorts>) -> Result<(), KernelError> {
+        let mut current = self.0.pods.lock().await;
+        let pods = Arc::clone(current.insert(pods.into()));
+        let written = self.write(pods).await;
+        self.0.changed.notify_one();
+        written
+    }
+
+    /// Restores the table whenever another program has changed it. Never returns.
+    pub async fn keep(self) {
+        loop {
+            // Without host ports, the notifications about other programs' tables need not be read.
+            while !self.needs_care().await {
+                self.0.changed.notified().await;
+            }
+            let mut watch = FirewallWatch::open(PORTS_TABLE, &self.0.netfilter)
+                .inspect_err(|error| tracing::debug!(%error, "the table of host ports is only polled"))
+                .ok();
+            while self.needs_care().await {
+                self.repair().await;
+                sleep(REPAIR_DELAY).await;
+                tokio::select! {
+                    Some(()) = async { watch.as_mut()?.changed().await; Some(()) } => {}
+                    () = sleep(CHECK_INTERVAL) => {}
+                }
+            }
+        }
+    }
+
+    /// Returns whether a pod has a host port, or the last change has failed.
+    async fn needs_care(&self) -> bool {
+        let has_ports = self.0.pods.lock().await.as_ref().is_some_and(|pods| !pods.is_empty());
+        has_ports || self.0.notes.has(ProblemKind::HostPorts)
+    }
+
+    async fn repair(&self) {
+        let current = self.0.pods.lock().await;
+        if let Some(pods) = &*current
+            && let Err(error) = self.write(Arc::clone(pods)).await
+        {
+            tracing::debug!(%error, "cannot restore the table of host ports");
+        }
+    }
+
+    /// Makes the kernel match `pods`, and sets or ends the warning.
+    async fn write(&self, pods: Arc<[HostPorts]>) -> Result<(), KernelError> {
+        let shared = Arc::clone(&self.0);
+        let written = tokio::task::spawn_blocking(move || apply(&shared.netfilter, &pods))
+            .await
+            .unwrap_or_else(|error| Err(write_error(error.into())));
+        let warning = written.as_ref().err().map(|error| format!("host ports of pods may not work: {error}"));
+        self.0.notes.set(ProblemKind::HostPorts, warning);
+        written
+    }
+}
+
+/// Writes or removes the table, unless the kernel already has it as desired.
+fn apply(netfilter: &Netlink, pods: &[HostPorts]) -> Result<(), KernelError> {
+    let mut targets = Targets::new(pods);
+    if targets.is_empty() {
+        return remove_table(netfilter);
+    }
+
+    let families = IpFamily::enabled(targets.has_ipv6());
+    let node_addresses = || own::local_addresses(|device| device != IPVS_DEVICE, families);
+    // With IPVS, the address of each Service is one of the node's. A host port 443 on all of them would take
+    // the connections to the API server.
+    if own::has_device(IPVS_DEVICE) {
+        targets = targets.only_at(&node_addresses()?);
+    }
+
+    let rules = PortRules::new(&targets);
+    if is_in_kernel(netfilter, &rules)? {
+        return Ok(());
+    }
+    let mut batch = Batch::new();
+    batch.replace_table(&rules.table, |set| rules.elements.get(set).into_iter().flatten());
+    netfilter.transaction(&batch.finish()).map_err(write_error)?;
+
+    // A steady UDP sender keeps its connection alive, which would lead to the node or to an earlier pod for ever.
+    if targets.has_udp() {
+        let own = node_addresses()?;
+        let deleted = conntrack::delete_connections(netfilter, |original, replies| {
+            original.protocol == IPPROTO_UDP
+                && (original.destination.is_loopback() || own.contains(&original.destination))
+                && targets
+                    .of_udp((original.destination, original.destination_port).into())
+                    .is_some_and(|target| target != (replies.source, replies.source_port).into())
+        });
+        deleted.map_err(|error| KernelError::Step {
+            step: "end old connections to host ports".to_owned(),
+            error,
+        })?;
+    }
+    Ok(())
+}
+
+fn remove_table(netfilter: &Netlink) -> Result<(), KernelError> {
+    if list(netfilter, kind::TABLE, TableFamily::Inet, &[PORTS_TABLE])?.is_empty() {
+        return Ok(());
+    }
+    let mut batch = Batch::new();
+    batch.delete_table_if_exists(TableFamily::Inet, PORTS_TABLE);
+    netfilter.transaction(&batch.finish()).map_err(write_error)
+}
+
+fn is_in_kernel(netfilter: &Netlink, rules: &PortRules) -> Result<bool, KernelError> {
+    let table_family = TableFamily::Inet;
+    let mut found = Vec::new();
+    for kind in [kind::TABLE, kind::SET, kind::CHAIN, kind::RULE] {
+        found.extend(list(netfilter, kind, table_family, &[PORTS_TABLE])?);
+    }
+    if difference(&rules.table.objects(), &found).is_some() {
+        return Ok(false);
+    }
+    for (set, wanted) in &rules.elements {
+        if elements(netfilter, SetId { table_family, table: PORTS_TABLE, set })? != *wanted {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn write_error(error: std::io::Error) -> KernelError {
+    KernelError::Step { step: format!("write the nftables table {PORTS_TABLE}"), error }
+}

@@ -1,0 +1,151 @@
+//! The table `inet weave_ports`. For one TCP port and IPv4, nft shows it like this:
+//!
+//! ```text
+//! map tcp4 { 8080 : 10.32.0.5 . 80 }
+//! set pods4 { 10.32.0.5 . 10.32.0.5 }
+//! chain arriving, chain from_node: fib daddr type local goto host_ports
+//! chain host_ports: dnat ip to tcp dport map @tcp4
+//! chain to_pod: ip saddr . ip daddr @pods4 masquerade
+//!               ip saddr 127.0.0.0/8 ip daddr . ip daddr @pods4 masquerade
+//! ```
+//! A client keeps its address, except for two to which the pod could not reply: the pod itself, and the node's
+//! loopback address. Network policies see the translated destination.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use weave_nftables::uapi::{
+    IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, RTN_LOCAL,
+};
+use weave_nftables::{
+    BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, MapValue, Rule, Set, SourcePorts, Table,
+    TableFamily, octets,
+};
+use weave_proto::local::cni::PortProtocol;
+
+use super::targets::{NodePort, Targets};
+use crate::firewall::elements::{PORTS_TABLE, join};
+
+/// After kube-proxy, as with `portmap`: a Service keeps its node port, and an external address that is the node's.
+const DNAT_PRIORITY: i32 = NF_IP_PRI_NAT_DST + 1;
+/// After the source NAT of the agent's main table and of other programs, which is as good if it applies.
+const SNAT_PRIORITY: i32 = NF_IP_PRI_NAT_SRC + 1;
+const HOST_PORTS: &str = "host_ports";
+const LOOPBACK_BITS: u8 = 8;
+
+/// The desired table, and the elements of its sets by their names.
+pub(super) struct PortRules {
+    pub(super) table: Table,
+    pub(super) elements: BTreeMap<String, BTreeSet<Element>>,
+}
+
+/// A map from ports of the node to pods. Those that have the node's address in their keys sort first, and so
+/// take precedence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PortMap {
+    is_for_all_addresses: bool,
+    family: IpFamily,
+    protocol: PortProtocol,
+}
+
+impl PortRules {
+    pub(super) fn new(targets: &Targets) -> Self {
+        let mut maps: BTreeMap<PortMap, BTreeSet<Element>> = BTreeMap::new();
+        let mut pods: BTreeMap<IpFamily, BTreeSet<Element>> = BTreeMap::new();
+        for (node_port, target) in targets.iter() {
+            let NodePort { family, protocol, address, .. } = node_port;
+            let map = PortMap { is_for_all_addresses: address.is_none(), family, protocol };
+            maps.entry(map).or_default().insert(map_element(node_port, target));
+            // A rule can compare two fields only by a set that has each value twice.
+            pods.entry(family).or_default().insert(Element::new(octets(target.ip()).repeat(2)));
+        }
+
+        let mut sets = Vec::new();
+        let mut elements = BTreeMap::new();
+        // The kernel cannot route a packet from ::1 to a pod. It refuses the connection, so that a client of
+        // `localhost` tries 127.0.0.1 at once.
+        let mut translations =
+            vec![Rule::new().ipv6().equals(Field::IPV6_DESTINATION, Ipv6Addr::LOCALHOST.octets()).accept()];
+        for (map, content) in maps {
+            sets.push(map.description());
+            translations.push(map.rule());
+            elements.insert(map.name(), content);
+        }
+        let mut masquerades = Vec::new();
+        for (family, content) in pods {
+            let name = format!("pods{}", digit(family));
+            sets.push(Set::new(name.clone(), vec![KeyField::address(family); 2]));
+            masquerades.extend(masquerade_rules(family, &name));
+            elements.insert(name, content);
+        }
+
+        let chains = chains(translations, masquerades);
+        let table =
+            Table { table_family: TableFamily::Inet, name: PORTS_TABLE, counters: Vec::new(), sets, chains };
+        Self { table, elements }
+    }
+}
+
+impl PortMap {
+    fn name(self) -> String {
+        let suffix = if self.is_for_all_addresses { "" } else { "_by_address" };
+        format!("{}{}{suffix}", self.protocol.name(), digit(self.family))
+    }
+
+    fn description(self) -> Set {
+        let address = (!self.is_for_all_addresses).then(|| KeyField::address(self.family));
+        let key = address.into_iter().chain([KeyField::Port]).collect();
+        Set { value: Some(MapValue::Endpoint(self.family)), ..Set::new(self.name(), key) }
+    }
+
+    fn rule(self) -> Rule {
+        let protocol = match self.protocol {
+            PortProtocol::Tcp => IPPROTO_TCP,
+            PortProtocol::Udp => IPPROTO_UDP,
+            PortProtocol::Sctp => IPPROTO_SCTP,
+        };
+        let address = (!self.is_for_all_addresses).then(|| self.family.destination());
+        let key = address.into_iter().chain([Field::DESTINATION_PORT]);
+        let packets = Rule::new().ip(self.family).equals(Field::PROTOCOL, [protocol]);
+        packets.destination_nat_to_endpoint(key, self.family, &self.name())
+    }
+}
+
+fn map_element(node_port: NodePort, target: SocketAddr) -> Element {
+    let port = node_port.port.to_be_bytes();
+    let key = match node_port.address {
+        Some(address) => join(&[&octets(address), &port]),
+        None => port.to_vec(),
+    };
+    let value = join(&[&octets(target.ip()), &target.port().to_be_bytes()]);
+    Element { value: Some(value.into()), ..Element::new(key) }
+}
+
+/// Returns the rules for the clients to which a pod could not reply. `pods` is the set with each pod's address twice.
+fn masquerade_rules(family: IpFamily, pods: &str) -> Vec<Rule> {
+    let mut clients = vec![Rule::new().ip(family).within([family.source(), family.destination()], pods)];
+    if family == IpFamily::V4 {
+        let (source, loopback) = Field::IPV4_SOURCE.leading(&Ipv4Addr::LOCALHOST.octets(), LOOPBACK_BITS);
+        let from_loopback = Rule::new().ipv4().equals(source, loopback);
+        clients.push(from_loopback.within([family.destination(), family.destination()], pods));
+    }
+    clients.into_iter().map(|client| client.masquerade(SourcePorts::Keep)).collect()
+}
+
+fn chains(translations: Vec<Rule>, masquerades: Vec<Rule>) -> Vec<Chain> {
+    let to_node = Rule::new().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).goto(HOST_PORTS);
+    let chain = |name: &'static str, hook, rules| Chain { name: name.into(), hook, rules };
+    vec![
+        chain("arriving", Some(BaseHook::nat(Hook::Prerouting, DNAT_PRIORITY)), vec![to_node.clone()]),
+        chain("from_node", Some(BaseHook::nat(Hook::Output, DNAT_PRIORITY)), vec![to_node]),
+        chain(HOST_PORTS, None, translations),
+        chain("to_pod", Some(BaseHook::nat(Hook::Postrouting, SNAT_PRIORITY)), masquerades),
+    ]
+}
+
+const fn digit(family: IpFamily) -> char {
+    match family {
+        IpFamily::V4 => '4',
+        IpFamily::V6 => '6',
+    }
+}

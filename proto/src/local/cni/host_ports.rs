@@ -1,0 +1,73 @@
+//! Host ports: ports of the node that lead to a pod.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::AttachmentKey;
+
+/// Gives an attached pod its host ports, in place of any earlier ones. They end with the attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapPorts {
+    /// The container's interface.
+    pub key: AttachmentKey,
+    /// Its host ports.
+    pub host_ports: HostPorts,
+}
+
+/// The host ports of one attachment. The agent also stores them in this form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPorts {
+    /// The pod's addresses, at most one of each family.
+    pub addresses: Vec<IpAddr>,
+    /// The ports that lead to these addresses.
+    pub mappings: Vec<PortMapping>,
+}
+
+/// Consecutive ports of the node, and those of the pod to which they lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortMapping {
+    /// The protocol.
+    pub protocol: PortProtocol,
+    /// The node's address. `None` means all of them, and `0.0.0.0` or `::` all of that family.
+    pub host_address: Option<IpAddr>,
+    /// The node's first port.
+    pub host_port: u16,
+    /// The pod's first port.
+    pub container_port: u16,
+    /// The number of ports.
+    pub count: u16,
+}
+
+impl PortMapping {
+    /// Returns each port of the node with that of the pod. A range that would exceed port 65535 ends there.
+    pub fn port_pairs(&self) -> impl Iterator<Item = (u16, u16)> + use<> {
+        (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX).take(self.count.into())
+    }
+}
+
+/// A protocol that has ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the names explain the variants")]
+pub enum PortProtocol {
+    Tcp,
+    Udp,
+    Sctp,
+}
+
+impl PortProtocol {
+    /// Returns the name in lower case.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+
+    /// Returns the protocol with this name, in any case.
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|known| known.name().eq_ignore_ascii_case(name))
+    }
+}
