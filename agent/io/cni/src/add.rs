@@ -126,7 +126,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let netns = Arc::clone(pod);
         result.routes = self.blocking(move || configure(&netns, &primary)).await?;
 
-        if plan.needs_dns_route(&result.routes) {
+        if plan.needs_dns_route() {
             let pod = Arc::clone(pod);
             let interface = plan.add.key.interface.clone();
             let gateway = plan.gateway;

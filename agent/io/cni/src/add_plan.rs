@@ -142,10 +142,10 @@ impl AddPlan<'_> {
         })
     }
 
-    /// Returns whether the pod needs a route to the agent's DNS server next to the `routes` of its interface.
-    pub(super) fn needs_dns_route(&self, routes: &[Route]) -> bool {
-        let has_default_route = routes.iter().any(|route| route.dst.prefix() == 0);
-        self.bridge.has_dns && self.may_use_dns() && !has_default_route
+    /// Returns whether the pod needs a route to the agent's DNS server. A default route is not enough, because a
+    /// VPN client in the pod can override it. The result of ADD omits this route, so CHECK does not require it.
+    pub(super) fn needs_dns_route(&self) -> bool {
+        self.bridge.has_dns && self.may_use_dns()
     }
 
     /// The agent's DNS server answers only queries from IPv4 addresses that this node has assigned.

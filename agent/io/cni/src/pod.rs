@@ -123,7 +123,7 @@ fn interface_index(pod: &PodNetns, name: &str) -> Result<u32, KernelError> {
     }
 }
 
-/// Routes the agent's DNS address through an interface that does not have the default route.
+/// Routes the agent's DNS address through an interface.
 pub(super) fn add_dns_route(pod: &PodNetns, interface: &str, gateway: IpAddr) -> Result<(), KernelError> {
     match pod.netlink.apply(vec![routes::dns(interface_index(pod, interface)?, gateway)?]) {
         // A further interface of `weave attach` already has a copy of the first one's route.

@@ -13,6 +13,7 @@ use weave_netns::{Host, Podman, eventually, run_in_lab};
 
 use crate::dns::Client;
 use crate::docker::one_echo;
+use crate::second_default_route::start_vpn;
 
 /// An address that the operator chooses.
 const CHOSEN: Ipv4Addr = Ipv4Addr::new(10, 33, 4, 5);
@@ -91,6 +92,12 @@ fn use_containers(hosts: &[Arc<Host>], podmans: &[Podman]) -> Result<()> {
         probe::ask_tcp(&*two.ns()?, (one.address(), 8080).into())
     })?;
     ensure!(response.server == "left", "{response:?}");
+
+    let behind_vpn = podmans[1].ns("right")?;
+    start_vpn(&behind_vpn)?;
+    probe::reach(&behind_vpn, (left, probe::PORT).into(), "left")?;
+    Client::new(&behind_vpn, two)?.wait("left.weave.local", &[left])?;
+    drop(behind_vpn);
 
     // A container without any network of podman.
     podmans[1].container("other", "none", &[])?;

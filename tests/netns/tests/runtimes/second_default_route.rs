@@ -1,8 +1,11 @@
-//! A pod gets a further network whose default route takes precedence, as in the quickstart of Multus.
+//! A pod gets a further network whose default route takes precedence, as in the quickstart of Multus, or runs a VPN client.
 
 use anyhow::{Result, ensure};
 use weave_netns::cni::{self, Call};
-use weave_netns::{Family, Lab, Pair, PathKind, Pod, in_both_families};
+use weave_netns::ns::Netns;
+use weave_netns::{Family, Lab, Pair, PathKind, Pod, in_both_families, run_in_lab};
+
+use crate::dns::Client;
 
 /// Connects the pod to another network, whose gateway answers, and prefers that network's default routes.
 fn add_network(lab: &Lab, pod: &Pod) -> Result<()> {
@@ -15,6 +18,33 @@ fn add_network(lab: &Lab, pod: &Pod) -> Result<()> {
          addr add 192.168.22.2/24 dev net1\naddr add 2001:db8:22::2/64 dev net1 nodad\n\
          route prepend default via 192.168.22.1\nroute add ::/0 via 2001:db8:22::1 metric 1\n";
     pod.ns().ip_batch(commands).map(drop)
+}
+
+/// Sends a container's traffic into a tunnel with the routing rules of wg-quick, which override only default routes.
+pub(crate) fn start_vpn(container: &Netns) -> Result<()> {
+    container.ip_batch(
+        "tuntap add wg0 mode tun\naddr add 10.66.0.2/32 dev wg0\nlink set wg0 up\nroute add default dev wg0 table 51820\n\
+         rule add not fwmark 51820 table 51820\nrule add table main suppress_prefixlength 0\n",
+    )?;
+    let route = container.ip("route get 203.0.113.1")?;
+    ensure!(route.contains("dev wg0"), "the tunnel is not preferred: {route}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn container_with_a_vpn_resolves_and_reaches_others() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let host = &pair.hosts[0];
+        start_vpn(pair.one.ns())?;
+        pair.ensure_reachable()?;
+        Client::new(pair.one.ns(), host)?.wait("other.weave.local", &[pair.other.address()])?;
+
+        // A container that 0.5.0 has attached lacks this route.
+        pair.one.ns().ip("route del 169.254.67.83")?;
+        pair.one.call(host, "CHECK").map(drop)
+    });
 }
 
 /// Returns the pod CIDR in the family of the pod's tests.
