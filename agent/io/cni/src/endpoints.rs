@@ -70,6 +70,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok((bridge, address))
     }
 
+    /// Returns whether containers can use the agent's DNS server now.
+    pub fn offers_dns(&self) -> bool {
+        self.ports.bridge().is_ok_and(|bridge| bridge.dns_domain.is_some())
+    }
+
     /// Removes what a failed request has created. Only logs its own failure, so that Docker shows the first
     /// error. The regular search for ended containers retries. The caller holds the attachment's lock.
     async fn undo_endpoint(&self, key: &AttachmentKey) {

@@ -28,6 +28,7 @@ mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, InvalidDomain, NameError};
+pub use health::{Health, HealthReport};
 pub use host::{EntryChange, HostDns, ROUTING_MARKER, set_resolv_conf_entry};
 pub use namespaces::name_in_several_namespaces;
 pub use node_names::{NodeNames, node_name, node_names};

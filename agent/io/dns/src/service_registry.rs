@@ -1,10 +1,10 @@
 //! Keeps the known [services](crate::services) up to date, in memory and in a file.
 //!
-//! The registry also has what the container runtime reports about this node's services: which replicas are
-//! [unhealthy](crate::health), and in which networks the containers are. A *listing* is one peer's part of
+//! The registry also has what the container runtime reports about this node's services: the
+//! [health](crate::health) of their replicas, and in which networks the containers are. A *listing* is one peer's part of
 //! the directory.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DNS_SERVICES, DataFile, json};
 
-use crate::health;
+use crate::health::{self, HealthReport};
 use crate::scope::ClientNetworks;
 use crate::services::Services;
 
@@ -37,8 +37,8 @@ pub struct ServiceRegistry {
     services: watch::Sender<Services>,
     /// Not saved, because a starting agent asks Docker.
     networks: watch::Sender<ClientNetworks>,
-    /// The marks of this node's unhealthy containers.
-    unhealthy: watch::Sender<Vec<NameEntry>>,
+    /// The health of this node's containers, by the name of their runtime.
+    health: watch::Sender<BTreeMap<&'static str, Vec<HealthReport>>>,
     file: DataFile,
 }
 
@@ -51,7 +51,7 @@ impl ServiceRegistry {
         Self {
             services: watch::Sender::new(services),
             networks: watch::Sender::default(),
-            unhealthy: watch::Sender::default(),
+            health: watch::Sender::default(),
             file,
         }
     }
@@ -70,34 +70,29 @@ impl ServiceRegistry {
         self.networks.borrow()
     }
 
-    /// Adds the marks of unhealthy containers and then the announcements of services to the names of this
+    /// Adds the marks with the containers' health and then the announcements of services to the names of this
     /// node's listing, as far as that has room.
     pub fn announce_in(&self, names: &mut Vec<NameEntry>) {
-        let mut added = self.unhealthy.borrow().clone();
+        let mut added = health::marks(self.health.borrow().values().flatten(), names);
         added.extend(self.known().announcements(today()));
         added.truncate(MAX_NAMES.saturating_sub(names.len()));
         names.append(&mut added);
         names.sort_unstable();
     }
 
-    /// Replaces the addresses of this node's containers that fail their health checks.
-    pub fn set_unhealthy(&self, addresses: impl Iterator<Item = IpAddr>) {
-        let marks = Vec::from_iter(addresses.map(health::mark));
-        self.unhealthy.send_if_modified(|current| {
-            let is_changed = *current != marks;
-            *current = marks;
+    /// Replaces what a runtime has reported about the health of its containers.
+    pub fn set_health(&self, runtime: &'static str, reports: Vec<HealthReport>) {
+        self.health.send_if_modified(|all| {
+            let current = all.entry(runtime).or_default();
+            let is_changed = *current != reports;
+            *current = reports;
             is_changed
         });
     }
 
-    /// Returns whether a container of this node fails its health check.
-    pub fn has_unhealthy(&self) -> bool {
-        !self.unhealthy.borrow().is_empty()
-    }
-
-    /// Returns a receiver that reports each later change of the unhealthy containers.
-    pub fn subscribe_to_health(&self) -> watch::Receiver<Vec<NameEntry>> {
-        self.unhealthy.subscribe()
+    /// Returns a receiver that reports each later change of a container's health.
+    pub fn subscribe_to_health(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.health.subscribe()
     }
 
     /// Returns a receiver that reports each later change of the services.

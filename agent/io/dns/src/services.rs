@@ -45,7 +45,7 @@ struct Service<'a> {
     seen: LastSeen,
 }
 
-/// Returns whether an entry is the announcement of a service or the mark of an unhealthy container, and so no
+/// Returns whether an entry is the announcement of a service or the mark with a container's health, and so no
 /// DNS name. Both are among the names, because the released format of a listing has no field for them.
 pub fn is_metadata(entry: &NameEntry) -> bool {
     announced_service(entry).is_some() || crate::health::is_mark(entry)

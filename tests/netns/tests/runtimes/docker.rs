@@ -15,7 +15,7 @@ use weave_netns::probe::ping;
 use weave_netns::wait::{deadline, until, within};
 use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, eventually, run_in_lab};
 
-use crate::dns::Client;
+use crate::dns::{Client, wait_warning};
 
 use crate::printed_names::Database;
 
@@ -410,7 +410,7 @@ fn timed_container_is_found_within_a_second_of_its_start() {
 
 #[test]
 #[ignore = "needs Docker: make test-system"]
-fn name_leaves_out_unhealthy_replicas_unless_all_are() {
+fn name_leaves_out_unready_replicas_unless_none_is_healthy() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;
         scene.docker.run(&format!("{CREATE} weave"))?;
@@ -430,10 +430,49 @@ fn name_leaves_out_unhealthy_replicas_unless_all_are() {
         client.wait("api.weave.local", &addresses[..1])?;
         set_health("one", 1)?;
         client.wait("api.weave.local", &addresses)?;
+
+        // As a member of a cluster, the third needs the other two before any of them can be healthy.
+        scene.docker.run(&format!("{RUN} {options} --health-start-period 1h --name three {IMAGE}"))?;
+        addresses.push(scene.wait_found("three", "three")?);
+        client.wait("api.weave.local", &addresses)?;
         set_health("two", 0)?;
-        client.wait("api.weave.local", &addresses[1..])?;
+        client.wait("api.weave.local", &addresses[1..2])?;
         ensure!(!scene.other.weave(&["status", "dns"])?.contains("unhealthy"), "a mark is listed as a name");
-        Ok(())
+        scene.docker.run("docker kill two")?;
+        client.wait("api.weave.local", &[addresses[0], addresses[2]])
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn service_without_dns_is_named_once_its_project_spans_nodes() {
+    const WARNING: &str =
+        "without a DNS server: shop-api-1 (cannot resolve db on another node); add `dns: 169.254.67.83`";
+    run_in_lab(|lab| {
+        let Scene { docker, host, other, .. } = &Scene::new(lab, &[])?;
+        let file = host.folder().join("compose.yaml");
+        let compose_up = |dns_of_api: &str| {
+            let common =
+                format!("image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s");
+            let services = format!("api: {{{common}, {dns_of_api}}}, own: {{{common}, dns: {OUTSIDE}}}");
+            let networks = "networks: {default: {driver: weave, ipam: {driver: weave}}}";
+            std::fs::write(&file, format!("name: shop\nservices: {{{services}}}\n{networks}\n"))?;
+            docker.run(&format!("docker compose --file {} up --detach", file.display()))
+        };
+        compose_up("")?;
+        let _db =
+            Pod::attach_with(other, other.bare_pod("db")?, "db", ";WEAVE_LABELS=works.weave.namespace=shop")?;
+        wait_warning(host, WARNING, true)?;
+
+        // The advice would take all names from the containers of a hidden node.
+        host.weave(&["hide"])?;
+        wait_warning(host, "without a DNS server", false)?;
+        host.weave(&["expose"])?;
+        wait_warning(host, WARNING, true)?;
+
+        compose_up("dns: 169.254.67.83")?;
+        eventually("api finds db", || docker.run("docker exec shop-api-1 ping -c1 -W1 db"))?;
+        wait_warning(host, "without a DNS server", false)
     });
 }
 

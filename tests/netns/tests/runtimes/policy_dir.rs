@@ -271,7 +271,7 @@ fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual
         // The blog has published a port, too, but has no policy for egress.
         wait_warning(&a, "another network: sandbox/open-job-1 by eth1; start them", true)?;
         wait_warning(&b, "bypass", false)?;
-        wait_warning(&a, "Docker may send the DNS queries of", true)?;
+        wait_warning(&a, "open-job-1 (Docker may send its queries past its egress policy)", true)?;
         wait_warning(&b, "Docker may send", false)?;
 
         // The restarted agent must know the labels of both nodes by itself, because the other agent is down.

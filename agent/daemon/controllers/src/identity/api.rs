@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+use weave_dns::Health;
 use weave_proto::local::cni::ContainerDescription;
 use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
@@ -66,7 +67,8 @@ pub struct ListedContainer {
     pub(super) labels: ContainerLabels,
     #[serde(deserialize_with = "lenient")]
     pub(super) state: ContainerState,
-    /// A text for users, such as `Up 2 minutes (unhealthy)`.
+    /// Docker has a text for users here, such as `Up 2 minutes (unhealthy)`. podman has only the state of the
+    /// health check, which is empty without one.
     #[serde(deserialize_with = "lenient")]
     pub(super) status: String,
     #[serde(deserialize_with = "lenient")]
@@ -115,9 +117,14 @@ impl ListedContainer {
         self.id.as_deref() == Some(id)
     }
 
-    /// Returns whether the health check fails. Docker's list reports that at the end of the status text.
-    pub(super) fn is_unhealthy(&self) -> bool {
-        self.status.ends_with("(unhealthy)")
+    /// Returns the state of the container's health check. `None` if it has none.
+    pub(super) fn health(&self) -> Option<Health> {
+        match self.status.trim_end_matches(')').rsplit(['(', ' ']).next()? {
+            "healthy" => Some(Health::Healthy),
+            "starting" => Some(Health::Starting),
+            "unhealthy" => Some(Health::Unhealthy),
+            _ => None,
+        }
     }
 }
 
@@ -413,6 +420,19 @@ mod tests {
             filters_parameter(&json!({"label": ["a.b=c_d", "e&f"]})),
             "filters=%7B%22label%22:%5B%22a.b%3Dc_d%22,%22e%26f%22%5D%7D"
         );
+    }
+
+    #[test]
+    fn health_is_read_from_the_status_of_both_runtimes() {
+        let health = |status: &str| parse::<ListedContainer>(json!({"Status": status})).health();
+        for (docker, podman, expected) in [
+            ("Up 2 minutes (healthy)", "healthy", Some(Health::Healthy)),
+            ("Up 1 second (health: starting)", "starting", Some(Health::Starting)),
+            ("Up 2 minutes (unhealthy)", "unhealthy", Some(Health::Unhealthy)),
+            ("Up 2 minutes", "", None),
+        ] {
+            assert_eq!([health(docker), health(podman)], [expected; 2]);
+        }
     }
 
     #[test]

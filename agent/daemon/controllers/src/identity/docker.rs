@@ -13,6 +13,7 @@
 mod containers;
 mod endpoint_names;
 mod engine;
+mod missing_dns;
 mod observed;
 mod policies;
 
@@ -30,7 +31,7 @@ use weave_dns::ServiceRegistry;
 use weave_proto::local::cni::ContainerDescription;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use self::containers::{client_networks, names};
+use self::containers::{client_networks, health_reports, names};
 use self::endpoint_names::{EndpointNames, Naming};
 use self::engine::{Events, Selection, inspect, list_containers, open_events};
 use self::observed::ObservedContainers;
@@ -46,6 +47,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(2);
 /// Each attempt without a result makes the interval longer by one part in this many.
 const INTERVAL_GROWTH_DIVISOR: u32 = 8;
+/// The time between two checks of the containers without `--dns`. No event reports that their policies have
+/// changed, or that the node was hidden.
+const MISSING_DNS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -167,14 +171,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
     /// Returns whether an event with this action can change a name, the health of a container, or a warning.
     fn needs_update_after(&self, action: EventAction) -> bool {
-        // Any event may be the end of an unhealthy container.
-        let has_unhealthy = self.dns_services.as_ref().is_some_and(ServiceRegistry::has_unhealthy);
         match action {
             EventAction::Start | EventAction::Rename | EventAction::HealthStatus => true,
-            EventAction::Die => {
-                has_unhealthy || CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind))
-            }
-            EventAction::Other => has_unhealthy,
+            EventAction::Die => CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind)),
+            EventAction::Other => false,
         }
     }
 
@@ -224,26 +224,22 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
         all_named?;
 
-        self.update_for_policies(engine, list, &endpoint_ids).await?;
+        self.report_shared_networks(list);
         observed.update(engine, list, &self.identities, self.dns_services.is_some()).await;
         Ok(known.naming())
     }
 
-    /// Ends the warnings and the health reports that only containers in weave can cause.
+    /// Ends the warnings that only containers in weave can cause.
     fn forget_containers(&self) {
         self.notes.set(ProblemKind::DockerSharedNetwork, None);
         self.notes.set(ProblemKind::MixedProjects, None);
-        if let Some(services) = &self.dns_services {
-            services.set_unhealthy(std::iter::empty());
-        }
     }
 
     /// Reports the networks and the health of the listed containers to DNS.
     fn report_to_dns(&self, list: &[ListedContainer]) {
         let Some(services) = &self.dns_services else { return };
         services.set_networks(client_networks(list));
-        let unhealthy = list.iter().filter(|listed| listed.is_unhealthy());
-        services.set_unhealthy(unhealthy.flat_map(|listed| listed.network_settings.weave_addresses()));
+        services.set_health("Docker", health_reports(list));
     }
 
     /// Describes and names the endpoints of a listed container, and records their names in `known`.
@@ -288,16 +284,21 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.identities.published_ports.send_replace(by_id);
     }
 
-    /// Keeps the warning about differences up to date while containers of other nodes start and end. Never
-    /// returns.
+    /// Keeps the warnings about differences and about `--dns` up to date while containers of other nodes start
+    /// and end. Never returns.
     async fn report_differences(&self, observed: &ObservedContainers) {
         let mut table = self.identities.table();
         loop {
             let hidden = observed.hidden_containers(&table.borrow_and_update());
             let warning = observed.warning(&self.identities.policy_namespaces.borrow(), hidden);
             self.notes.set(ProblemKind::DockerDifferences, warning);
-            // This cannot fail, because `self` has the sender.
-            let _ = table.changed().await;
+            let warning = observed.missing_dns_warning(&self.identities, self.cni.offers_dns());
+            self.notes.set(ProblemKind::MissingDnsOption, warning);
+            tokio::select! {
+                // This cannot fail, because `self` has the sender.
+                _ = table.changed() => {}
+                () = weave_os::tick::sleep(MISSING_DNS_INTERVAL), if observed.has_container_without_dns() => {}
+            }
         }
     }
 

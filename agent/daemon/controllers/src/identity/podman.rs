@@ -11,6 +11,7 @@
 //! The task also warns of what it finds in podman's responses: a container in the wrong namespace, an ignored
 //! `--dns`, and networks in which DNS or the policies work differently than the operator may expect.
 
+mod health;
 mod sharers;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_dns::ServiceRegistry;
 use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
 use weave_proto::peer::directory::Directory;
@@ -41,8 +43,8 @@ const LIBPOD: &str = "/v4.0.0/libpod";
 const REMEDY: &str = "run `systemctl enable --now podman.socket`, or set --podman-api";
 /// The time until podman is asked again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two checks while a pod is attached. It is below the five idle seconds after which
-/// podman's service ends.
+/// The time between two requests while a pod or a container with a health check is attached. It is below the
+/// five idle seconds after which podman's service ends.
 const POD_INTERVAL: Duration = Duration::from_secs(3);
 /// The time between two requests that are not urgent. Each can make systemd start podman's service.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -61,6 +63,8 @@ struct ConnectedContainer {
 pub struct PodmanWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
     pub identities: Identities,
+    /// `None` if DNS is off.
+    pub dns_services: Option<ServiceRegistry>,
     /// `None` if the agent must not ask podman.
     pub socket: Option<PathBuf>,
     /// The DNS names of the mesh.
@@ -78,6 +82,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             () = self.describe_departed_containers() => {}
             () = self.watch_namespaces() => {}
             () = self.report_differences() => {}
+            () = self.report_health() => {}
         }
     }
 

@@ -4,6 +4,7 @@
 //! write them, and DNS, network policies and the flow log read them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -33,9 +34,8 @@ pub struct Identities {
     pub(super) departed: watch::Sender<Vec<LocalContainer>>,
     /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
     pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
-    /// Whether the container of each endpoint of Docker was started with `--dns`. Only known with
-    /// `--policy-dir`.
-    pub(super) has_own_dns: watch::Sender<BTreeMap<String, bool>>,
+    /// The addresses of this node's containers that have an egress policy.
+    pub(crate) confined: watch::Sender<BTreeSet<IpAddr>>,
     /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
     pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
     /// The namespaces that have a network policy.
@@ -54,7 +54,7 @@ impl Identities {
             local: watch::Sender::default(),
             departed: watch::Sender::default(),
             failing: watch::Sender::default(),
-            has_own_dns: watch::Sender::default(),
+            confined: watch::Sender::default(),
             published_ports: watch::Sender::default(),
             policy_namespaces: watch::Sender::default(),
             own_pods: watch::Sender::default(),
@@ -89,13 +89,6 @@ impl Identities {
         &self.own_pods
     }
 
-    /// Returns whether Docker may send a container's DNS queries from the host's network. It does so for
-    /// servers of the host: recent versions for all of them, and older ones for those on the loopback device.
-    pub(crate) fn resolves_through_host(&self, container: &LocalContainer) -> bool {
-        let Some(id) = container.attached.docker_endpoint_id() else { return false };
-        self.has_own_dns.borrow().get(id) == Some(&false)
-    }
-
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
     pub(crate) fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
         let all = self.published_ports.borrow();
@@ -106,7 +99,7 @@ impl Identities {
     }
 
     /// Returns the ports that Docker publishes for the container of this node with this address.
-    pub fn published_ports_at(&self, address: std::net::IpAddr) -> BTreeSet<PublishedPort> {
+    pub fn published_ports_at(&self, address: IpAddr) -> BTreeSet<PublishedPort> {
         let local = self.local.borrow();
         let container = local.values().find(|container| container.attached.port.address == address);
         container.map(|container| self.published_ports(container)).unwrap_or_default()

@@ -1,5 +1,5 @@
 //! Warns of containers that have policies and also another network. No policy sees their packets in that
-//! network. The host's network counts, too, if Docker sends a container's DNS queries from there.
+//! network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,7 +11,6 @@ use weave_policy::{
     Action, ClusterState, Compiler, Direction, ObjectName, Peer, Pod, Policy, Tier, ingress_denials,
     restricts_port,
 };
-use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::answers::policies::PublishedPort;
 
@@ -37,25 +36,13 @@ pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
         let Restricted { ingress, egress } = restricted.unwrap_or_default();
 
         notes.set(ProblemKind::ExposedContainers, bypass_warning(cni, &ingress, Direction::Ingress).await);
+        notes.set(ProblemKind::UnconfinedContainers, bypass_warning(cni, &egress, Direction::Egress).await);
 
-        let mut warnings = Vec::from_iter(bypass_warning(cni, &egress, Direction::Egress).await);
-        warnings.extend(dns_warning(identities, &egress));
-        let text = if warnings.is_empty() { None } else { Some(warnings.join("; ")) };
-        notes.set(ProblemKind::UnconfinedContainers, text);
+        // The watch of Docker warns if the DNS queries of these containers can bypass their policies.
+        let mut confined = local_containers(identities);
+        confined.retain(|container| egress.contains_key(&container.host_interface));
+        identities.confined.send_replace(confined.iter().map(|container| container.address).collect());
     }
-}
-
-/// Returns a warning if containers with policies for `egress` resolve names through the host.
-fn dns_warning(identities: &Identities, egress: &BTreeMap<String, Bypass>) -> Option<String> {
-    let local = identities.local();
-    let local = local.borrow();
-    let through_host = local.values().filter(|container| identities.resolves_through_host(container));
-    let names = through_host.filter_map(|container| egress.get(&container.attached.port.host_interface));
-    let names = first_of(&Vec::from_iter(names.map(|bypass| bypass.container.to_string())))?;
-    Some(format!(
-        "Docker may send the DNS queries of {names} from the host, where no network policy sees them; start these containers \
-         with `--dns {DNS_ADDRESS}`, or with `dns:` in Compose, and allow that server in their policies"
-    ))
 }
 
 struct Container {

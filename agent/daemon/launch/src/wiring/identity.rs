@@ -112,7 +112,7 @@ impl Wiring {
         let docker = DockerWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
-            dns_services,
+            dns_services: dns_services.clone(),
             socket: settings.dns.docker_api.0.clone(),
             joined,
             policy_hash: policy_hash.clone(),
@@ -123,6 +123,7 @@ impl Wiring {
         let podman = PodmanWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
+            dns_services,
             socket: settings.policies.podman_api.0.clone(),
             directory: self.directory.clone(),
             policy_hash,

@@ -277,6 +277,10 @@ kinds! {
         DockerDifferences: Warning,
         /// An application behaves differently than on podman's own bridges.
         PodmanDifferences: Warning,
+        /// podman has stopped reporting the health of its containers.
+        PodmanHealth: Warning,
+        /// A container of Docker needs the option `--dns`.
+        MissingDnsOption: Warning,
         /// podman ignores a container's option `--dns`.
         IgnoredDnsOption: Warning,
         /// A container's name is no valid DNS name.

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use weave_netns::command::ChildGuard;
 use weave_netns::containerd::image;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::{Host, Podman, run_in_lab};
 
 use super::{Layout, NOBODY, Scene, ask, same};
-use crate::dns::wait_warning;
+use crate::dns::{Client, wait_warning};
 
 const TWO_SERVERS: &str =
     "the container mixed finds either the names of weave or those of the network plain-back";
@@ -78,5 +78,38 @@ fn containers_of_podman_work_across_nodes_as_on_one_host() {
         wait_warning(member, TWO_SERVERS, true)?;
         front.remove("mixed")?;
         wait_warning(member, TWO_SERVERS, false)
+    });
+}
+
+#[test]
+#[ignore = "needs podman: make test-system"]
+fn name_follows_the_health_checks_of_podman() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab)?;
+        let [admin, member] = &scene.hosts;
+        let (podman, api) = start(admin, &image(lab)?)?;
+        let replica = |name: &str| {
+            let options = ["--health-cmd=[ -e /quorum ]", "--health-interval=disable", "--health-retries=1"];
+            podman.container(name, "shop-back:alias=db", &options)?;
+            let format = r#"{{(index .NetworkSettings.Networks "shop-back").IPAddress}}"#;
+            podman.run(&["inspect", "--format", format, name])
+        };
+        let asker = member.pod("asker")?;
+        let client = Client::new(asker.ns(), member)?;
+        let addresses = [replica("one")?, replica("two")?, replica("three")?];
+        podman.exec("one", &["sh", "-c", ": > /quorum"])?;
+        podman.run(&["healthcheck", "run", "one"])?;
+        ensure!(podman.run(&["healthcheck", "run", "two"]).is_err(), "the check passes without a quorum");
+        client.wait("db.weave.local", &addresses[..1])?;
+
+        // Two are unhealthy now, and the third is starting.
+        podman.exec("one", &["busybox", "rm", "/quorum"])?;
+        ensure!(podman.run(&["healthcheck", "run", "one"]).is_err(), "the check passes without a quorum");
+        client.wait("db.weave.local", &addresses)?;
+
+        std::fs::remove_file(admin.folder().join("podman.sock"))?;
+        wait_warning(admin, "DNS ignores the health checks of podman's containers", true)?;
+        drop(api);
+        Ok(())
     });
 }

@@ -1,7 +1,7 @@
 //! Derives what DNS needs from Docker's descriptions of containers. It has no I/O.
 
 use weave_cni_server::endpoints::ContainerNames;
-use weave_dns::ClientNetworks;
+use weave_dns::{ClientNetworks, HealthReport};
 
 use crate::identity::api::{ContainerConfig, ContainerDetails, Endpoint, ListedContainer};
 use crate::identity::differences::ContainerNetworks;
@@ -15,6 +15,17 @@ pub(super) fn client_networks(list: &[ListedContainer]) -> ClientNetworks {
         clients.extend(listed.network_settings.weave_addresses().map(|address| (address, networks.clone())));
     }
     clients
+}
+
+/// Returns the health of the listed containers that have a health check, for each of their addresses in weave.
+pub(super) fn health_reports(list: &[ListedContainer]) -> Vec<HealthReport> {
+    let mut reports = Vec::new();
+    for listed in list {
+        let (Some(id), Some(health)) = (&listed.id, listed.health()) else { continue };
+        let addresses = listed.network_settings.weave_addresses();
+        reports.extend(addresses.map(|address| HealthReport { container: id.clone(), address, health }));
+    }
+    reports
 }
 
 /// Returns the candidates for an endpoint's DNS names.

@@ -1,4 +1,5 @@
-//! Keeps what Docker has last reported about its containers, for the warnings of [`differences`].
+//! Keeps what Docker has last reported about its containers, for the warnings of [`differences`] and
+//! of [`missing_dns`](super::missing_dns).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,6 +7,7 @@ use std::path::Path;
 use weave_proto::identity::IdentityTable;
 
 use super::engine::inspect;
+use super::missing_dns::{DefaultServers, MissingDns};
 use crate::identity::api::{ContainerDetails, ListedContainer};
 use crate::identity::compose;
 use crate::identity::differences::{self, ContainerNetworks};
@@ -20,7 +22,9 @@ pub(super) struct ObservedContainers {
     /// warning. The result does not change, and each check needs a request.
     dns_warnings: BTreeMap<String, Option<String>>,
     /// The options of containers in weave, by ID. Each needs a request, too.
-    options: BTreeMap<String, ResolverOptions>,
+    options: BTreeMap<String, (ResolverOptions, Option<DefaultServers>)>,
+    /// The endpoints of those that have no option `--dns`, by ID.
+    without_dns: BTreeMap<String, DefaultServers>,
 }
 
 impl ObservedContainers {
@@ -48,14 +52,25 @@ impl ObservedContainers {
                 self.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
             }
 
-            let address = listed.network_settings.weave_addresses().next();
-            if has_dns && let Some(address) = address {
-                let options = match earlier.options.remove(id) {
-                    Some(options) => options,
-                    None => ResolverOptions::new(&details_or_empty(engine, id).await),
+            if let Some(address) = listed.network_settings.weave_addresses().next() {
+                let (options, servers) = if let Some(known) = earlier.options.remove(id) {
+                    known
+                } else {
+                    let details = details_or_empty(engine, id).await;
+                    (ResolverOptions::new(&details), DefaultServers::read(&details))
                 };
-                self.options.insert(id.to_owned(), options.clone());
-                self.clients.push(ResolverClient { address, networks: networks.of_weave.clone(), options });
+                self.options.insert(id.to_owned(), (options.clone(), servers));
+                if let Some(servers) = servers {
+                    let endpoint_ids = listed.network_settings.endpoint_ids();
+                    self.without_dns.extend(endpoint_ids.map(|id| (id.to_owned(), servers)));
+                }
+                if has_dns {
+                    self.clients.push(ResolverClient {
+                        address,
+                        networks: networks.of_weave.clone(),
+                        options,
+                    });
+                }
             }
             self.networks.push(networks);
         }
@@ -64,6 +79,28 @@ impl ObservedContainers {
     /// Returns whether a container outside weave has a warning. It ends if that container is attached.
     pub(super) fn has_dns_warning(&self) -> bool {
         self.dns_warnings.values().any(Option::is_some)
+    }
+
+    /// Returns whether a container in weave has no option `--dns`.
+    pub(super) fn has_container_without_dns(&self) -> bool {
+        !self.without_dns.is_empty()
+    }
+
+    /// Returns a warning if such a container needs the option. `offers_dns` is true if it could use the agent's
+    /// server.
+    pub(super) fn missing_dns_warning(&self, identities: &Identities, offers_dns: bool) -> Option<String> {
+        let mut found = Vec::new();
+        for container in identities.local.borrow().values() {
+            if let Some(id) = container.attached.docker_endpoint_id()
+                && let Some(&servers) = self.without_dns.get(id)
+                && let Ok(identity) = &container.identity
+            {
+                found.push((identity.clone(), servers));
+            }
+        }
+        let containers = found.iter().map(|(identity, servers)| (identity, *servers)).collect();
+        let confined = &identities.confined.borrow().clone();
+        MissingDns { containers, confined, offers_dns }.warning(&identities.table.borrow())
     }
 
     /// Returns a warning for each container of another node that Docker's resolver hides.
