@@ -1,6 +1,7 @@
 //! Prints what a command has changed, as text or as JSON.
 
 use serde::Serialize;
+use weave_policy::Labels;
 use weave_proto::PeerName;
 
 use super::rollout::Rollout;
@@ -39,10 +40,15 @@ pub(crate) enum Details {
     Changes {
         changes: Vec<Change>,
     },
+    Policies {
+        changes: Vec<Change>,
+        selects_nothing: Vec<PolicyWithoutContainers>,
+    },
     DryRun {
         /// What the policies would newly allow. `None` if the mesh has them already.
         #[serde(skip_serializing_if = "Option::is_none")]
         openings: Option<Vec<String>>,
+        selects_nothing: Vec<PolicyWithoutContainers>,
         would_change: bool,
     },
     Reset {
@@ -60,6 +66,22 @@ pub(crate) struct Change {
     pub key: &'static str,
     pub new: Option<String>,
     pub old: Option<String>,
+}
+
+/// A new policy that selects none of the containers in its namespace.
+#[derive(Serialize)]
+pub(crate) struct PolicyWithoutContainers {
+    /// One container for each workload and set of labels.
+    pub containers: Vec<UnselectedContainer>,
+    pub policy: String,
+}
+
+/// A container with the labels that selectors see.
+#[derive(Serialize)]
+pub(crate) struct UnselectedContainer {
+    pub labels: Labels,
+    pub name: String,
+    pub namespace: String,
 }
 
 /// The names of the objects that `weave reset` has found.

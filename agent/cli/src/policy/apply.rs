@@ -41,18 +41,24 @@ fn replace(agent: &AgentClient, args: &ApplyArgs, terminal: &mut Terminal<'_>) -
     }
 
     let manifests = parse_bundle(&bundle, args)?;
+    let mut selects_nothing = Vec::new();
     if is_new {
         let comparison = Comparison::request(agent, &manifests)?;
         comparison.print(terminal);
-        run_common_checks(agent, args, &status, &comparison, terminal)?;
+        let checked = run_common_checks(agent, args, &status, &comparison, terminal);
+        comparison.print_warnings(terminal);
+        checked?;
         terminal.confirm("Replace the policies of all nodes?", args.yes)?;
+        selects_nothing = comparison.selects_nothing;
     }
 
     // An unchanged bundle is sent, too, and the outcome says which nodes enforce it.
     let change = send_bundle(agent, &status, bundle)?;
     let changes = if is_new { vec![change] } else { Vec::new() };
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    Ok(Outcome::changed_if(is_new).with_rollout(rollout).with_details(Details::Changes { changes }))
+    Ok(Outcome::changed_if(is_new)
+        .with_rollout(rollout)
+        .with_details(Details::Policies { changes, selects_nothing }))
 }
 
 /// Prints what new policies would change. The outcome has an error if they would break something.
@@ -68,8 +74,10 @@ fn dry_run(
     comparison.print(terminal);
     let verdict = run_common_checks(agent, args, status, &comparison, terminal)
         .and_then(|effects| effects.judge_dry_run(&comparison));
+    comparison.print_warnings(terminal);
 
-    let details = Details::DryRun { openings: Some(comparison.opened), would_change: true };
+    let Comparison { opened, selects_nothing, .. } = comparison;
+    let details = Details::DryRun { openings: Some(opened), selects_nothing, would_change: true };
     let mut outcome = Outcome::unchanged().with_details(details);
     outcome.error = verdict.err();
     Ok(outcome)
@@ -78,7 +86,8 @@ fn dry_run(
 /// Ends a dry run for policies that the mesh has already.
 fn empty_dry_run(terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
     terminal.print_line("Nothing would change: the mesh has these policies.")?;
-    Ok(Outcome::unchanged().with_details(Details::DryRun { openings: None, would_change: false }))
+    let details = Details::DryRun { openings: None, selects_nothing: Vec::new(), would_change: false };
+    Ok(Outcome::unchanged().with_details(details))
 }
 
 /// Returns the files of the folder, or with `--previous` those from before the last change.

@@ -22,6 +22,7 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 mod trial;
+mod unmatched;
 
 pub use cluster::{Cluster, ProbePorts};
 pub use host_network::host_network_notes;
@@ -29,3 +30,4 @@ pub use openings::{Opening, openings};
 pub use replay::{Denial, FlowName, Replay, replay};
 pub use suggest::{Doubt, Mark, Suggestion, suggest};
 pub use trial::{Outcome, Trial};
+pub use unmatched::{UnmatchedPolicy, unmatched_policies};

@@ -11,6 +11,7 @@ use crate::host_network::host_network_notes;
 use crate::replay::{Replay, replay};
 use crate::risks::{Transition, doubts_about_policy, examples};
 use crate::suggest::{Mark, Suggestion};
+use crate::unmatched::unmatched_policies;
 
 /// What applying the policies would mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,18 +45,28 @@ impl Trial {
     /// Tries the operator's manifests.
     pub fn of_manifests(report: &FlowReport, cluster: &Cluster, manifests: &ClusterState) -> Self {
         let after = cluster.with_manifests(manifests);
-        Self::of_change(report, Transition { before: cluster, after: &after }, manifests)
+        let mut trial = Self::of_change(report, Transition { before: cluster, after: &after }, manifests);
+        // This is no doubt: such a policy denies nothing, and may be meant for a future workload.
+        trial.notes.extend(blind_spots::policies_without_pods(&report.flows, &after, manifests));
+        trial
     }
 
     /// Tries manifests whose policies and namespaces replace all present ones. Their other objects have no
-    /// effect.
+    /// effect. The notes leave out the [`unmatched_policies`], of which the caller warns.
     pub fn of_replacement(report: &FlowReport, cluster: &Cluster, manifests: &ClusterState) -> Self {
         let mut after = cluster.clone();
         after.state.policies.clone_from(&manifests.policies);
         after.state.namespaces.clone_from(&manifests.namespaces);
         // One of the new namespaces binds host names to nodes, so the labels of nodes may change too.
         after.state.label_nodes(NodeNaming::Bound);
-        Self::of_change(report, Transition { before: cluster, after: &after }, manifests)
+        let mut trial = Self::of_change(report, Transition { before: cluster, after: &after }, manifests);
+
+        let mut others = manifests.clone();
+        for unmatched in unmatched_policies(&cluster.state, &after.state) {
+            others.policies.remove(&unmatched.policy.object_name());
+        }
+        trial.notes.extend(blind_spots::policies_without_pods(&report.flows, &after, &others));
+        trial
     }
 
     /// Tries manifests that the operator has written. Unlike suggested ones, their rules may not last.
@@ -69,8 +80,6 @@ impl Trial {
         }
 
         trial.notes.extend(host_network_notes(manifests.policies.values(), &after.state));
-        // This is no doubt: such a policy denies nothing, and may be meant for a future workload.
-        trial.notes.extend(blind_spots::policies_without_pods(&report.flows, after, manifests));
         trial
     }
 

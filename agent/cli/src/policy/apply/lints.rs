@@ -1,10 +1,47 @@
-//! Warns of rules in new policies that may miss the nodes that the operator means.
+//! Warns of new policies that may miss the containers or the nodes that the operator means.
 
 use std::collections::BTreeSet;
 
 use weave_policy::{ClusterState, HOST_NAME_LABEL, NODES_NAMESPACE, Peer, Policy};
+use weave_policy_advice::{UnmatchedPolicy, unmatched_policies};
+use weave_proto::text::abridged_with;
+
+use crate::members::{PolicyWithoutContainers, UnselectedContainer};
 
 const MANUAL: &str = "docs/tasks/container-policies.md#admit-a-node";
+/// The most containers whose labels a warning shows.
+const MAX_SHOWN: usize = 10;
+
+/// Returns the added and changed policies that select none of the containers in their namespace.
+pub(super) fn policies_without_containers(
+    before: &ClusterState,
+    after: &ClusterState,
+) -> Vec<PolicyWithoutContainers> {
+    let mut found = Vec::new();
+    for UnmatchedPolicy { policy, pods } in unmatched_policies(before, after) {
+        let containers = pods.into_iter().map(|pod| UnselectedContainer {
+            labels: pod.labels.clone(),
+            name: pod.name.to_string(),
+            namespace: pod.namespace.to_string(),
+        });
+        found.push(PolicyWithoutContainers { containers: containers.collect(), policy: policy.to_string() });
+    }
+    found
+}
+
+/// Returns the warning about such a policy, with a line for each container. Its labels are written as in YAML.
+pub(super) fn selector_warning(unmatched: &PolicyWithoutContainers) -> String {
+    let lines = unmatched.containers.iter().map(|UnselectedContainer { labels, name, namespace }| {
+        let labels = Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}: {value}")));
+        format!("{namespace}/{name}  {{{}}}", labels.join(", "))
+    });
+    format!(
+        "WARNING: {} selects no container, so it protects nothing. Compare its podSelector with the labels of \
+         the running containers:\n  {}",
+        unmatched.policy,
+        abridged_with("\n  ", lines, MAX_SHOWN)
+    )
+}
 
 /// Names the rules that select no node, and those that depend on a node's address.
 pub(super) fn notes_for_new_policies(cluster: &ClusterState) -> BTreeSet<String> {

@@ -14,9 +14,10 @@ use weave_policy_advice::{Trial, openings};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 
-use super::lints::notes_for_new_policies;
+use super::lints::{notes_for_new_policies, policies_without_containers, selector_warning};
 use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
+use crate::members::PolicyWithoutContainers;
 use crate::policy::args::ApplyArgs;
 use crate::policy::isolation::{Compatibility, MemberReports};
 use crate::policy::observed::{Observations, ensure_safe, trial_text};
@@ -30,6 +31,7 @@ pub(super) struct Comparison<'a> {
     after: ClusterState,
     /// One sentence for each opening.
     pub(super) opened: Vec<String>,
+    pub(super) selects_nothing: Vec<PolicyWithoutContainers>,
 }
 
 impl<'a> Comparison<'a> {
@@ -46,7 +48,8 @@ impl<'a> Comparison<'a> {
         let mut opened = Vec::from_iter(openings(&before, &after).iter().map(ToString::to_string));
         opened.sort();
         opened.dedup();
-        Ok(Self { manifests, before, after, opened })
+        let selects_nothing = policies_without_containers(&before, &after);
+        Ok(Self { manifests, before, after, opened, selects_nothing })
     }
 
     /// Prints what the policies would change and open.
@@ -55,6 +58,13 @@ impl<'a> Comparison<'a> {
         terminal.print_notes(notes_for_new_policies(&self.after));
         for opening in &self.opened {
             terminal.print_interim(&format!("open   {opening}"));
+        }
+    }
+
+    /// Warns of the new policies that select nothing. This comes after all notes, where it is not overlooked.
+    pub(super) fn print_warnings(&self, terminal: &mut Terminal<'_>) {
+        for unmatched in &self.selects_nothing {
+            terminal.print_message(&format!("\n{}", selector_warning(unmatched)));
         }
     }
 }

@@ -13,6 +13,8 @@ use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{wait_no_problems, wait_output};
 
+const PAGE: &str = include_str!("../../../../../docs/tasks/container-policies.md");
+
 struct Container {
     netns: Netns,
     service: SocketAddr,
@@ -105,6 +107,63 @@ fn no_node_inherits_the_access_of_a_named_one() {
         let output = hub.try_weave(&["revoke", "--yes", "--no-wait", "laptop"])?.output();
         ensure!(output.contains("revokes its replacement"), "{output}");
         Ok(())
+    });
+}
+
+/// Returns the policy of the manual's section "Admit a node".
+fn admitting_example() -> Result<&'static str> {
+    let (_, section) = PAGE.split_once("## Admit a node\n").context("no such section")?;
+    let (_, block) = section.split_once("```yaml\n").context("no example")?;
+    Ok(block.split_once("```").context("the block does not end")?.0)
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn manual_admits_only_a_node_and_apply_warns_of_a_wrong_selector() {
+    run_in_lab(|lab| {
+        let [hub, laptop] = lab.locked_mesh(["hub", "laptop"], &[])?;
+        let netns = hub.bare_pod("shop-db-1")?;
+        let labels = ["--label=com.docker.compose.project=shop", "--label=com.docker.compose.service=db"];
+        let address = hub.weave(&["attach", labels[0], labels[1], &netns.path().display().to_string()])?;
+        let db = SocketAddr::new(address.trim().parse()?, PORT);
+        let _server = Server::start(&netns, "db", PORT)?;
+        let web = Container::start(&laptop, "blog", "web")?;
+        let file = hub.folder().join("operator.yaml");
+        let apply = |text: &str, option: &str| {
+            std::fs::write(&file, text)?;
+            let finished =
+                hub.try_weave(&["policy", "apply", "--json", option, &file.display().to_string()])?;
+            let unmatched = serde_json::from_str::<Value>(&finished.stdout)?["selects_nothing"].take();
+            anyhow::Ok((finished, unmatched))
+        };
+
+        let example = admitting_example()?;
+        let wrong = example.replace("com.docker.compose.service", "works.weave.name");
+        for option in ["--dry-run", "--yes"] {
+            let (finished, unmatched) = apply(&wrong, option)?;
+            let Finished { stderr, .. } = &finished;
+            ensure!(stderr.contains("WARNING: NetworkPolicy shop/operator selects no container"), "{stderr}");
+            ensure!(
+                stderr.contains("com.docker.compose.service: db}") && !stderr.contains("blog/"),
+                "{stderr}"
+            );
+            ensure!(
+                unmatched[0]["containers"][0]["labels"]["com.docker.compose.service"] == "db",
+                "{unmatched}"
+            );
+            ensure!(option == "--dry-run" || finished.success(), "{finished:?}");
+        }
+        wait_reaches(&web.netns, db)?;
+
+        // Neither an unchanged policy nor one for an empty namespace is a reason to warn.
+        let early = format!("{wrong}---\n{}", example.replace("namespace: shop", "namespace: future"));
+        for text in [&early, example] {
+            let (finished, unmatched) = apply(text, "--yes")?;
+            ensure!(finished.success() && !finished.stderr.contains("WARNING"), "{finished:?}");
+            ensure!(unmatched == json!([]), "{unmatched}");
+        }
+        wait_reaches(&*laptop.ns()?, db)?;
+        Probe::tcp(&web.netns, db).ensure_dropped()
     });
 }
 
