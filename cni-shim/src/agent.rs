@@ -4,6 +4,7 @@
 
 mod boot_time;
 mod exchange;
+mod unit;
 
 use std::fmt;
 use std::os::fd::BorrowedFd;
@@ -54,19 +55,19 @@ impl From<AgentUnavailable> for CniError {
 /// What a call does if the agent does not answer.
 struct CallPolicy {
     timeout: Duration,
-    /// Whether the call is repeated while the agent restarts.
-    waits_for_restart: bool,
+    /// Whether the call is repeated while the agent starts or restarts.
+    waits_for_start: bool,
     /// The CNI error code to report.
     code: ErrorCode,
 }
 
 impl CallPolicy {
     const fn new(call: &Call) -> Self {
-        let usual = Self { timeout: CHECK_TIMEOUT, waits_for_restart: false, code: ErrorCode::TryAgain };
+        let usual = Self { timeout: CHECK_TIMEOUT, waits_for_start: false, code: ErrorCode::TryAgain };
         match call {
             // podman and Nomad do not repeat a failed ADD.
             Call::Add(_) | Call::Allocate(_) | Call::MapPorts(_) => {
-                Self { timeout: ADD_TIMEOUT, waits_for_restart: true, ..usual }
+                Self { timeout: ADD_TIMEOUT, waits_for_start: true, ..usual }
             }
             Call::Del(_) | Call::Release(_) => Self { timeout: DEL_TIMEOUT, ..usual },
             Call::Check(_) | Call::Verify(_) | Call::Gc(_) | Call::Prune(_) | Call::Describe(_) => usual,
@@ -85,13 +86,26 @@ pub fn request(
     call: Call,
     descriptors: &[BorrowedFd<'_>],
 ) -> Result<Answer, AgentUnavailable> {
-    let CallPolicy { timeout, waits_for_restart, code } = CallPolicy::new(&call);
+    let CallPolicy { timeout, waits_for_start, code } = CallPolicy::new(&call);
     let socket = run_dir.join(SOCKET);
     let deadline = Deadline::after(timeout);
     let attempt = || exchange(&socket, call.clone(), descriptors, deadline);
-    let answer =
-        if waits_for_restart { crate::restart::retry_if(run_dir, is_temporary, attempt) } else { attempt() };
+    let answer = if waits_for_start { across_start(run_dir, attempt) } else { attempt() };
     answer.map_err(|reason| AgentUnavailable { socket, reason, code })
+}
+
+/// Repeats a failed `attempt` if the agent restarts itself, or if systemd is starting it.
+fn across_start(
+    run_dir: &Path,
+    attempt: impl Fn() -> Result<Answer, ExchangeError>,
+) -> Result<Answer, ExchangeError> {
+    let across_restart = || crate::restart::retry_if(run_dir, is_temporary, &attempt);
+    let answer = across_restart();
+    if !matches!(answer, Err(ExchangeError::Socket(_))) {
+        return answer;
+    }
+    unit::wait_for_start();
+    across_restart()
 }
 
 /// Returns whether the next agent may give a better answer. An agent that stops in the middle of a call refuses
