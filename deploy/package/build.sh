@@ -53,6 +53,9 @@ add_shared_files() {
     for unit in weave.service weave-resolv-conf@.service; do
         sed 's#=\(.*\)/usr/local/bin/#=\1/usr/bin/#' "$here/../$unit" | file "usr/lib/systemd/system/$unit"
     done
+    for kind in container kube pod; do
+        file "usr/share/containers/systemd/$kind.d/weave.conf" < "$here/quadlet.conf"
+    done
     file usr/bin/kubectl-weave 755 < "$here/../kubectl-weave"
     file usr/share/weave/weave.env < "$here/weave.env"
     gzip -9n < "$here/../../CHANGELOG.md" | file usr/share/doc/weave/changelog.gz

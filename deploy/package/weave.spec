@@ -37,6 +37,7 @@ cp -a %{_topdir}/root/usr %{buildroot}/
 /usr/bin/*
 /usr/lib/systemd/system/*
 /usr/share/bash-completion/completions/weave
+/usr/share/containers/systemd/*.d
 /usr/share/fish/vendor_completions.d/weave.fish
 /usr/share/zsh/site-functions/_weave
 /usr/share/weave
