@@ -1,5 +1,7 @@
 //! The packages and their systemd units, on a node whose first process is systemd.
 
+mod boots;
+mod container_host;
 mod encrypted_mesh;
 mod host_dns;
 mod rpm;
@@ -9,6 +11,7 @@ use std::process::Child;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::agent::SYSTEM_PATH;
 use weave_netns::disk::Disk;
 use weave_netns::settings::Settings;
 use weave_netns::wait::eventually;
@@ -76,9 +79,7 @@ struct SystemdNode {
 impl SystemdNode {
     fn start(host: &Host, packages: &Path) -> Result<Self> {
         ensure!(Path::new("/lib/systemd/systemd").is_file(), "systemd is missing: run `make tools`");
-        let disk = Disk::mount(host.folder().join("disk"))?;
-        disk.remount("size=2g")?;
-        Self::boot(host, packages, Rc::new(disk))
+        Self::boot(host, packages, Rc::new(large_disk(host)?))
     }
 
     /// Cuts the power, and starts the node again with only what is on its disk.
@@ -91,15 +92,20 @@ impl SystemdNode {
     }
 
     fn boot(host: &Host, packages: &Path, disk: Rc<Disk>) -> Result<Self> {
-        let group = host.label();
-        let packages = packages.display().to_string();
-        let mut command = command::words("bash", ["-c", ENTER, "enter", &group, BOOT, &packages]);
         let system = Settings::read()?.cache.join("weave-system-trixie/root/usr");
         ensure!(
             system.join("bin/resolvectl").exists(),
             "programs are missing: run tests/netns/fetch-system.sh"
         );
-        command.arg(host.folder().join("disk")).env("SYSTEM", system);
+        Self::run_script(host, BOOT, &system, packages, disk)
+    }
+
+    /// Runs a script such as [`BOOT`] as the node's first process, and waits for the end of the boot.
+    fn run_script(host: &Host, script: &str, system: &Path, packages: &Path, disk: Rc<Disk>) -> Result<Self> {
+        let group = host.label();
+        let packages = packages.display().to_string();
+        let mut command = command::words("bash", ["-c", ENTER, "enter", &group, script, &packages]);
+        command.arg(host.folder().join("disk")).env("SYSTEM", system).env("NAME", host.name());
         command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
         let node = Self { unshare: host.ns()?.start(command)?, group, disk };
         eventually("systemd runs", || node.run("systemctl is-active multi-user.target"))?;
@@ -121,7 +127,10 @@ impl Shell for SystemdNode {
         let parent = self.unshare.id();
         let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
         let init = children.split_whitespace().next().context("systemd has not started")?;
-        command::succeed(command::words("nsenter", ["-a", "-t", init, "bash", "-c", line]), "")
+        let mut command = command::words("nsenter", ["-a", "-t", init, "bash", "-c", line]);
+        // podman would pass the machine's proxy on to its containers.
+        command.env_clear().env("PATH", format!("/usr/local/bin:{SYSTEM_PATH}")).env("HOME", "/root");
+        command::succeed(command, "")
     }
 }
 
@@ -134,6 +143,12 @@ impl Drop for SystemdNode {
             cgroup::starting_with(group).iter().try_for_each(|group| Ok(cgroup::remove(group)?))
         });
     }
+}
+
+fn large_disk(host: &Host) -> Result<Disk> {
+    let disk = Disk::mount(host.folder().join("disk"))?;
+    disk.remount("size=2g")?;
+    Ok(disk)
 }
 
 /// Builds packages with these file names. Returns their folder.

@@ -9,7 +9,7 @@ use weave_netns::wait::until;
 use super::*;
 
 const README: &str = include_str!("../../../../../README.md");
-const INSTALL: &str = include_str!("../../../../../docs/start/install.md");
+pub(super) const INSTALL: &str = include_str!("../../../../../docs/start/install.md");
 const TODAY: &str = Version::Today.number();
 /// Pings with the bytes of `PODBYTES`.
 const PING: &str = "ping -n -q -p 504f444259544553";
