@@ -77,9 +77,11 @@ impl Transit {
         let Kernel { sysctls, options, .. } = kernel;
         let may_set = !options.forwards_all;
         let limits_ipv4 = may_set && read(sysctls, &node_key(IpFamily::V4))? == Switch::Off;
+        if options.ipv6.is_none() {
+            restore_ipv6(sysctls)?;
+        }
         let ipv6 = read(sysctls, &node_key(IpFamily::V6))?;
         let enables_ipv6 = may_set && options.ipv6.is_some() && ipv6 == Switch::Off;
-        // An earlier run may have set the switch, even if pods have no IPv6 now.
         let limits_ipv6 = enables_ipv6 || ipv6 == Switch::ForPods;
 
         let mut devices = BTreeMap::new();
@@ -118,13 +120,18 @@ pub(super) fn restore(sysctls: &Sysctls) -> Result<Vec<SysctlKey>, KernelError> 
             }
         }
     }
-
-    let key = node_key(IpFamily::V6);
-    if read(sysctls, &key)? == Switch::ForPods {
-        keeping_ipv6_devices(sysctls, || write(sysctls, &key, DISABLED))?;
-        restored.push(key);
-    }
+    restored.extend(restore_ipv6(sysctls)?);
     Ok(restored)
+}
+
+/// Switches IPv6 forwarding off if the agent has enabled it, and then returns its key.
+fn restore_ipv6(sysctls: &Sysctls) -> Result<Option<SysctlKey>, KernelError> {
+    let key = node_key(IpFamily::V6);
+    if read(sysctls, &key)? != Switch::ForPods {
+        return Ok(None);
+    }
+    keeping_ipv6_devices(sysctls, || write(sysctls, &key, DISABLED))?;
+    Ok(Some(key))
 }
 
 fn is_foreign(names: &Names, device: &str) -> bool {
