@@ -163,9 +163,11 @@ fn timed_changed_sysctls_are_restored() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
         let node = scene.node()?;
-        for sysctl in
-            ["net.ipv4.ip_forward", "net.ipv4.conf.weave.rp_filter", "net.ipv4.conf.weave-vx.rp_filter"]
-        {
+        for sysctl in [
+            "net.ipv4.conf.weave.forwarding",
+            "net.ipv4.conf.weave.rp_filter",
+            "net.ipv4.conf.weave-vx.rp_filter",
+        ] {
             let before = node.read_sysctl(sysctl)?;
             node.sysctl(sysctl, if before == "1" { "0" } else { "1" })?;
             within(REPAIR_TIMEOUT, &format!("{sysctl} is {before} again"), || {

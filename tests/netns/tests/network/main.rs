@@ -45,5 +45,6 @@ mod renumbering;
 mod scale;
 mod shared_limits;
 mod traffic;
+mod transit;
 mod tunnels;
 mod wide_routes;

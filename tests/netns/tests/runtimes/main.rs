@@ -8,6 +8,7 @@ mod containerd;
 mod cri;
 mod dns;
 mod docker;
+mod docker_firewall;
 mod external_ipam;
 mod faulty_disk;
 mod gvisor;
