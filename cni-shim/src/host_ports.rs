@@ -15,11 +15,13 @@ pub(crate) fn map(environment: &Environment, conf: &Conf, host_ports: HostPorts)
         return Ok(());
     }
     let call = Call::MapPorts(MapPorts { key: environment.key.clone(), host_ports });
-    perform(&conf.run_dir, call, &[]).map_err(|error| match error.code {
+    perform(&conf.run_dir, call, &[]).map_err(|error| {
         // An agent cannot decode a call that it does not know.
-        ErrorCode::Decode => CniError::new(ErrorCode::TryAgain, "the running agent cannot map host ports")
-            .with_details(format!("restart it with the release of this plugin; it says: {}", error.msg)),
-        _ => CniError { msg: format!("cannot map the host ports: {}", error.msg), ..error },
+        if error.code == ErrorCode::Decode {
+            return CniError::new(ErrorCode::TryAgain, "the running agent cannot map host ports")
+                .with_details(format!("restart it with the release of this plugin; it says: {}", error.msg));
+        }
+        CniError { msg: format!("cannot map the host ports: {}", error.msg), ..error }
     })
 }
 
