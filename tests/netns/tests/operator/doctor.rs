@@ -117,9 +117,11 @@ fn doctor_finds_what_prevents_a_start() {
         ensure!(advice(&host, "cni", "10-weave.conflist is missing")? == commands, "other advice");
         let link = host.cni_bin_dir().join("portmap");
         std::fs::remove_file(&link)?;
-        std::os::unix::fs::symlink("gone", link)?;
+        std::os::unix::fs::symlink("gone", &link)?;
         advice(&host, "cni", "remove the link and run `weave setup-cni`")?;
-        for plugin in ["loopback", "portmap", "bandwidth"] {
+        // The agent stands in for portmap.
+        std::fs::remove_file(link)?;
+        for plugin in ["loopback", "bandwidth"] {
             std::fs::remove_file(host.cni_bin_dir().join(plugin))?;
             advice(&host, "cni", plugin)?;
         }
