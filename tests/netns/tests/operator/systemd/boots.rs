@@ -189,6 +189,8 @@ impl Site {
         self.install(has_ufw)?;
         self.check("after the installation")?;
 
+        // Each shutdown meets only one of podman's containers. While the agent waits for one, the other would have time to stop.
+        self.podman.run("podman stop db")?;
         self.podman.shut_down()?;
         self.docker.shut_down()?;
         self.docker.boot()?;
@@ -205,11 +207,13 @@ impl Site {
         self.docker.boot()?;
         self.check("after a power cut")?;
 
+        self.podman.run("systemctl stop cache")?;
         for server in [&mut self.docker, &mut self.podman] {
             server.shut_down()?;
             server.boot()?;
         }
         self.check("after a reboot of one node at a time")?;
+        self.podman.ensure_agent_stopped_last()?;
 
         self.uninstall()?;
         self.check("after the removal")?;

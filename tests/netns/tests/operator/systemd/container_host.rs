@@ -66,7 +66,7 @@ const OBSERVE_AGENT: &str = "mkdir -p /etc/systemd/system/weave.service.d
 cat > /etc/systemd/system/weave.service.d/test.conf << 'END'
 [Service]
 ExecStartPre=sleep 2
-ExecStop=-+sh -c 'pgrep --list-full httpd > /var/log/running-at-stop'
+ExecStop=-+sh -c 'pgrep --list-full --full ^/bin/sh./srv/serve > /var/log/running-at-stop'
 END";
 
 const BEHIND: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 2);
