@@ -46,7 +46,8 @@ pub(super) struct ResetArgs {
     pub weave_net: bool,
 
     /// List what --weave-net would remove, and remove nothing
-    #[arg(long, requires = "weave_net")]
+    // clap does not require an option that conflicts with a given one, so this needs the conflicts of `--weave-net`.
+    #[arg(long, requires = "weave_net", conflicts_with_all = ["force", "delete_admin_key"])]
     pub dry_run: bool,
 
     /// Where the agent keeps its state

@@ -15,6 +15,27 @@ fn reset_is_refused_while_the_agent_runs() {
 }
 
 #[test]
+fn dry_run_never_resets_the_node() {
+    for option in ["--force", "--delete-admin-key"] {
+        let node = node();
+        let dir = node.dir.path().to_str().unwrap();
+        let output = node.weave(&[
+            "reset",
+            "--dry-run",
+            option,
+            "--data-dir",
+            dir,
+            "--bin-dir",
+            dir,
+            "--conf-dir",
+            dir,
+        ]);
+        assert_eq!(output.exit, Exit::Usage, "{}", output.out);
+        assert!(node.agent.requests().is_empty());
+    }
+}
+
+#[test]
 fn forced_reset_stops_the_agent_and_names_the_next_step() {
     let node = node();
     let backend = FakeBackend::default();
