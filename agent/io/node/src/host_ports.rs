@@ -20,6 +20,7 @@ use weave_proto::local::cni::HostPorts;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::rules::PortRules;
+pub use self::rules::Precedence;
 use self::targets::Targets;
 use crate::firewall::elements::PORTS_TABLE;
 use crate::net::{FirewallWatch, own};
@@ -40,15 +41,22 @@ struct Shared {
     /// The lock is held while the kernel is changed. `None` until the pods are known.
     pods: Mutex<Option<Arc<[HostPorts]>>>,
     changed: Notify,
+    precedence: Precedence,
     netfilter: Netlink,
     notes: Notes,
 }
 
 impl HostPortTable {
     /// Opens the socket. The kernel does not change before [`Self::set`].
-    pub fn open(notes: Notes) -> Result<Self, KernelError> {
+    pub fn open(precedence: Precedence, notes: Notes) -> Result<Self, KernelError> {
         let netfilter = Netlink::open_netfilter()?;
-        Ok(Self(Arc::new(Shared { pods: Mutex::default(), changed: Notify::new(), netfilter, notes })))
+        Ok(Self(Arc::new(Shared {
+            pods: Mutex::default(),
+            changed: Notify::new(),
+            precedence,
+            netfilter,
+            notes,
+        })))
     }
 
     /// Replaces the host ports of all pods. If several pods want one port, the last of them gets it.
@@ -102,7 +110,7 @@ impl HostPortTable {
     /// Makes the kernel match `pods`, and sets or ends the warning.
     async fn write(&self, pods: Arc<[HostPorts]>) -> Result<(), KernelError> {
         let shared = Arc::clone(&self.0);
-        let written = tokio::task::spawn_blocking(move || apply(&shared.netfilter, &pods))
+        let written = tokio::task::spawn_blocking(move || apply(&shared.netfilter, &pods, shared.precedence))
             .await
             .unwrap_or_else(|error| Err(write_error(error.into())));
         let warning = written.as_ref().err().map(|error| format!("host ports of pods may not work: {error}"));
@@ -112,7 +120,7 @@ impl HostPortTable {
 }
 
 /// Writes or removes the table, unless the kernel already has it as desired.
-fn apply(netfilter: &Netlink, pods: &[HostPorts]) -> Result<(), KernelError> {
+fn apply(netfilter: &Netlink, pods: &[HostPorts], precedence: Precedence) -> Result<(), KernelError> {
     let mut targets = Targets::new(pods);
     if targets.is_empty() {
         return remove_table(netfilter);
@@ -126,7 +134,7 @@ fn apply(netfilter: &Netlink, pods: &[HostPorts]) -> Result<(), KernelError> {
         targets = targets.only_at(&node_addresses()?);
     }
 
-    let rules = PortRules::new(&targets);
+    let rules = PortRules::new(&targets, precedence);
     if is_in_kernel(netfilter, &rules)? {
         return Ok(());
     }

@@ -291,6 +291,23 @@ fn portmap_of_the_node_maps_host_ports_in_the_same_way() {
 }
 
 #[test]
+#[ignore = "needs the standard CNI plugins: make test-system"]
+fn rules_that_a_removed_portmap_has_left_do_not_block_the_port() {
+    run_in_lab(|lab| {
+        let node = Node(lab.single_node()?);
+        node.0.setup_cni()?;
+        let old = node.start("old", "", HOST_PORT)?;
+        std::fs::remove_file(node.0.cni_bin_dir().join("portmap"))?;
+        node.set_up_cni(&[])?;
+        let new = node.start("new", "", HOST_PORT)?;
+        node.delete(old)?;
+        ensure!(node.rules()?.contains("CNI-DN-"), "portmap has left no rule");
+        ask(lab.underlay(), node.at(HOST_PORT), &new)?;
+        ask(&*node.0.ns()?, (Ipv4Addr::LOCALHOST, HOST_PORT), &new).map(drop)
+    });
+}
+
+#[test]
 #[ignore = "needs root: make test"]
 fn table_of_host_ports_is_repaired_and_ends_with_its_pods() {
     Family::Ipv6.run_in_lab(|lab| {

@@ -15,7 +15,7 @@ use weave_controllers::flow_log::MeshFlows;
 use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_dns::ServiceRegistry;
-use weave_node::host_ports::HostPortTable;
+use weave_node::host_ports::{HostPortTable, Precedence};
 use weave_node::policy::PolicyHandle;
 use weave_settings::Settings;
 
@@ -146,7 +146,9 @@ impl Wiring {
     /// Returns an adapter that does not report new containers to the tasks for identities and policies. Starts the
     /// task for its host ports.
     fn node_adapter(&mut self, settings: &Settings, traffic: &TrafficHandles) -> Result<NodeAdapter> {
-        let host_ports = HostPortTable::open(self.notes.clone())?;
+        let precedence =
+            if settings.kubernetes.kubernetes { Precedence::KubeProxy } else { Precedence::Pods };
+        let host_ports = HostPortTable::open(precedence, self.notes.clone())?;
         self.spawn_endless("the table of host ports", EarlyEnd::Unexpected, host_ports.clone().keep());
         Ok(NodeAdapter {
             host_ports,

@@ -26,12 +26,19 @@ use weave_proto::local::cni::PortProtocol;
 use super::targets::{NodePort, Targets};
 use crate::firewall::elements::{PORTS_TABLE, join};
 
-/// After kube-proxy, as with `portmap`: a Service keeps its node port, and an external address that is the node's.
-const DNAT_PRIORITY: i32 = NF_IP_PRI_NAT_DST + 1;
 /// After the source NAT of the agent's main table and of other programs, which is as good if it applies.
 const SNAT_PRIORITY: i32 = NF_IP_PRI_NAT_SRC + 1;
 const HOST_PORTS: &str = "host_ports";
 const LOOPBACK_BITS: u8 = 8;
+
+/// Who gets a port that the rules of another program translate, too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Precedence {
+    /// The pod. So the rules that a removed `portmap` has left behind cannot block its port.
+    Pods,
+    /// The other program. As with `portmap`, a Service keeps its node port, and an external address that is the node's.
+    KubeProxy,
+}
 
 /// The desired table, and the elements of its sets by their names.
 pub(super) struct PortRules {
@@ -49,7 +56,7 @@ struct PortMap {
 }
 
 impl PortRules {
-    pub(super) fn new(targets: &Targets) -> Self {
+    pub(super) fn new(targets: &Targets, precedence: Precedence) -> Self {
         let mut maps: BTreeMap<PortMap, BTreeSet<Element>> = BTreeMap::new();
         let mut pods: BTreeMap<IpFamily, BTreeSet<Element>> = BTreeMap::new();
         for (node_port, target) in targets.iter() {
@@ -79,7 +86,7 @@ impl PortRules {
             elements.insert(name, content);
         }
 
-        let chains = chains(translations, masquerades);
+        let chains = chains(translations, masquerades, precedence);
         let table =
             Table { table_family: TableFamily::Inet, name: PORTS_TABLE, counters: Vec::new(), sets, chains };
         Self { table, elements }
@@ -132,12 +139,16 @@ fn masquerade_rules(family: IpFamily, pods: &str) -> Vec<Rule> {
     clients.into_iter().map(|client| client.masquerade(SourcePorts::Keep)).collect()
 }
 
-fn chains(translations: Vec<Rule>, masquerades: Vec<Rule>) -> Vec<Chain> {
+fn chains(translations: Vec<Rule>, masquerades: Vec<Rule>, precedence: Precedence) -> Vec<Chain> {
+    let priority = match precedence {
+        Precedence::Pods => NF_IP_PRI_NAT_DST - 1,
+        Precedence::KubeProxy => NF_IP_PRI_NAT_DST + 1,
+    };
     let to_node = Rule::new().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).goto(HOST_PORTS);
     let chain = |name: &'static str, hook, rules| Chain { name: name.into(), hook, rules };
     vec![
-        chain("arriving", Some(BaseHook::nat(Hook::Prerouting, DNAT_PRIORITY)), vec![to_node.clone()]),
-        chain("from_node", Some(BaseHook::nat(Hook::Output, DNAT_PRIORITY)), vec![to_node]),
+        chain("arriving", Some(BaseHook::nat(Hook::Prerouting, priority)), vec![to_node.clone()]),
+        chain("from_node", Some(BaseHook::nat(Hook::Output, priority)), vec![to_node]),
         chain(HOST_PORTS, None, translations),
         chain("to_pod", Some(BaseHook::nat(Hook::Postrouting, SNAT_PRIORITY)), masquerades),
     ]
