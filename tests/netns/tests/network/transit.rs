@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
 use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
@@ -18,6 +18,8 @@ use crate::gateway::publish;
 
 const IPV4_SWITCH: &str = "net.ipv4.ip_forward";
 const IPV6_SWITCH: &str = "net.ipv6.conf.all.forwarding";
+/// The chains to which Docker 26 jumps first.
+const DOCKER_JUMPS: [&str; 2] = ["DOCKER-USER", "DOCKER-ISOLATION-STAGE-1"];
 
 const fn switch(family: Family) -> &'static str {
     match family {
@@ -134,7 +136,42 @@ fn host_that_did_not_forward_does_so_only_for_pods(family: Family) {
     });
 }
 
+#[test]
+#[ignore = "needs root: make test"]
+fn no_name_of_a_device_opens_a_network() {
+    run_in_lab(|lab| {
+        let host = plain_host(lab)?;
+        let node = host.ns()?;
+        let (office, storage) =
+            (Neighbour::new(&host, Family::Ipv4, 1)?, Neighbour::new(&host, Family::Ipv4, 2)?);
+        let rename = |old: &str, new: &str| {
+            node.ip_batch(&format!("link set {old} down\nlink set {old} name {new} up\n"))
+        };
+        rename("lan2", "weavelan")?;
+        launch(&host)?;
+        let pod = host.pod("pod")?;
+        let from_pod = Probe::udp(pod.ns(), storage.service);
+        wait_reply("the pod reaches a device whose name resembles weave's", &from_pod)?;
+
+        // A datagram needs no way back, so only a capture shows whether it has passed.
+        let ensure_closed = || {
+            let capture =
+                Capture::inbound(&storage.ns, UPLINK, &format!("udp and src {}", office.service.ip()))?;
+            Probe::udp(&office.ns, storage.service).with_control(from_pod.clone()).ensure_dropped()?;
+            let arrived = capture.finish()?;
+            ensure!(arrived.is_empty(), "{arrived:?}");
+            Ok(())
+        };
+        ensure_closed()?;
+        host.stop_agent()?;
+        rename("lan1", "ens3")?;
+        wait_reply("the renamed device works", &Probe::udp(pod.ns(), office.service))?;
+        ensure_closed()
+    });
+}
+
 in_both_families!(forwarding_of_single_devices_outlasts_the_agent_and_a_reset);
+#[expect(clippy::print_stderr, reason = "the test says what it cannot check")]
 fn forwarding_of_single_devices_outlasts_the_agent_and_a_reset(family: Family) {
     family.run_in_lab(|lab| {
         let host = plain_host(lab)?;
@@ -147,6 +184,7 @@ fn forwarding_of_single_devices_outlasts_the_agent_and_a_reset(family: Family) {
         let (first, second, later) = (first?, second?, later?);
         // Before Linux 6.17, single devices cannot forward IPv6.
         if family == Family::Ipv6 && node.read_sysctl(&device_switch(1)).is_err() {
+            eprintln!("not tested: this kernel lacks force_forwarding");
             return Ok(());
         }
         [1, 2].into_iter().try_for_each(|number| node.sysctl(&device_switch(number), "1"))?;
@@ -165,10 +203,7 @@ fn forwarding_of_single_devices_outlasts_the_agent_and_a_reset(family: Family) {
         wait_reply("the third device forwards", &from_later)?;
         node.sysctl(&device_switch(3), "0")?;
         let filter = || node.run("nft list table inet weave_transit");
-        until("the filter covers the device", filter, |it| match family {
-            Family::Ipv4 => it.contains(r#"iifname "lan3" drop"#),
-            Family::Ipv6 => !it.contains(r#"iifname "lan3" accept"#),
-        })?;
+        until("the filter covers the device", filter, |it| !it.contains(r#"iifname "lan3" accept"#))?;
         from_later.ensure_dropped()?;
 
         host.stop_agent()?;
@@ -229,21 +264,22 @@ fn rules_of_an_older_agent_are_completed_and_moved_behind_docker_user() {
         for iptables in ["iptables-nft", "iptables-legacy"] {
             let run = |change: &str| node.run(&format!("{iptables} -w {change}"));
             host.stop_agent()?;
-            for change in
-                ["-P FORWARD DROP", "-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-A FORWARD -j REJECT"]
-            {
-                run(change)?;
+            run("-P FORWARD DROP")?;
+            for chain in DOCKER_JUMPS {
+                run(&format!("-N {chain}"))?;
+                run(&format!("-A FORWARD -j {chain}"))?;
             }
+            run("-A FORWARD -j REJECT")?;
             for devices in ["-i weave", "-o weave", "-o vethwe+"] {
                 run(&format!("-I FORWARD {devices} -m comment --comment weave-forward-accept -j ACCEPT"))?;
             }
             prints.ensure_blocked()?;
             host.relaunch()?;
-            eventually("five rules follow the jump", || {
+            eventually("five rules follow the jumps", || {
                 let listed = run("-S FORWARD")?;
                 let targets: Vec<_> = listed.lines().filter_map(|line| line.split(" -j ").nth(1)).collect();
                 ensure!(
-                    targets.len() == 7 && targets[0] == "DOCKER-USER" && targets[1..6] == ["ACCEPT"; 5],
+                    targets.len() == 8 && targets[..2] == DOCKER_JUMPS && targets[2..7] == ["ACCEPT"; 5],
                     "{listed}"
                 );
                 Ok(())
@@ -286,5 +322,31 @@ fn rule_in_docker_user_stops_a_cached_flow() {
         })?;
         node.run("iptables -D DOCKER-USER 1")?;
         Probe::udp(pair.one.ns(), pair.other.service()).reply().map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn status_names_a_rule_in_docker_user_and_its_advice_helps() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let (node, printer) = (host.ns()?, Neighbour::new(&host, Family::Ipv4, 1)?);
+        rules::docker(&node)?;
+        launch(&host)?;
+        let pod = host.pod("pod")?;
+        let prints = Probe::tcp(pod.ns(), printer.service);
+        wait_reply("the pod reaches the printer", &prints)?;
+
+        node.run("iptables -I DOCKER-USER -j DROP")?;
+        prints.ensure_dropped()?;
+        let status =
+            || Ok(host.try_weave(&["status"])?.output().split_whitespace().collect::<Vec<_>>().join(" "));
+        let shown = until("the status names the rule", status, |it| it.contains("-A DOCKER-USER -j DROP"))?;
+        let advice = shown.split('`').find(|text| text.starts_with("iptables -I DOCKER-USER"));
+        for command in advice.with_context(|| format!("no command in {shown}"))?.split("; ") {
+            node.run(command)?;
+        }
+        prints.reply()?;
+        until("the warning ends", status, |it| !it.contains("DOCKER-USER")).map(drop)
     });
 }

@@ -4,8 +4,9 @@
 //! The agent adds them only if a probe was dropped, marks them with a comment, and removes them in `weave reset` and
 //! with `--forward-accept never`.
 //!
-//! They follow the jump to DOCKER-USER, so that the operator's rules there apply to pods. Without that jump, they
-//! come first. Docker always inserts its jump at the start, so it does not matter which program runs first.
+//! They follow Docker's jumps, so that the operator's rules in DOCKER-USER and the isolation of Docker's networks apply
+//! to pods. Without these jumps, they come first. Docker always inserts its jumps at the start, so it does not matter which
+//! program runs first.
 
 use std::{fmt, io};
 
@@ -20,7 +21,7 @@ use super::iptables::{
     COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, legacy_program, nft_program, run,
 };
 use super::iptables_legacy;
-use super::programs::DOCKER_USER;
+use super::programs::{DOCKER_JUMPS, DOCKER_USER};
 
 /// Which chains get the accept rules.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +43,7 @@ pub(crate) struct Insertion {
 }
 
 /// Completes the accept rules in FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain, and moves
-/// them behind the jump to DOCKER-USER. Stops at the first error.
+/// them behind Docker's jumps. Stops at the first error.
 pub(crate) fn insert_accept_rules(
     netfilter: &Netlink,
     names: &Names,
@@ -66,8 +67,8 @@ fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
     chain.family == family && chain.chain == IPTABLES_FORWARD && chain.is_iptables()
 }
 
-/// Splits the rules of FORWARD after the last jump to DOCKER-USER. The accept rules belong into the second part.
-fn split_after_docker_user<T>(rules: &[T], is_jump: impl Fn(&T) -> bool) -> (&[T], &[T]) {
+/// Splits the rules of FORWARD after the last of Docker's jumps. The accept rules belong into the second part.
+fn split_after_docker<T>(rules: &[T], is_jump: impl Fn(&T) -> bool) -> (&[T], &[T]) {
     rules.split_at(rules.iter().rposition(is_jump).map_or(0, |position| position + 1))
 }
 
@@ -79,8 +80,9 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) 
     if need == Need::IfPresent && !rules.iter().any(contains_our_comment) {
         return Ok(Vec::new());
     }
-    let target = format!("{DOCKER_USER}\0");
-    let (before, after) = split_after_docker_user(&rules, |rule| contains(rule, &target));
+    let targets = DOCKER_JUMPS.map(|chain| format!("{chain}\0"));
+    let (before, after) =
+        split_after_docker(&rules, |rule| targets.iter().any(|target| contains(rule, target)));
 
     let mut batch = Batch::new();
     let mut changed = Vec::new();
@@ -242,8 +244,9 @@ fn insert_legacy(program: &str, names: &Names, need: Need, added: &mut Vec<Strin
     if need == Need::IfPresent && !rules.iter().any(|rule| has_our_comment(rule)) {
         return Ok(());
     }
-    let target = format!(" {DOCKER_USER}");
-    let (before, after) = split_after_docker_user(&rules, |rule| rule.ends_with(&target));
+    let targets = DOCKER_JUMPS.map(|chain| format!(" {chain}"));
+    let (before, after) =
+        split_after_docker(&rules, |rule| targets.iter().any(|target| rule.ends_with(target)));
 
     for devices in accepted_devices(names) {
         let options = format!("{} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
@@ -335,6 +338,16 @@ fn removable_legacy_rules(family: IpFamily) -> Vec<String> {
 
     let own_lines = listed.lines().filter(|line| has_our_comment(line));
     own_lines.map(|line| line.trim_start_matches("-A ").trim_end().to_owned()).collect()
+}
+
+/// Returns the first rule in DOCKER-USER that denies packets, if `chain` is FORWARD of a variant of iptables.
+pub(crate) fn denial_in_docker_user(chain: &ForeignChain) -> Option<String> {
+    if !is_iptables_forward(chain, chain.family) {
+        return None;
+    }
+    // The command fails on a host without Docker.
+    let listed = run(chain.program(), Operation::ListChain(DOCKER_USER)).ok()?;
+    listed.lines().find(|rule| rule.contains(" -j DROP") || rule.contains(" -j REJECT")).map(str::to_owned)
 }
 
 /// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.

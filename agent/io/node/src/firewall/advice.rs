@@ -12,6 +12,7 @@ use weave_proto::{Cidr, Names};
 use weave_reporting::notes::HOW_TO_SET;
 
 use super::foreign::{ForeignChain, Manager};
+use super::programs::DOCKER_USER;
 
 /// A kind of packets that pods send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +38,8 @@ pub struct Blockage {
     pub names: &'static Names,
     /// The chains of which one drops the packets.
     pub suspects: Vec<ForeignChain>,
+    /// A rule in DOCKER-USER that denies packets, as `iptables -S` shows it. It precedes the agent's accept rules.
+    pub docker_user_rule: Option<String>,
 }
 
 impl Blockage {
@@ -68,6 +71,14 @@ impl Blockage {
             Traffic::BetweenPods => format!("accept connections within {range} there"),
             Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
         };
+
+        if let Some(rule) = &self.docker_user_rule {
+            let program = if range.first().is_ipv4() { "iptables" } else { "ip6tables" };
+            text += &format!(
+                ". The rule \"{rule}\" comes first. To exempt pods from it, run `{program} -I {DOCKER_USER} -s {range} -j RETURN; \
+                 {program} -I {DOCKER_USER} -d {range} -m conntrack --ctstate RELATED,ESTABLISHED -j RETURN`"
+            );
+        }
 
         let managers: BTreeSet<_> = self.suspects.iter().filter_map(ForeignChain::manager).collect();
         for manager in managers {

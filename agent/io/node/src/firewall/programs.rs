@@ -7,6 +7,8 @@ pub(super) const FIREWALLD_TABLE: &str = "firewalld";
 
 /// The chain that Docker provides for the operator's rules about containers.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+/// The chains to which Docker jumps at the start of FORWARD. The last one replaces the second in Docker 28.
+pub(super) const DOCKER_JUMPS: [&str; 3] = [DOCKER_USER, "DOCKER-ISOLATION-STAGE-1", "DOCKER-FORWARD"];
 
 /// Returns a chain that exists only while ufw is enabled.
 pub(super) const fn ufw_chain(family: IpFamily) -> &'static str {

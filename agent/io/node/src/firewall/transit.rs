@@ -7,12 +7,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use weave_kernel::names::DEVICE_PREFIX;
+use weave_kernel::names::routed_devices;
 use weave_kernel::nftables::list;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::uapi::PACKET_HOST;
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, Rule, Table, TableFamily, difference, kind,
+    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, difference, kind,
 };
 use weave_proto::Names;
 
@@ -22,11 +22,12 @@ pub(crate) const TRANSIT_TABLE: &str = "weave_transit";
 /// Before the filters of other programs, which never saw these packets while the node did not forward.
 const PRIORITY: i32 = -400;
 
-/// Which transit packets are dropped. Devices are matched by name, so that a saved ruleset also loads without them.
+/// Which transit packets pass. Devices are matched by name, so that a saved ruleset also loads without them. An
+/// unknown name gets nothing through, because a device may be renamed while the agent is stopped.
 #[derive(Debug, Default)]
 pub(crate) struct TransitFilter {
-    /// The devices whose IPv4 packets are dropped. `None` if the host itself forwards IPv4.
-    pub(crate) ipv4_dropped: Option<BTreeSet<String>>,
+    /// The only devices whose IPv4 packets pass. `None` if the host itself forwards IPv4.
+    pub(crate) ipv4_passed: Option<BTreeSet<String>>,
     /// The only devices whose IPv6 packets pass. `None` unless it is the agent that has enabled IPv6 forwarding.
     pub(crate) ipv6_passed: Option<BTreeSet<String>>,
     /// The bridges of other programs. With `br_netfilter`, frames between their ports pass the hook as well.
@@ -36,7 +37,7 @@ pub(crate) struct TransitFilter {
 impl TransitFilter {
     /// Returns whether the table is needed.
     pub(crate) const fn is_active(&self) -> bool {
-        self.ipv4_dropped.is_some() || self.ipv6_passed.is_some()
+        self.ipv4_passed.is_some() || self.ipv6_passed.is_some()
     }
 
     /// Returns whether the kernel has this filter.
@@ -70,20 +71,20 @@ impl TransitFilter {
 
     fn table(&self, names: &Names) -> Table {
         let from = |rule: Rule, name: &str| rule.equals(Field::INPUT_NAME, device(name));
-        let mut rules = vec![
-            Rule::new().has_prefix(Field::INPUT_NAME, DEVICE_PREFIX).accept(),
-            Rule::new().has_prefix(Field::OUTPUT_NAME, names.port_prefix).accept(),
-            Rule::new().has_prefix(Field::OUTPUT_NAME, DEVICE_PREFIX).accept(),
-            // Multicast routing does not depend on the switches for forwarding.
-            Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept(),
-        ];
+        let own = routed_devices(names);
+        let mut rules: Vec<_> = own.iter().map(|name| from(Rule::new(), name).accept()).collect();
+        rules.push(Rule::new().has_prefix(Field::OUTPUT_NAME, names.port_prefix).accept());
+        rules.extend(own.iter().map(|name| Rule::new().equals(Field::OUTPUT_NAME, device(name)).accept()));
+        // Multicast routing does not depend on the switches for forwarding.
+        rules.push(Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept());
         for bridge in &self.bridges {
             rules.push(from(Rule::new(), bridge).equals(Field::OUTPUT_NAME, device(bridge)).accept());
         }
-        rules.extend(self.ipv4_dropped.iter().flatten().map(|name| from(Rule::new().ipv4(), name).drop()));
-        if let Some(passed) = &self.ipv6_passed {
-            rules.extend(passed.iter().map(|name| from(Rule::new().ipv6(), name).accept()));
-            rules.push(Rule::new().ipv6().drop());
+        for (family, passed) in [(IpFamily::V4, &self.ipv4_passed), (IpFamily::V6, &self.ipv6_passed)] {
+            if let Some(passed) = passed {
+                rules.extend(passed.iter().map(|name| from(Rule::new().ip(family), name).accept()));
+                rules.push(Rule::new().ip(family).drop());
+            }
         }
 
         let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use weave_kernel::KernelError;
-use weave_kernel::names::DEVICE_PREFIX;
+use weave_kernel::names::is_own_device;
 use weave_nftables::IpFamily;
 use weave_proto::Names;
 
@@ -62,7 +62,7 @@ impl Transit {
     /// does not report that for IPv6, if forwarding stays on.
     pub(super) fn has_switch_changed(&self, sysctls: &Sysctls) -> bool {
         let differs = |family, expected| read(sysctls, &node_key(family)).ok() != Some(expected);
-        (self.filter.ipv4_dropped.is_some() && differs(IpFamily::V4, Switch::Off))
+        (self.filter.ipv4_passed.is_some() && differs(IpFamily::V4, Switch::Off))
             || (self.filter.ipv6_passed.is_some() && differs(IpFamily::V6, Switch::ForPods))
     }
 
@@ -89,17 +89,20 @@ impl Transit {
             devices = observe::devices(&kernel.rtnetlink)?;
             devices.retain(|name, _| is_foreign(options.names, name));
         }
-        let ipv4_switches = if limits_ipv4 { ipv4_switches(sysctls, &devices)? } else { BTreeMap::new() };
+        let switched_on = |family, name| devices_switched_on(sysctls, &devices, family, name);
         let bridges = devices.iter().filter(|(_, device)| matches!(device.shape, Shape::Bridge { .. }));
         self.filter = TransitFilter {
-            ipv4_dropped: limits_ipv4.then(|| ipv4_switches.keys().cloned().collect()),
-            ipv6_passed: if limits_ipv6 { Some(forced_ipv6_devices(sysctls, &devices)?) } else { None },
+            ipv4_passed: limits_ipv4.then(|| switched_on(IpFamily::V4, FORWARDING)).transpose()?,
+            ipv6_passed: limits_ipv6.then(|| switched_on(IpFamily::V6, FORCE_FORWARDING)).transpose()?,
             bridges: bridges.map(|(name, _)| name.clone()).collect(),
         };
         self.filter.install(&kernel.netfilter, options.names)?;
 
-        for (device, _) in ipv4_switches.iter().filter(|(_, switch)| **switch == Switch::Off) {
-            enable(sysctls, &device_key(IpFamily::V4, device))?;
+        if limits_ipv4 {
+            // The packets of a port arrive by its bridge or bond. A device that is down receives none.
+            for (name, _) in devices.iter().filter(|(_, device)| device.up && device.master.is_none()) {
+                enable(sysctls, &device_key(IpFamily::V4, name))?;
+            }
         }
         if enables_ipv6 {
             enable_ipv6(sysctls, options.names)?;
@@ -135,38 +138,23 @@ fn restore_ipv6(sysctls: &Sysctls) -> Result<Option<SysctlKey>, KernelError> {
 }
 
 fn is_foreign(names: &Names, device: &str) -> bool {
-    device != "lo" && !device.starts_with(DEVICE_PREFIX) && !names.is_port(device)
+    device != "lo" && !is_own_device(names, device)
 }
 
-/// Returns the devices whose IPv4 switch the agent has set, or must set.
-fn ipv4_switches(
+/// Returns the devices for which the operator or another program has set the switch `name`.
+fn devices_switched_on(
     sysctls: &Sysctls,
     devices: &BTreeMap<String, ObservedDevice>,
-) -> Result<BTreeMap<String, Switch>, KernelError> {
-    let mut switches = BTreeMap::new();
-    for (name, device) in devices {
-        let switch = read(sysctls, &device_key(IpFamily::V4, name))?;
-        // The packets of a port arrive by its bridge or bond. A device that is down may still get another name.
-        let receives_packets = device.up && device.master.is_none();
-        if switch == Switch::ForPods || (switch == Switch::Off && receives_packets) {
-            switches.insert(name.clone(), switch);
-        }
-    }
-    Ok(switches)
-}
-
-/// Returns the devices that forward IPv6 whatever the switch of `all` says.
-fn forced_ipv6_devices(
-    sysctls: &Sysctls,
-    devices: &BTreeMap<String, ObservedDevice>,
+    family: IpFamily,
+    name: &'static str,
 ) -> Result<BTreeSet<String>, KernelError> {
-    let mut forced = BTreeSet::new();
-    for name in devices.keys() {
-        if read(sysctls, &SysctlKey::for_device(IpFamily::V6, name, FORCE_FORWARDING))? == Switch::On {
-            forced.insert(name.clone());
+    let mut found = BTreeSet::new();
+    for device in devices.keys() {
+        if read(sysctls, &SysctlKey::for_device(family, device, name))? == Switch::On {
+            found.insert(device.clone());
         }
     }
-    Ok(forced)
+    Ok(found)
 }
 
 fn enable_ipv6(sysctls: &Sysctls, names: &Names) -> Result<(), KernelError> {

@@ -82,7 +82,7 @@ impl Findings {
         if suspects.is_empty() {
             None
         } else {
-            Some(Blockage { traffic, range, names: spec.options.names, suspects })
+            Some(Blockage { traffic, range, names: spec.options.names, suspects, docker_user_rule: None })
         }
     }
 }

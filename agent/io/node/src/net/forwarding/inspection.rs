@@ -37,6 +37,9 @@ pub(super) fn inspect_and_repair(
         }
     }
 
+    for blockage in findings.blockages.iter_mut().filter(|blockage| blockage.traffic != Traffic::Dns) {
+        blockage.docker_user_rule = blockage.suspects.iter().find_map(accept_rules::denial_in_docker_user);
+    }
     findings.warnings.extend(override_warning(kernel, spec, &findings));
     findings.warnings.extend(findings.blockages.iter().map(ToString::to_string));
     findings
