@@ -20,6 +20,7 @@ use crate::segment::TunPacket;
 use crate::vnet::{Gso, VNET_LEN, VnetHeader};
 
 pub(crate) mod reference;
+mod two_peers;
 
 use reference::{Packet, network_packets, random_packet, tcp_ack, tcp_gso, udp_packet};
 
@@ -77,7 +78,11 @@ struct Tunnel {
 
 impl Tunnel {
     fn new() -> Self {
-        let chain = ChainKey::first(&[5; 32], Role::Initiator, Suite::Aes128Gcm);
+        Self::with_secret(5)
+    }
+
+    fn with_secret(secret: u8) -> Self {
+        let chain = ChainKey::first(&[secret; 32], Role::Initiator, Suite::Aes128Gcm);
         Self {
             sealing_key: SealingKey::new(
                 chain.queue_key(0),
