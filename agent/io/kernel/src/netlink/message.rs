@@ -84,7 +84,7 @@ fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
 /// kernel reports a failure as a negative number, so anything else counts as success.
 pub(super) fn error_number(payload: &[u8]) -> io::Result<()> {
     match read_u32(payload, 0).map(u32::cast_signed) {
-        Some(code) if code < 0 => Err(io::Error::from_raw_os_error(-code)),
+        Some(code) if code < 0 => Err(io::Error::from_raw_os_error(code.saturating_neg())),
         _ => Ok(()),
     }
 }
