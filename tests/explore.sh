@@ -47,12 +47,12 @@ find_random_tests() {
 # Builds the programs of the tests on standard input. Prints for each its path, its crate's folder, and cargo's option for it.
 build_tests() {
     # `--package` would select other features than `make test`, and cargo would compile the dependencies again.
-    sed -E 's|.*/src/.*|--lib|; s|.*/tests/([^/.]+).*|--test=\1|' | sort -u |
+    sed -E 's|.* cni-shim/src/.*|--bin=weave-net|; s|.*/src/.*|--lib|; s|.*/tests/([^/.]+).*|--test=\1|' | sort -u |
         xargs cargo test --locked --workspace --no-run --message-format=json-render-diagnostics |
         jq -r 'select(.executable and .profile.test) | [
             .executable,
             (.manifest_path | rtrimstr("/Cargo.toml")),
-            (if .target.kind == ["test"] then "--test " + .target.name else "--lib" end)
+            (if .target.kind == ["lib"] then "--lib" else "--\(.target.kind[0]) \(.target.name)" end)
         ] | @tsv'
 }
 

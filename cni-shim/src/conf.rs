@@ -250,3 +250,6 @@ impl Dns {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+mod properties;

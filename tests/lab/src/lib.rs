@@ -1,10 +1,12 @@
-//! What the tests of several crates share: network namespaces, commands, waiting, the names of releases, and a sample of a hello.
+//! What the tests of several crates share: network namespaces, commands, waiting, damaged inputs, the names of releases,
+//! and a sample of a hello.
 //!
 //! The modules [`ns`], [`command`] and [`wait`] return errors, so that `tests/netns` can add a diagnosis and clean up. A unit test
 //! stops at its first error. It uses [`TempNetns`], [`sh`] and [`until`], which call those modules and panic.
 #![expect(clippy::unwrap_used, reason = "tests stop at the first error")]
 
 pub mod command;
+pub mod damage;
 pub mod ns;
 pub mod releases;
 mod temp_netns;

@@ -67,3 +67,6 @@ pub fn translated_destination(
     let translated = SocketAddr::new(replies.source, replies.source_port);
     Ok(if translated == destination { None } else { Some(translated) })
 }
+
+#[cfg(test)]
+mod samples;

@@ -171,3 +171,6 @@ impl HeldPacket {
         Some(Self { id: u32::from_be_bytes(*id), hook, bytes })
     }
 }
+
+#[cfg(test)]
+mod tests;

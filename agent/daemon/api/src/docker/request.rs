@@ -162,6 +162,9 @@ fn is_set(option: &Value) -> bool {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -246,6 +246,9 @@ fn padded(packet: ProbePacket, padding: Padding) -> Vec<u8> {
 }
 
 #[cfg(test)]
+mod properties;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -222,3 +222,6 @@ fn is_used_by_others(entry: &[u8]) -> bool {
         .filter_map(|kind| attribute(entry, kind))
         .any(|value| value.iter().any(|&byte| byte != 0))
 }
+
+#[cfg(test)]
+mod tests;

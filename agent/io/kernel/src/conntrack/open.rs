@@ -112,3 +112,6 @@ const fn may_have_short_timeout(tcp: Tcp, left: u32) -> bool {
 const fn lacks_handshake(tcp: Tcp) -> bool {
     tcp.flags & (IP_CT_TCP_FLAG_BE_LIBERAL | IP_CT_TCP_FLAG_WINDOW_SCALE) == IP_CT_TCP_FLAG_BE_LIBERAL
 }
+
+#[cfg(test)]
+mod tests;

@@ -211,3 +211,6 @@ impl UdpPoller for AlwaysWritable {
         Poll::Ready(Ok(()))
     }
 }
+
+#[cfg(test)]
+mod tests;

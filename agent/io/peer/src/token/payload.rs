@@ -154,3 +154,6 @@ fn checksum(text: &[u8]) -> [u8; CHECKSUM_LEN] {
 fn join_targets(targets: &[&Target]) -> String {
     Vec::from_iter(targets.iter().map(ToString::to_string)).join(" ")
 }
+
+#[cfg(test)]
+mod tests;
