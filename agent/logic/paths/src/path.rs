@@ -86,7 +86,10 @@ impl Path {
 
     /// Returns whether packets are encrypted between the two ends.
     pub const fn is_encrypted(self) -> bool {
-        matches!(self.via, Via::Relay(_)) || self.method.is_encrypted()
+        match self.via {
+            Via::Direct => self.method.is_encrypted(),
+            Via::Relay(_) => true,
+        }
     }
 }
 

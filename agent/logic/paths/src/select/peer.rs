@@ -64,8 +64,11 @@ impl PathId {
         matches!(self, Self::Direct(_))
     }
 
-    pub(crate) fn is_encrypted(self) -> bool {
-        self != Self::FASTDP
+    pub(crate) const fn is_encrypted(self) -> bool {
+        match self {
+            Self::Direct(method) => method.is_encrypted(),
+            Self::Relay(_) => true,
+        }
     }
 }
 
