@@ -14,7 +14,7 @@ mod scheduler;
 mod tun;
 pub mod udp;
 
-pub use self::call::{get_option, set_option};
+pub use self::call::{SocketOption, get_option, set_option};
 pub use self::device::{
     TcxHook, device_index, device_mtu, has_checksum_offload, is_device_up, set_checksum_offload, tcx_programs,
 };

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd};
 
 use socket2::{Domain, Socket, Type};
 
-use super::call::{get_option, os_result};
+use super::call::{SocketOption, get_option, os_result};
 
 /// Refuses a name that no device can have. The kernel would shorten a long one, and find another device.
 fn check_name(name: &str) -> io::Result<()> {
@@ -90,7 +90,7 @@ pub fn device_index(name: &str) -> io::Result<u32> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     let mut index = [0; 4];
     socket.bind_device(Some(name.as_bytes()))?;
-    get_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &mut index)?;
+    get_option(socket.as_fd(), SocketOption::BoundDevice, &mut index)?;
     Ok(u32::from_ne_bytes(index))
 }
 

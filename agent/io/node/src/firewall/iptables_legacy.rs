@@ -19,12 +19,11 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use weave_kernel::{read_u32, sys};
+use weave_kernel::read_u32;
+use weave_kernel::sys::{self, SocketOption};
 use weave_nftables::{IpFamily, TableFamily};
 
 const FILTER: &str = "filter";
-const IPT_SO_GET_INFO: i32 = 64;
-const IPT_SO_GET_ENTRIES: i32 = 65;
 /// Length of the reply to `IPT_SO_GET_INFO`.
 const INFO_LEN: usize = 84;
 /// Offsets in this reply. Both lists have a number of four bytes for each hook.
@@ -136,14 +135,14 @@ pub(super) fn has_filter_table(family: IpFamily) -> bool {
 /// Returns an error if the kernel refuses, `FileTooLarge` if the table is longer than [`MAX_TABLE_LEN`], and
 /// `InvalidData` if it is malformed.
 pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
-    let (domain, level) = match family {
-        IpFamily::V4 => (AddressFamily::INET, libc::IPPROTO_IP),
-        IpFamily::V6 => (AddressFamily::INET6, libc::IPPROTO_IPV6),
+    let (domain, info_option, entries_option) = match family {
+        IpFamily::V4 => (AddressFamily::INET, SocketOption::IptablesInfo, SocketOption::IptablesEntries),
+        IpFamily::V6 => (AddressFamily::INET6, SocketOption::Ip6tablesInfo, SocketOption::Ip6tablesEntries),
     };
     let socket = rustix::net::socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
 
     let mut info = [0; INFO_LEN];
-    read_filter_option(socket.as_fd(), level, IPT_SO_GET_INFO, &mut info)?;
+    read_filter_option(socket.as_fd(), info_option, &mut info)?;
     let first = read_word(&info, HOOK_ENTRIES + hook * size_of::<u32>())?;
     let policy = read_word(&info, UNDERFLOWS + hook * size_of::<u32>())?;
     let len = read_word(&info, SIZE)?;
@@ -153,7 +152,7 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
 
     let mut table = vec![0; RULES + len as usize];
     table[REQUESTED_SIZE..][..4].copy_from_slice(&len.to_ne_bytes());
-    read_filter_option(socket.as_fd(), level, IPT_SO_GET_ENTRIES, &mut table)?;
+    read_filter_option(socket.as_fd(), entries_option, &mut table)?;
 
     let entries = read_entries(family, &table[RULES..]).ok_or(io::ErrorKind::InvalidData)?;
     let last_rule = entries.get(&(policy as usize)).ok_or(io::ErrorKind::InvalidData)?;
@@ -166,9 +165,9 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
 
 /// Reads a socket option about the filter table. `buffer` has the request, which starts with the table's
 /// name, and gets the reply.
-fn read_filter_option(socket: BorrowedFd<'_>, level: i32, option: i32, buffer: &mut [u8]) -> io::Result<()> {
+fn read_filter_option(socket: BorrowedFd<'_>, option: SocketOption, buffer: &mut [u8]) -> io::Result<()> {
     buffer[..FILTER.len()].copy_from_slice(FILTER.as_bytes());
-    sys::get_option(socket, level, option, buffer)
+    sys::get_option(socket, option, buffer)
 }
 
 /// Returns the entries of a table by their offsets.
