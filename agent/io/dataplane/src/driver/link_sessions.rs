@@ -11,7 +11,6 @@ use weave_proto::peer::{Message, SessionOffer};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sessions::LinkEnd;
 use weave_sessions::offers::{KeyLink, NegotiatedSession, OfferAction, OfferParams, SessionInputs};
-use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::keys::Suite;
 use weave_topology::LinkId;
 
@@ -61,11 +60,10 @@ impl Driver {
     /// Opens the session of a link if both peers have sent an offer.
     fn open_negotiated_session(&mut self, link: LinkId) {
         let Ok(tunnel) = &self.tunnel else { return };
-        let Some(KeyLink { address, udp_port, .. }) = self.links.link(link) else { return };
+        let Some(KeyLink { udp_port, .. }) = self.links.link(link) else { return };
         let now = Instant::now();
         let inputs = SessionInputs {
             params: self.offer_params(tunnel),
-            record_len: self.underlay.max_packet(address) as usize + OVERHEAD,
             export: |context: &[u8]| self.keys.export(link, context),
         };
         let Some(NegotiatedSession { settings, secret }) = self.links.negotiate(link, inputs, now) else {

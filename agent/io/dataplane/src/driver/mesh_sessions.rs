@@ -16,7 +16,6 @@ use weave_router::UnlinkedPeer;
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::offers::{NegotiatedSession, NegotiationError, OfferParams, SessionEnds, SessionInputs};
 use weave_sessions::sessions::Sessions;
-use weave_sleeve::header::OVERHEAD;
 use weave_sleeve::relay::RELAY_LEN;
 
 use super::mesh_handshakes::{CompletedHandshake, Progress};
@@ -90,10 +89,6 @@ impl Driver {
             self.emit(DriverEvent::VxlanSource(peer, addr));
         }
 
-        // The same session serves the direct path and the relayed ones, so it gets the larger limit.
-        let max_direct = unlinked.underlay.map(|address| self.underlay.max_packet(address));
-        let max_packet =
-            self.max_relayed_packet(peer, max_direct).max(max_direct.unwrap_or(FALLBACK_MAX_PACKET));
         let Ok(tunnel) = &self.tunnel else { return };
 
         let remote = match (unlinked.underlay, verified.offer.records.udp_port()) {
@@ -107,7 +102,6 @@ impl Driver {
         let ends = SessionEnds { peer, remote, role: *role, own_index: own.records.index };
         let inputs = SessionInputs {
             params: self.offer_params(tunnel),
-            record_len: max_packet as usize + OVERHEAD,
             export: |context: &[u8]| verified.export(context),
         };
         let NegotiatedSession { settings, secret } = match ends.session(&verified.offer.records, inputs) {

@@ -15,6 +15,10 @@ use zeroize::Zeroizing;
 use crate::address::{NO_PORT, RemoteAddress};
 use crate::sessions::SessionSettings;
 
+/// The length of records for which a key's limit must hold: that of any datagram. The present MTU is no bound,
+/// because it can grow while a key is in use.
+const MAX_RECORD_LEN: usize = 1 << 16;
+
 /// What this peer offers for each session.
 #[derive(Debug, Clone, Copy)]
 pub struct OfferParams {
@@ -38,8 +42,6 @@ impl OfferParams {
 pub struct SessionInputs<E> {
     /// What this peer has offered.
     pub params: OfferParams,
-    /// The maximum length of a record to the other peer.
-    pub record_len: usize,
     /// Returns the secret that TLS exports for a context, or `None` if the connection is gone.
     pub export: E,
 }
@@ -89,7 +91,7 @@ impl SessionEnds {
         offer: &SessionOffer,
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
     ) -> Result<NegotiatedSession, NegotiationError> {
-        let SessionInputs { params, record_len, export } = inputs;
+        let SessionInputs { params, export } = inputs;
         // A later version may offer ciphers that this one does not know.
         let peer_suites: Vec<Suite> = offer.suites.iter().copied().filter_map(Suite::from_number).collect();
         let suite = Suite::agreed(params.suites, &peer_suites).ok_or(NegotiationError::NoCommonCipher)?;
@@ -105,8 +107,14 @@ impl SessionEnds {
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
         let secret = export(&context).ok_or(NegotiationError::ConnectionClosed)?;
 
-        let config =
-            SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index, record_len };
+        let config = SessionConfig {
+            role,
+            suite,
+            send_queues,
+            receive_queues,
+            remote_index: offer.index,
+            record_len: MAX_RECORD_LEN,
+        };
         let settings =
             SessionSettings { index: self.own_index, peer: self.peer, remote: self.remote, config };
         Ok(NegotiatedSession { settings, secret: Zeroizing::new(secret) })

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use weave_sleeve::keys::Suite;
+use weave_sleeve::session::{Output, Session};
 
 use super::*;
 use crate::LinkEnd;
@@ -115,7 +116,7 @@ impl World {
             Some(keys)
         };
         let End { links, sessions, engine } = &mut self.ends[end];
-        let inputs = SessionInputs { params: PARAMS, record_len: 1500, export };
+        let inputs = SessionInputs { params: PARAMS, export };
         if let Some(NegotiatedSession { settings, secret }) = links.negotiate(link, inputs, now) {
             let remote = settings.config.remote_index;
             engine.insert(settings.index, Open { remote, keys: *secret, received: 0 });
@@ -287,4 +288,22 @@ fn unanswered_offer_is_repeated_at_growing_intervals() {
     };
     assert_eq!(sent(0, 3), 3);
     assert_eq!(sent(1000, 1300), 10);
+}
+
+#[test]
+fn aes_key_stops_at_the_limit_for_records_of_any_length() {
+    let remote = RemoteAddress::UNKNOWN;
+    let ends = SessionEnds { peer: PEERS[1], remote, role: Role::Initiator, own_index: 1 };
+    let inputs = SessionInputs { params: PARAMS, export: |_: &[u8]| Some([7; 32]) };
+    let NegotiatedSession { settings, secret } = ends.session(&PARAMS.offer(2), inputs).unwrap();
+    assert_eq!(settings.config.suite, Suite::Aes128Gcm);
+
+    let mut session = Session::new(settings.config, &secret[..], Instant::now());
+    let Some(Output::Seal(epoch)) = std::iter::from_fn(|| session.poll_output()).last() else {
+        panic!("no keys for sending")
+    };
+
+    // RFC 9001, section 6.6.
+    assert_eq!(epoch.keys[0].reserve(1 << 23), Ok(0));
+    assert!(epoch.keys[0].reserve(1).is_err());
 }
