@@ -22,6 +22,9 @@
 //! No offer is sent in reply to an offer, because two peers would then reply to each other forever. A peer
 //! that receives the same offer twice sends a record, because the other peer may not have received one.
 //!
+//! A pair of indices opens at most one session, because a second one would repeat its keys and nonces. So an
+//! offer that returns to an earlier index is refused. A peer that restarts is not affected: it has a new link.
+//!
 //! A link also tells its peer the source address of this node's VXLAN packets. This module remembers the
 //! address that was last sent ([`LinkOffers::take_new_sources`]).
 
@@ -44,6 +47,10 @@ use crate::sessions::Sessions;
 /// The time between repetitions of an offer. A session is normally confirmed within two round trips.
 const OFFER_INTERVAL: RetryInterval =
     RetryInterval { min: Duration::from_secs(1), max: Duration::from_secs(30) };
+
+/// Maximum number of a peer's indices that are remembered per link. After that, this peer changes its own index,
+/// so that no earlier pair can return. A peer needs a new index only when its tunnel device is removed.
+const MAX_USED_INDICES: usize = 256;
 
 /// A link whose TLS secret gives the keys of a session.
 #[derive(Debug, Clone, Copy)]
@@ -83,8 +90,10 @@ struct LinkOffer {
     link: KeyLink,
     own: Option<OwnIndex>,
     peer_offer: Option<SessionOffer>,
-    /// The indices of the open session. A second session with both would have the same keys.
+    /// The indices of the open session.
     open_indices: Option<Indices>,
+    /// The peer's indices that have had a session with the present own index.
+    used_indices: BTreeSet<u32>,
     /// Why no session could be derived from the last offer.
     last_error: Option<NegotiationError>,
     /// The source address of VXLAN packets that was last sent to the peer.
@@ -125,6 +134,7 @@ impl LinkOffers {
             own: None,
             peer_offer: None,
             open_indices: None,
+            used_indices: BTreeSet::new(),
             last_error: None,
             vxlan_source: None,
         };
@@ -196,6 +206,20 @@ impl LinkOffers {
             }
         };
         entry.own = Some(OwnIndex { index, since: now, last_sent: None });
+        entry.used_indices.clear();
+    }
+
+    /// Replaces the own index of a link that can remember no more of the peer's, and retires its session.
+    fn replace_exhausted_index(&mut self, link: LinkId, sessions: &mut Sessions, now: Instant) {
+        let exhausted = self.all.get(&link).filter(|entry| entry.used_indices.len() >= MAX_USED_INDICES);
+        let Some(OwnIndex { mut index, .. }) = exhausted.and_then(|entry| entry.own) else { return };
+        sessions.unlink(index, now);
+        // The peer can cause any number of replacements, and random indices would repeat sooner than a count.
+        let next = || {
+            index = index.wrapping_add(1);
+            index
+        };
+        self.assign_index(link, sessions, next, now);
     }
 
     /// Returns the offers to send now: new ones, and those to repeat because their session is not confirmed.
@@ -234,17 +258,24 @@ impl LinkOffers {
     /// Derives the session from both offers of a link. The caller must open it.
     ///
     /// Returns `None` if there is nothing to open: the session is already open, an offer is missing, the link
-    /// is down, or the offers do not match. A mismatch is logged once, and kept for [`Self::last_error`].
+    /// is down, the offers do not match, or the peer's index has been used. The last two are logged once, and
+    /// kept for [`Self::last_error`].
     pub fn negotiate(
         &mut self,
         link: LinkId,
         inputs: SessionInputs<impl FnOnce(&[u8]) -> Option<[u8; 32]>>,
+        sessions: &mut Sessions,
         now: Instant,
     ) -> Option<NegotiatedSession> {
+        self.replace_exhausted_index(link, sessions, now);
         let entry = self.all.get_mut(&link)?;
         let offer = entry.peer_offer.clone()?;
         let indices = Indices { own: entry.own?.index, remote: offer.index };
         if entry.open_indices == Some(indices) {
+            return None;
+        }
+        if entry.used_indices.contains(&indices.remote) {
+            entry.note_error(NegotiationError::UsedIndex);
             return None;
         }
 
@@ -264,6 +295,7 @@ impl LinkOffers {
         };
 
         entry.open_indices = Some(indices);
+        entry.used_indices.insert(indices.remote);
         entry.last_error = None;
         // The peer may have restarted its data plane and lost this peer's offer. So repeat the offer at short
         // intervals again.

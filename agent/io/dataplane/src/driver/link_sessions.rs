@@ -66,7 +66,8 @@ impl Driver {
             params: self.offer_params(tunnel),
             export: |context: &[u8]| self.keys.export(link, context),
         };
-        let Some(NegotiatedSession { settings, secret }) = self.links.negotiate(link, inputs, now) else {
+        let negotiated = self.links.negotiate(link, inputs, &mut self.sessions, now);
+        let Some(NegotiatedSession { settings, secret }) = negotiated else {
             // If the negotiation has failed, `links` has the error, which the router must get.
             self.mark_dirty();
             return;

@@ -66,6 +66,8 @@ pub enum NegotiationError {
     NoOwnQueue,
     #[error("the peer offers no queue")]
     NoPeerQueue,
+    #[error("the peer offers a session index that it has used before: restart its agent")]
+    UsedIndex,
 }
 
 /// The two peers of a session, as seen by this one.

@@ -117,7 +117,7 @@ impl World {
         };
         let End { links, sessions, engine } = &mut self.ends[end];
         let inputs = SessionInputs { params: PARAMS, export };
-        if let Some(NegotiatedSession { settings, secret }) = links.negotiate(link, inputs, now) {
+        if let Some(NegotiatedSession { settings, secret }) = links.negotiate(link, inputs, sessions, now) {
             let remote = settings.config.remote_index;
             engine.insert(settings.index, Open { remote, keys: *secret, received: 0 });
             sessions.open(settings, Some(link), now);
@@ -306,4 +306,51 @@ fn aes_key_stops_at_the_limit_for_records_of_any_length() {
     // RFC 9001, section 6.6.
     assert_eq!(epoch.keys[0].reserve(1 << 23), Ok(0));
     assert!(epoch.keys[0].reserve(1).is_err());
+}
+
+/// Passes an offer with `index` to the first peer. Returns the keys that it then sends with.
+fn keys_after_offer(world: &mut World, link: LinkId, index: u32) -> [u8; 32] {
+    world.receive(0, Packet::Offer(link, PARAMS.offer(index)));
+    let End { sessions, engine, .. } = &world.ends[0];
+    engine[&sessions.session_for(PEERS[1]).unwrap().0].keys
+}
+
+#[test]
+fn offer_with_an_earlier_index_does_not_restore_its_keys() {
+    let mut world = World::new(1);
+    world.link_up(0, LinkId(1));
+
+    let [first, second, third] = [10, 11, 10].map(|index| keys_after_offer(&mut world, LinkId(1), index));
+
+    assert_ne!(first, second);
+    assert_eq!(third, second);
+    assert_eq!(world.ends[0].links.last_error(PEERS[1]), Some(NegotiationError::UsedIndex));
+}
+
+#[test]
+fn restarted_peer_may_offer_an_earlier_index() {
+    let mut world = World::new(1);
+    world.link_up(0, LinkId(1));
+    let before = [10, 11].map(|index| keys_after_offer(&mut world, LinkId(1), index));
+
+    world.link_down(0, LinkId(1));
+    world.link_up(0, LinkId(2));
+
+    assert!(!before.contains(&keys_after_offer(&mut world, LinkId(2), 10)));
+}
+
+#[test]
+fn peer_that_often_loses_its_device_needs_bounded_memory() {
+    let mut world = World::new(1);
+    world.lost = 0;
+    (0..2).for_each(|end| world.link_up(end, LinkId(1)));
+    for round in 0..3 * MAX_USED_INDICES {
+        world.device_lost(1);
+        world.run(Duration::from_secs(5));
+        assert!((0..2).all(|end| world.sends_what_is_opened(end)), "no session in round {round}");
+        assert!(world.ends[0].links.all[&LinkId(1)].used_indices.len() <= MAX_USED_INDICES);
+    }
+
+    world.run(Duration::from_secs(60));
+    assert_eq!(world.ends[0].engine.len(), 1);
 }
