@@ -53,6 +53,8 @@ pub enum DataConnectionEvent {
     Up {
         /// The peer at the other end.
         peer: PeerName,
+        /// The key in its certificate.
+        key: PeerKey,
         /// Which peer has dialled.
         direction: Direction,
         /// What carries it.
@@ -134,7 +136,7 @@ impl DataAttempt {
     fn report_up(&self, key: PeerKey, direction: Direction, connection: Connection) {
         let peer = identity::name_of(&key);
         let protocol = self.protocol;
-        self.report(DataConnectionEvent::Up { peer, direction, protocol, connection });
+        self.report(DataConnectionEvent::Up { peer, key, direction, protocol, connection });
     }
 
     pub(super) fn report_failure(&self, key: PeerKey, reason: Reason) {

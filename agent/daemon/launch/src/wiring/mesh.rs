@@ -12,9 +12,11 @@ use weave_dataplane::driver::{
 };
 use weave_dataplane::sleeve;
 use weave_event_loop::{Input, MembersReceiver};
+use weave_members::MembersView;
 use weave_paths::Method;
 use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_proto::peer::{Hello, RefusalCode};
+use weave_proto::{PeerKey, PeerName};
 use weave_settings::TunnelSettings;
 use weave_state_files::identity::Identity;
 use weave_topology::Direction;
@@ -185,9 +187,8 @@ async fn admit_data_connections(
     admitted: mpsc::UnboundedSender<DataConnectionEvent>,
 ) {
     while let Some(event) = connections.recv().await {
-        let list = members.borrow().list.clone();
-        if let DataConnectionEvent::Up { peer, direction: Direction::Inbound, connection, .. } = &event
-            && list.is_some_and(|list| list.locked.value && list.member(*peer).is_none())
+        if let DataConnectionEvent::Up { peer, key, direction: Direction::Inbound, connection, .. } = &event
+            && !is_admitted(&members.borrow(), *peer, key)
         {
             tracing::debug!(%peer, "closing a data connection of a peer that is no member");
             connection.close(
@@ -199,6 +200,15 @@ async fn admit_data_connections(
         if admitted.send(event).is_err() {
             break;
         }
+    }
+}
+
+/// Returns whether a peer may connect, by the rule for links: a locked mesh must list its whole key, and a node
+/// that trusts an admin key admits no peer before it has a list.
+fn is_admitted(members: &MembersView, peer: PeerName, key: &PeerKey) -> bool {
+    match &members.list {
+        Some(list) => list.admits(peer, key),
+        None => members.admin_key.is_none(),
     }
 }
 
@@ -250,5 +260,70 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
         | PeerEvent::Refused { .. }
         | PeerEvent::PortTested { .. }
         | PeerEvent::Message { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_proto::Nickname;
+    use weave_proto::peer::members::{Member, MemberList, SeenStamps, Stamp, Stamped};
+
+    use super::*;
+
+    const MEMBER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 7]);
+    const REVOKED: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 8]);
+    const KEY: PeerKey = PeerKey([7; 32]);
+    const OTHER_KEY: PeerKey = PeerKey([8; 32]);
+    const ADMIN_KEY: PeerKey = PeerKey([9; 32]);
+
+    fn view_with_one_member(is_locked: bool) -> MembersView {
+        let stamp = Stamp::default();
+        let member = Member {
+            stamp,
+            generation: 0,
+            name: MEMBER,
+            key: KEY,
+            nickname: Nickname::lossy("admin"),
+            admitted_at: 0,
+            invitation: None,
+            predecessor: None,
+            has_admin_key: true,
+        };
+        let list = MemberList {
+            admin_key: ADMIN_KEY,
+            seen: SeenStamps::default(),
+            admin_node: Stamped { stamp, value: MEMBER },
+            locked: Stamped { stamp, value: is_locked },
+            members: vec![member],
+            invitations: Vec::new(),
+            ended: Vec::new(),
+            revoked: Vec::new(),
+            settings: Stamped::default(),
+            policies: Stamped::default(),
+        };
+        MembersView { admin_key: Some(ADMIN_KEY), list: Some(Arc::new(list)), ..MembersView::default() }
+    }
+
+    #[test]
+    fn data_connection_in_a_locked_mesh_needs_a_listed_key() {
+        let locked = view_with_one_member(true);
+
+        assert!(is_admitted(&locked, MEMBER, &KEY));
+        assert!(!is_admitted(&locked, REVOKED, &OTHER_KEY));
+        assert!(!is_admitted(&locked, MEMBER, &OTHER_KEY), "a second key with a member's name");
+    }
+
+    #[test]
+    fn data_connection_is_refused_until_the_first_list_arrives() {
+        let joining = MembersView { admin_key: Some(ADMIN_KEY), ..MembersView::default() };
+
+        assert!(!is_admitted(&joining, MEMBER, &KEY));
+    }
+
+    #[test]
+    fn data_connection_in_an_unlocked_mesh_needs_no_entry() {
+        for view in [MembersView::default(), view_with_one_member(false)] {
+            assert!(is_admitted(&view, REVOKED, &OTHER_KEY));
+        }
     }
 }

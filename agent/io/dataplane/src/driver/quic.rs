@@ -35,7 +35,7 @@ impl Driver {
     pub(super) fn on_connection_event(&mut self, event: DataConnectionEvent) {
         let now = Instant::now();
         match event {
-            DataConnectionEvent::Up { peer, direction, protocol, connection } => {
+            DataConnectionEvent::Up { peer, direction, protocol, connection, .. } => {
                 match self.attach_connection(peer, connection, protocol) {
                     Some(attached) => {
                         let dialled = direction == Direction::Outbound;

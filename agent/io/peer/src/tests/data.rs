@@ -66,10 +66,10 @@ async fn data_connection_takes_tcp_if_the_link_does() {
 
     a.peer.net.data_dialer().open(link.addr, link.key);
 
-    let DataConnectionEvent::Up { protocol, connection, .. } = a.event().await else {
+    let DataConnectionEvent::Up { key, protocol, connection, .. } = a.event().await else {
         panic!("no connection")
     };
-    assert_eq!(protocol, Protocol::Tcp);
+    assert_eq!((key, protocol), (b.peer.identity.key(), Protocol::Tcp));
     connection.send_datagram(Bytes::from_static(b"a packet")).unwrap();
     let (.., other_end) = b.up().await;
     assert_eq!(
