@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use quinn::{Connecting, ConnectionError, Incoming, TransportErrorCode};
 use tokio::net::TcpStream;
@@ -16,6 +16,7 @@ use weave_os::sync::lock;
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason, Target};
 
+use super::admission::HandshakeGuard;
 use super::data::{self, DataAttempt};
 use super::endpoint::{self, DialError, Protocol};
 use super::event::PeerEvent;
@@ -25,22 +26,6 @@ use super::shared::{Shared, TcpLink};
 use super::tcp::{self, Carrier};
 use super::tls::Trust;
 use super::watchdog::{self, Purpose, Watchdog};
-
-/// Counts an inbound handshake while it is in progress.
-pub(super) struct HandshakeGuard(Arc<AtomicUsize>);
-
-impl HandshakeGuard {
-    pub(super) fn new(count: &Arc<AtomicUsize>) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(count))
-    }
-}
-
-impl Drop for HandshakeGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// How this peer reaches the one that it dials.
 pub(super) enum DialRoute {

@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use quinn::Incoming;
@@ -20,7 +20,7 @@ use weave_proto::PeerKey;
 use weave_topology::{DialId, Reason, Target};
 
 use super::admission::{Admission, Validation, Verdict};
-use super::attempt::{ConnectionAttempt, DialRoute, HandshakeGuard};
+use super::attempt::{ConnectionAttempt, DialRoute};
 use super::data::DataAttempt;
 use super::endpoint::{self, Protocol};
 use super::event::PeerEvent;
@@ -56,8 +56,6 @@ pub(super) struct ConnectionManager {
     proxy: ProxySettings,
     commands: mpsc::UnboundedReceiver<Command>,
     admission: Admission,
-    /// Number of inbound handshakes in progress.
-    handshakes: Arc<AtomicUsize>,
     next_link: Arc<AtomicU64>,
     tasks: TaskGroup<()>,
 }
@@ -77,7 +75,6 @@ impl ConnectionManager {
             proxy: ProxySettings::default(),
             commands,
             admission: Admission::default(),
-            handshakes: Arc::default(),
             next_link: Arc::default(),
             tasks: TaskGroup::new("peer link"),
         }
@@ -128,13 +125,12 @@ impl ConnectionManager {
 
     fn on_incoming(&mut self, incoming: Incoming) {
         let source = incoming.remote_address().ip().to_canonical();
-        let handshakes = self.handshakes.load(Ordering::Relaxed);
         let validation =
             if incoming.remote_address_validated() { Validation::Validated } else { Validation::Unvalidated };
 
-        match self.admission.handle_attempt(source, validation, handshakes, Instant::now()) {
+        match self.admission.handle_attempt(source, validation, Instant::now()) {
             Verdict::Admit => {
-                let handshake = HandshakeGuard::new(&self.handshakes);
+                let handshake = self.admission.start_handshake(source, validation);
                 self.tasks.spawn(self.attempt(Protocol::Udp).accept(incoming, handshake));
             }
             Verdict::Retry => {
@@ -150,11 +146,9 @@ impl ConnectionManager {
     /// Starts the handshake on a TCP connection, or closes it if its source is over the limits. TCP's own
     /// handshake has validated the address.
     fn on_tcp_connection(&mut self, stream: TcpStream, addr: SocketAddr) {
-        let handshakes = self.handshakes.load(Ordering::Relaxed);
-        let verdict =
-            self.admission.handle_attempt(addr.ip(), Validation::Validated, handshakes, Instant::now());
+        let verdict = self.admission.handle_attempt(addr.ip(), Validation::Validated, Instant::now());
         if verdict == Verdict::Admit {
-            let handshake = HandshakeGuard::new(&self.handshakes);
+            let handshake = self.admission.start_handshake(addr.ip(), Validation::Validated);
             self.tasks.spawn(self.attempt(Protocol::Tcp).accept_tcp(stream, addr, handshake));
         }
     }
