@@ -13,9 +13,11 @@
 //! A *suite* is a cipher. A *queue* belongs to one packet thread of the sender. A *chain key* is the secret
 //! of one direction and epoch, and encrypts nothing itself.
 //!
-//! A chain key is erased when it is dropped, and cannot be computed from its successor. So the keys of one
-//! epoch reveal no records of earlier ones. No two queues use the same key and nonce, because both the key
-//! and the nonce depend on the queue.
+//! No two queues use the same key and nonce, because both the key and the nonce depend on the queue.
+//!
+//! Epochs limit the use of one key. They give no forward secrecy: a control connection keeps its exporter
+//! secret while it lives, and all epochs can be derived from that again. So a copy of an agent's memory reveals
+//! the traffic since the control connection began, and all that follows on it.
 
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};

@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 use crate::keys::{ChainKey, QueueKey, Role, Suite};
 use crate::sealing_key::{KeyId, SealingKey};
 
-/// The age at which a key is replaced. WireGuard uses the same. A key that reaches its limit of records is
-/// replaced earlier.
+/// The age at which a key is replaced. A key that reaches its limit of records is replaced earlier. The new key
+/// is derived without a key exchange, so this gives no forward secrecy ([`crate::keys`]).
 pub const REKEY_AFTER: Duration = Duration::from_secs(120);
 
 /// How long the previous epoch's keys are kept after the first record of a new epoch. Records are not delayed
@@ -50,7 +50,8 @@ pub struct SessionConfig {
     pub receive_queues: NonZeroU8,
     /// The number that the other peer has chosen for the session.
     pub remote_index: u32,
-    /// Maximum length of a record. With long records, a key is replaced after fewer of them.
+    /// The length that no record of the session ever exceeds. With long records, a key is replaced after fewer of
+    /// them.
     pub record_len: usize,
 }
 
