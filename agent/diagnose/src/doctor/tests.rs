@@ -243,5 +243,5 @@ fn node_with_only_docker_needs_no_standard_plugins() {
     let warnings = || cni::check(&node).iter().filter(|it| it.severity == Severity::Warning).count();
     assert_eq!(warnings(), 0);
     write(&node.root, "usr/bin/podman", "");
-    assert_eq!(warnings(), 3);
+    assert_eq!(warnings(), 2);
 }
