@@ -1,7 +1,7 @@
 //! Keeps the known [services](crate::services) up to date, in memory and in a file.
 //!
 //! The registry also has what the container runtime reports about this node's services: the
-//! [health](crate::health) of their replicas, and in which networks the containers are. A *listing* is one peer's part of
+//! [health] of their replicas, and in which networks the containers are. A *listing* is one peer's part of
 //! the directory.
 
 use std::collections::BTreeMap;
