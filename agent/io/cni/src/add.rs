@@ -10,6 +10,7 @@
 
 mod undo;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -22,7 +23,7 @@ use self::undo::CreatedObjects;
 use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
-use super::forwarding::{Forwarding, wait_for_forwarding};
+use super::forwarding::{Forwarding, wait_for_forwarding, wait_for_local_route};
 use super::plan;
 use super::pod::{PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure};
 use super::server::ShimConnection;
@@ -109,6 +110,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let forwarding = self.with_netlink(move |host| wait_for_forwarding(host, &bridge, &name)).await?;
         if forwarding == Forwarding::TimedOut {
             tracing::warn!(container = %plan.add.key, "the bridge does not forward packets to the pod yet");
+        }
+        if let Some(address) = result.addresses.iter().map(|assigned| assigned.address).find(IpAddr::is_ipv6)
+        {
+            let pod = Arc::clone(pod);
+            if self.blocking(move || wait_for_local_route(pod.netlink(), address)).await
+                == Forwarding::TimedOut
+            {
+                tracing::warn!(container = %plan.add.key, "the pod does not accept IPv6 packets yet");
+            }
         }
         shim.check_connected()?;
         Ok(result)

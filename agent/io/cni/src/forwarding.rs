@@ -7,7 +7,11 @@
 //!
 //! The kernel may enable a port before it has noticed that it has no carrier, and disable it again. So the
 //! port's state counts only if the port may send.
+//!
+//! A work queue also adds the local route of a new IPv6 address. Until then, the pod can send from that address,
+//! but drops the replies.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_packet_route::link::{
@@ -19,7 +23,10 @@ use weave_kernel::{KernelError, Netlink};
 /// runs at least once per second.
 const CHECK_DELAYS_MS: [u64; 11] = [0, 1, 1, 2, 4, 8, 16, 32, 64, 256, 640];
 
-/// How [`wait_for_forwarding`] has ended.
+/// The index of `lo` in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
+
+/// How a wait has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Forwarding {
     Started,
@@ -43,6 +50,19 @@ pub(super) fn wait_for_forwarding(
         }
     }
     Ok(Forwarding::TimedOut)
+}
+
+/// Blocks the thread until the pod accepts packets to its IPv6 address, for about a second at most. The pod's
+/// interface must be ready.
+pub(super) fn wait_for_local_route(pod: &Netlink, address: IpAddr) -> Forwarding {
+    for delay in CHECK_DELAYS_MS {
+        std::thread::sleep(Duration::from_millis(delay));
+        // The lookup fails while no route at all leads to the address.
+        if matches!(pod.output_index(None, address), Ok(Some(LOOPBACK_INDEX))) {
+            return Forwarding::Started;
+        }
+    }
+    Forwarding::TimedOut
 }
 
 /// Returns true if the kernel has processed the device's carrier.
