@@ -207,19 +207,23 @@ fn short_connections_take_the_shortcut_and_meet_all_rules(family: Family) {
         // The rules look at an inner port. If they dropped the agents' probes, an agent could turn the offloads of VXLAN off.
         let inner_ports = INNER_IP - OUTER_UDP + if family == Family::Ipv4 { 20 } else { 40 };
         let dropping = |port_at: usize| format!("udp dport {VXLAN_PORT} @th,{},16 {PORT} drop", 8 * port_at);
-        for (hook, rule, delay) in [
-            ("forward", "ct state new drop".to_owned(), Duration::ZERO),
-            ("input", dropping(inner_ports + 2), END_OF_LEASES),
-            ("output", dropping(inner_ports), END_OF_LEASES),
-        ] {
+        let ensure_applies = |hook: &str, rule: &str, delay: Duration| {
             wait_short_connections_take_it(&pair)?;
             node.nft(&format!(
                 "table inet late {{ chain late {{ type filter hook {hook} priority 0; {rule}; }}; }}"
             ))?;
             pause(delay);
-            let connection = Probe::tcp(pair.one.ns(), pair.other.service());
-            connection.ensure_dropped().with_context(|| format!("`{rule}` in {hook}"))?;
+            let dropped = Probe::tcp(pair.one.ns(), pair.other.service()).ensure_dropped();
             node.nft("delete table inet late")?;
+            dropped.with_context(|| format!("`{rule}` in {hook}"))
+        };
+        ensure_applies("forward", "ct state new drop", Duration::ZERO)?;
+        for (hook, port_at) in [("input", inner_ports + 2), ("output", inner_ports)] {
+            // A packet that the rule lets pass renews the lease of its outer flow, which the probe may share. Each
+            // attempt begins with new leases, so one that outlasts its time fails them all.
+            eventually("the rule applies after the leases", || {
+                ensure_applies(hook, &dropping(port_at), END_OF_LEASES)
+            })?;
         }
         for ns in [pair.one.ns(), pair.other.ns(), &*pair.hosts[0].ns()?, &*node] {
             let errors = ns.run("nstat -as *CsumErrors *InHdrErrors")?;
