@@ -514,6 +514,12 @@ fn published_port_of_an_isolated_container_is_reported() {
         lab.underlay().enter(|| std::net::TcpStream::connect_timeout(&published, deadline()).map(drop))??;
 
         scene.docker.run(&format!("{RUN} --detach --network weave --name client {IMAGE}"))?;
+        // The agent asks Docker for the name after the container has started.
+        eventually("the agent knows the client", || {
+            let listed = scene.host.weave(&["ps", "client"])?;
+            ensure!(listed.contains("client"), "{listed}");
+            Ok(())
+        })?;
         let traced = scene.host.try_weave(&["trace", "client", "db:80"])?;
         ensure!(!traced.success() && traced.stdout.contains("publishes this port as TCP 8080"), "{traced:?}");
         Ok(())
