@@ -3,6 +3,7 @@
 //! * [`name`]: identities of peers ([`PeerName`], [`PeerKey`], [`PeerUid`], [`Nickname`]);
 //! * [`addr`]: address blocks and ranges ([`Cidr`], [`AddressRange`]) of both families;
 //! * [`ipv6`]: the IPv6 addresses that follow from the IPv4 addresses of pods;
+//! * [`routes`]: the routes that send the traffic of containers through other nodes;
 //! * [`peer`]: the messages between agents;
 //! * [`codec`]: frames, wire versions and limits;
 //! * [`local`]: JSON between the CNI shim or the command line tool and the agent of the same node;
@@ -29,6 +30,7 @@ pub mod names;
 pub mod peer;
 pub mod ports;
 mod rate_limit;
+pub mod routes;
 pub mod text;
 
 pub use addr::{AddressRange, Cidr, CidrError};

@@ -11,6 +11,7 @@ use zeroize::Zeroize as _;
 
 use super::status::{InvitationStatus, MembershipStatus};
 use crate::peer::members::PolicyBundle;
+use crate::routes::{Destination, Route};
 use crate::{Nickname, PeerKey, PeerName};
 
 /// A request about the member list or the admin key. The answer is [`MembersAnswer::Changed`], unless a
@@ -56,6 +57,19 @@ pub enum MembersRequest {
     Set {
         /// The new values. `None` resets a setting.
         settings: BTreeMap<String, Option<String>>,
+    },
+    /// Adds a route, or replaces the one with the same destination and namespaces. Returns
+    /// [`MembersAnswer::Routes`].
+    AddRoute {
+        /// Each exit node needs the name of a member as its `peer`.
+        route: Route,
+    },
+    /// Removes a route, or some of its namespaces. Returns [`MembersAnswer::Routes`].
+    RemoveRoute {
+        /// Its destination.
+        to: Destination,
+        /// The namespaces. Empty for the route of all containers.
+        from: Vec<String>,
     },
     /// Replaces the policies of the whole mesh. The client has checked them.
     Policies {
@@ -105,6 +119,13 @@ pub enum AbsenceMark {
 pub enum MembersAnswer {
     /// The change is on this node's disk, with this result.
     Changed(Box<MembershipStatus>),
+    /// The change of the routes is on this node's disk.
+    Routes {
+        /// The routes before the change.
+        before: Vec<Route>,
+        /// The routes now.
+        after: Vec<Route>,
+    },
     /// What locking the mesh would do.
     Preview(LockPreview),
     /// The new invitation.

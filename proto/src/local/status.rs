@@ -14,6 +14,7 @@ mod obstacle;
 mod plaintext;
 mod problem;
 mod router;
+mod routes;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +39,7 @@ pub use router::{
     ConnectionState, ConnectionStatus, ControlTrust, DataEncryption, EncryptionStatus, PeerLinkStatus,
     PeerStatus, RouterStatus, TargetStatus,
 };
+pub use routes::{ExitState, ExitStatus, RouteStatus};
 
 /// The status of an agent at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

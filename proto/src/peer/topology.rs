@@ -77,6 +77,8 @@ impl Features {
     /// A neighbour in another subnet sees the peer at its own address, but cannot dial it. Only
     /// advertisements have this bit.
     pub const BEHIND_FIREWALL: Self = Self(1 << 21);
+    /// Applies [`routes`](crate::routes) to its containers, and can be an exit node.
+    pub const ROUTES: Self = Self(1 << 23);
 
     /// What every agent since 0.2.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS

@@ -13,3 +13,4 @@ pub mod mesh_settings;
 pub mod migration;
 pub mod network;
 pub mod policy_dir;
+pub mod routes;

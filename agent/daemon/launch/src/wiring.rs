@@ -12,6 +12,7 @@ mod mesh;
 mod node;
 mod policy_dir;
 mod policy_engine;
+mod routes;
 mod services;
 mod sockets;
 mod tasks;
@@ -33,6 +34,7 @@ use weave_controllers::membership::trust::TrustPlan;
 use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::network::hidden::HiddenSetting;
+use weave_controllers::routes::RouteFeed;
 use weave_dataplane::driver::TunnelError;
 use weave_diagnose::weave_net;
 use weave_dns::NameRegistry;
@@ -178,6 +180,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences();
+    wiring.watch_route_support();
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.spawn_migration_tasks(settings);
     wiring.watch_tcp_port(settings);
@@ -233,6 +236,7 @@ struct Wiring {
     event_loop: EventLoopHandle,
     status: StatusReceiver,
     members: MembersReceiver,
+    routes: RouteFeed,
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
     directory: watch::Receiver<Directory>,
@@ -304,6 +308,7 @@ impl Wiring {
         let (effect_sender, effects) = mpsc::channel(EFFECTS);
         let (hello, hello_reader) = watch::channel(router.topology().hello().clone());
         let members = watch::Sender::new(router.members().clone());
+        let routes = routes::first_routes(settings, router.members(), &notes);
         let (snapshots, snapshot_reader) = watch::channel(None);
         let (stop, stop_requests) = mpsc::channel(1);
         let (rejoin, rejoin_requests) = mpsc::channel(1);
@@ -329,6 +334,7 @@ impl Wiring {
             inputs,
             status,
             members: members.subscribe(),
+            routes,
             snapshots: snapshot_reader,
             directory: event_loop.directory(),
             label_changes: event_loop.label_changes(),

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::counters::PeerTraffic;
 use super::flow_log::FlowLogStatus;
+use super::routes::RouteStatus;
 use crate::{Cidr, Ipv6Range, PeerName};
 
 /// What the agent manages on its node.
@@ -65,6 +66,9 @@ pub struct NodeStatus {
     /// The log of connections. `None` if it is off.
     #[serde(default)]
     pub flow_log: Option<FlowLogStatus>,
+    /// The routes through other nodes that the kernel has, the longest prefix first. Missing without routes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteStatus>,
 }
 
 impl NodeStatus {

@@ -9,6 +9,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
 use super::*;
 use crate::name::UniverseId;
+use crate::routes::Destination;
 use crate::{AddressRange, Cidr};
 
 /// Implements the schema of types that are written as a text of this pattern.
@@ -45,6 +46,7 @@ texts! {
     PeerName: "PeerName", "A peer's short name, written like a MAC address.", "^([0-9a-f]{2}:){5}[0-9a-f]{2}$";
     Nickname: "Nickname", "A host name, or another name that the operator chose.", "^.+$";
     Cidr: "Cidr", "A network, such as 10.32.0.0/12.", "^[0-9a-f.:]+/[0-9]+$";
+    Destination: "Destination", "A network, or `default`.", "^(default|[0-9a-f.:]+/[0-9]+)$";
 }
 
 numbers! {

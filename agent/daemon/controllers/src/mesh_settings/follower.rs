@@ -27,6 +27,7 @@ use super::restart::{self, Restart};
 use super::start::StartSettings;
 use crate::identity::ContainerUpdates;
 use crate::policy_dir::{Interim, Joined, MeshPolicies};
+use crate::routes::RouteFeed;
 
 /// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that
 /// have begun.
@@ -54,6 +55,7 @@ pub struct ListFollower {
     pub tunnel_error: Option<Arc<TunnelError>>,
     pub members: MembersReceiver,
     pub policies: MeshPolicies,
+    pub routes: RouteFeed,
     /// `None` if the policy engine does not run.
     pub policy_updates: Option<ContainerUpdates>,
     /// Exists while the mesh is locked. It shows the next start that a list is missing.
@@ -145,6 +147,7 @@ impl ListFollower {
 
     /// Applies a list, and publishes the result.
     async fn follow(&mut self, list: &MemberList, view: &MembersView) -> Result<Progress> {
+        self.routes.follow_list(list);
         let mesh = MeshValues::from_list(list, self.me);
         let wanted = self.start.with_mesh(mesh.clone())?;
         self.start.forget_outdated_failure(&mesh.values);

@@ -81,6 +81,7 @@ impl Wiring {
             tunnel_error,
             members: self.members.clone(),
             policies,
+            routes: self.routes.clone(),
             policy_updates,
             lock_mark: LOCKED.at(&self.paths.data_dir).reporting_to(&self.notes),
             applied: self.applied.clone(),

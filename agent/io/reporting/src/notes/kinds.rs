@@ -93,6 +93,8 @@ kinds! {
         MissingPolicies: NotReady,
         /// The node may lack settings or policies of its locked mesh.
         AwaitedSettings: NotReady,
+        /// The routes through other nodes are not known, not even those of the last run.
+        MissingRoutes: NotReady,
         /// The other peers may have removed this one.
         Membership: NotReady,
         /// The members of a locked mesh refuse this node, or wait for the admin node to admit it.
@@ -344,6 +346,16 @@ kinds! {
         UnappliedSettings: Warning,
         /// A rule of DNAT diverts the TCP port for control connections.
         DivertedTcpPort: Warning,
+        /// A route through other nodes has no working exit node, or fails on this node.
+        BrokenRoutes: Warning,
+        /// A route works, but one of its exit nodes does not.
+        ExitNodes: Warning,
+        /// The current routes cannot be read, so earlier ones apply.
+        StaleRoutes: Warning,
+        /// The routes cannot be saved.
+        UnsavedRoutes: Warning,
+        /// The mesh has routes, and agents that ignore them.
+        UnsupportedRoutes: Warning,
         /// A setting of the mesh names a revoked node.
         SettingReferences: Warning,
         /// Only some peers require encryption.
@@ -384,6 +396,8 @@ kinds! {
         DifferentDomain: Warning,
         /// Other peers have another IPv6 prefix.
         DifferentIpv6Prefix: Warning,
+        /// Several running nodes have the same host name.
+        SharedHostName: Warning,
         /// The DNS domain contains a name that the agent dials.
         HiddenPeerName: Warning,
         /// The file with the mesh secret is unusable, so the agent could not start again.

@@ -4,6 +4,7 @@ mod backup;
 mod commit;
 mod invite;
 mod lock;
+mod routes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -43,7 +44,8 @@ pub struct MemberCommands {
     pub members: MembersReceiver,
     /// Locked during each change, because the file and the router may have different keys meanwhile.
     pub key_file: Arc<Mutex<AdminKeyFile>>,
-    /// Locked while an invitation gets its absence mark, so that two do not overwrite each other's.
+    /// Locked while a command edits the value of a setting, such as the absence marks or the routes, so that two
+    /// commands do not overwrite each other's edit.
     pub marking: Arc<Mutex<()>>,
     pub identity: Identity,
     pub inviter: Inviter,
@@ -80,7 +82,7 @@ impl MemberCommands {
                 self.invite(&view, InvitationRequest { lifetime_secs: seconds, uses, addresses, mark }).await
             }
             MembersRequest::Backup {} => self.backup(&view).await,
-            MembersRequest::Unlock {} => self.change(Change::Unlock).await.map(changed),
+            MembersRequest::Unlock {} => self.unlock().await.map(changed),
             MembersRequest::Cancel { invitation } => {
                 let id = trim(&invitation).parse().map_err(invalid)?;
                 self.change(Change::Cancel(id)).await.map(changed)
@@ -89,6 +91,8 @@ impl MemberCommands {
                 self.change(Change::Revoke { peers, keep_invitation: keep_invitations }).await.map(changed)
             }
             MembersRequest::Set { settings } => self.set(&view, settings).await.map(changed),
+            MembersRequest::AddRoute { route } => self.add_route(route).await,
+            MembersRequest::RemoveRoute { to, from } => self.remove_route(to, &from).await,
             MembersRequest::Policies { bundle: None } => {
                 self.change(Change::Policies(None)).await.map(changed)
             }

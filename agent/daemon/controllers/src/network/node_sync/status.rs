@@ -9,7 +9,7 @@ use weave_kernel::names;
 use weave_node::net::send_rates::SendRates;
 use weave_node::net::{NodeHealth, damaged_packets};
 use weave_proto::local::cni::PodPort;
-use weave_proto::local::status::{NodeStatus, PolicyStatus};
+use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::BAD_CHECKSUM;
 
@@ -93,12 +93,7 @@ impl NodeSync {
     }
 
     /// Returns the warnings about other programs, the flow cache, the store and the counters.
-    fn warnings(
-        &self,
-        health: &NodeHealth,
-        counters: &Counters,
-        policies: Option<&PolicyStatus>,
-    ) -> Vec<String> {
+    fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
         let mut warnings = health.foreign_firewall.clone();
         warnings.extend(health.foreign_routes.iter().cloned());
         warnings.extend(self.handles.flow_cache.steering_warning());
@@ -108,8 +103,7 @@ impl NodeSync {
         warnings.extend(counters.warning());
 
         let has_lost_tables = health.tables_lost_at.is_some_and(|at| at.elapsed() < FLUSH_WARNING_LIFETIME);
-        // Network policies have their own warning, with the same advice.
-        if has_lost_tables && policies.is_none() {
+        if has_lost_tables {
             warnings.push(FLUSH_WARNING.to_owned());
         }
         warnings
@@ -118,7 +112,7 @@ impl NodeSync {
     fn node_status(&self, health: NodeHealth, counters: &Counters) -> NodeStatus {
         let bridge = self.handles.node.bridge();
         let policies = self.handles.policies.status();
-        let warnings = self.warnings(&health, counters, policies.as_ref());
+        let warnings = self.warnings(&health, counters);
 
         let mut drops = BTreeMap::new();
         for (reason, count) in &counters.drops.value {
@@ -147,6 +141,7 @@ impl NodeSync {
             policies,
             flow_cache: Some(self.handles.flow_cache.status()),
             flow_log: self.handles.flow_log.status(),
+            routes: Vec::new(),
             drops,
             dropped_pods,
             top_senders: counters.top_senders.clone(),

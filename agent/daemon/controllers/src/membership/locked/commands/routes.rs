@@ -1,0 +1,84 @@
+//! Carries out `weave route add` and `remove`, and keeps a mesh with routes locked.
+
+use std::sync::Arc;
+
+use weave_members::ChangeError;
+use weave_proto::local::control::Failure;
+use weave_proto::local::members::MembersAnswer;
+use weave_proto::peer::members::{Change, MemberList};
+use weave_proto::routes::{Destination, Route};
+use weave_routes::{RouteList, stored};
+
+use super::{MemberCommands, invalid, refused};
+use crate::routes::support;
+
+impl MemberCommands {
+    /// Adds a route, or replaces the one with the same destination and namespaces.
+    pub(super) async fn add_route(&self, route: Route) -> Result<MembersAnswer, Failure> {
+        let _editing = self.marking.lock().await;
+        let (list, before) = self.editable_routes()?;
+        let route = stored::through_members(route, &list).map_err(invalid)?;
+        let after = before.with(route).map_err(invalid)?;
+        let ipv6_range = self.inviter.status.borrow().node.ipv6_range;
+        after
+            .check_pod_cidrs([self.settings.network.range].into_iter().chain(ipv6_range))
+            .map_err(invalid)?;
+
+        // Later routes are accepted, so that an old agent that has joined since cannot block a repair.
+        if before.is_empty()
+            && let Some(obstacle) = support::describe(&self.event_loop.read(support::old_agents).await?)
+        {
+            return Err(refused(format!("no route was added: {obstacle}")));
+        }
+        self.store_routes(&list, before, after).await
+    }
+
+    /// Removes the route of all containers to a destination, or takes namespaces out of the routes to it.
+    pub(super) async fn remove_route(
+        &self,
+        to: Destination,
+        from: &[String],
+    ) -> Result<MembersAnswer, Failure> {
+        let _editing = self.marking.lock().await;
+        let (list, before) = self.editable_routes()?;
+        let after = before.without(to, from).map_err(invalid)?;
+        self.store_routes(&list, before, after).await
+    }
+
+    /// Unlocks the mesh, unless it has routes: they could no longer be changed, and any holder of the secret
+    /// could use them.
+    pub(super) async fn unlock(&self) -> Result<(), Failure> {
+        let _editing = self.marking.lock().await;
+        let view = self.members.borrow().clone();
+        if view.is_admin
+            && let Some(list) = view.list
+            && list.locked.value
+            && list.settings.value.contains_key(stored::KEY)
+        {
+            return Err(refused(
+                "routes need a locked mesh: first remove those of `weave route list` with `weave route remove`",
+            ));
+        }
+        self.change(Change::Unlock).await
+    }
+
+    /// Returns the present member list and its routes.
+    fn editable_routes(&self) -> Result<(Arc<MemberList>, RouteList), Failure> {
+        let list = self.members.borrow().list.clone();
+        let list = list.filter(|list| list.locked.value).ok_or_else(|| refused(ChangeError::NotLocked))?;
+        let routes = stored::read(&list).map_err(refused)?;
+        Ok((list, routes))
+    }
+
+    /// Signs the routes `after`. The router also checks that this is the admin node if they are unchanged.
+    async fn store_routes(
+        &self,
+        list: &MemberList,
+        before: RouteList,
+        after: RouteList,
+    ) -> Result<MembersAnswer, Failure> {
+        let value = stored::write(&after, list).map_err(refused)?;
+        self.change(Change::Set([(stored::KEY.to_owned(), value)].into())).await?;
+        Ok(MembersAnswer::Routes { before: before.into(), after: after.into() })
+    }
+}

@@ -1,0 +1,10 @@
+//! Routes through other nodes: which lists of them are valid, and which route applies to a connection.
+//!
+//! A [`RouteList`] is valid by construction, so at most one of its routes applies to a connection.
+
+mod list;
+mod rules;
+pub mod stored;
+
+pub use self::list::{RouteList, covers, selects};
+pub use self::rules::{MAX_EXCEPTIONS, MAX_EXITS, MAX_NAMESPACES, MAX_ROUTES, RouteError, UNROUTED};
