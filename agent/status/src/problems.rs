@@ -17,7 +17,6 @@
 
 mod connections;
 mod drops;
-mod host_names;
 mod model;
 mod node;
 mod other_peers;
@@ -37,7 +36,7 @@ use self::model::Affected;
 use self::start_times::StartTimes;
 
 pub use self::drops::BAD_CHECKSUM;
-pub use self::model::{DAMAGED_PATH_REMEDY, Problem, Problems};
+pub use self::model::{Problem, Problems};
 pub use self::other_peers::reached_peers;
 pub use self::reachability::methods;
 
@@ -152,7 +151,6 @@ fn find_periodic(names: &Names, status: &Status, origin: TargetOrigin) -> Vec<Pr
     problems.extend(connections::secret_mismatch(status));
     problems.extend(reachability::slow_path(names, status, &peers));
     problems.extend(reachability::narrow_path(status, &peers));
-    problems.extend(host_names::shared_host_names(status, &peers));
     problems.extend(node::few_addresses(status));
     problems.extend(node::claimed_addresses(status));
     problems

@@ -28,13 +28,12 @@ use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
 Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
-a series of small ones that measures packet loss, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
+small ones, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
 readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families. Each node \
 also tests whether its firewall forwards packets from and to pods.
 
 The table names each problem with the nodes, the reason and what helps. It includes the problems in each node's status. \
-The exit status is 1 if a path does not work, if packets are readable, or if an agent has an error or did not answer. Warnings, \
-such as that of packet loss, do not change it. A node starts at most 20 tests per second.
+The exit status is 1 if packets are lost or readable, or if an agent has an error or did not answer. Warnings do not change it. A node sends at most 20 tests per second.
 
 Above 200 nodes, the default is a sample: each node tests its paths to about 15 others, and named nodes test those to each other and \
 to 200 others.";

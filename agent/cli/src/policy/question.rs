@@ -86,8 +86,8 @@ fn answer_for_pair<'a>(
     };
 
     Answer {
-        source,
-        destination,
+        source: &source.name,
+        destination: &destination.name,
         port_text: format!("{protocol} {port}"),
         opposite_ipv6_verdict: ipv6_verdict.filter(|ipv6| ipv6.is_allowed() != verdict.is_allowed()),
         verdict,
@@ -158,8 +158,8 @@ impl From<&Verdict<'_>> for VerdictDocument {
 
 /// The answer to a [`Question`].
 struct Answer<'a> {
-    source: &'a End<'a>,
-    destination: &'a End<'a>,
+    source: &'a str,
+    destination: &'a str,
     /// The protocol and the port, such as `TCP 80`.
     port_text: String,
     verdict: Verdict<'a>,
@@ -184,20 +184,20 @@ impl Answer<'_> {
         AnswerDocument {
             allowed,
             conn: self.port_text.clone(),
-            dst: &self.destination.name,
+            dst: self.destination,
             egress,
             hint: self.hint.as_deref(),
             ingress,
             ipv6: self.opposite_ipv6_verdict.as_ref().map(VerdictDocument::from),
-            src: &self.source.name,
+            src: self.source,
         }
     }
 
     fn to_text(&self) -> String {
         let mut text = format!(
             "{} => {} : {} is {}",
-            self.source.display_name(),
-            self.destination.display_name(),
+            self.source,
+            self.destination,
             self.port_text,
             explain(&self.verdict)
         );

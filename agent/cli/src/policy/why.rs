@@ -6,7 +6,6 @@ use weave_policy::{Connection, Decision, DomainName, Endpoint};
 use weave_proto::local::directory::DnsRequest;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
-use weave_status::peers::is_node_address;
 
 use super::args::WhyArgs;
 use super::ends::{Objects, Origin, is_kubernetes};
@@ -48,13 +47,6 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         return inquiry.print_entry_decision(decision, terminal);
     }
     terminal.print_notes(bypasses.iter().map(ToString::to_string));
-
-    if inquiry.to.parse().is_ok_and(|address| is_node_address(&status, address)) {
-        terminal.print_notes([
-            "this answer is for a program on the node itself. If a host port or a NodePort leads to a container, \
-             that container's policies decide too: `weave trace` tests the real connection"
-        ]);
-    }
 
     let from = inquiry.visible_source(&objects, &question, terminal)?;
     answer(&objects, &Question { from: &from, ..question }, args.output, terminal)

@@ -62,7 +62,7 @@ pub(super) fn watch(
     };
 
     // A Service may have sent the repetitions to a pod on a third node.
-    if report(&firewalls.first).and_then(|first| first.destination).is_some_and(|seen| seen.ip() != destination) {
+    if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
         firewalls.last = None;
     }
     if is_accepted && firewalls.have_passed() {
@@ -126,9 +126,9 @@ impl Firewalls {
         Self { first: Some(Err(reason)), last: None }
     }
 
-    /// Returns the packet's destination after all translations. The last node translates its host ports.
+    /// Returns the packet's destination after the first node's translations.
     pub(super) fn destination(&self) -> Option<SocketAddr> {
-        [&self.last, &self.first].into_iter().find_map(|watched| report(watched)?.destination)
+        report(&self.first)?.destination
     }
 
     /// Returns whether the packet has passed all nodes that were asked.

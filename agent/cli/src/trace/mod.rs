@@ -131,7 +131,7 @@ fn collect(
     })?;
     let firewalls = firewalls::watch(agent, status, sender, packet, &end_to_end);
 
-    // If the destination was translated, it is a Service or a host port. The pod behind it is then the end of the path.
+    // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
     let addressed = SocketAddr::new(to.address, port_of(content));
     let backend = firewalls.destination().filter(|seen| *seen != addressed).or(end_to_end.translated);
     let service = if backend.is_some() { Some(addressed) } else { None };

@@ -41,8 +41,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];
     };
     let text = format!(
-        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for \
-         seconds. Random packet loss can cause the same measurement, which `weave check` rules out"
+        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
     );
 
     let remedy = if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {

@@ -10,7 +10,7 @@ use weave_status::selection::MAX_ALL_PAIRS;
 
 use super::{Line, MAX_LINES, Summary};
 use crate::check::plan::SAMPLE_GROUP;
-use crate::screen::{lay_out, lay_out_results};
+use crate::screen::lay_out;
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -19,7 +19,7 @@ impl fmt::Display for Summary {
         }
         let lines = self.lines();
         if !lines.is_empty() {
-            writeln!(f, "{}", lay_out_results(&problem_table(&lines), self.screen))?;
+            writeln!(f, "{}", lay_out(&problem_table(&lines), self.screen))?;
         }
 
         self.write_counts(f)?;

@@ -137,10 +137,10 @@ impl Holder {
         }
     }
 
-    fn name(&self) -> String {
+    fn name(&self) -> &str {
         match self {
-            Self::Node { host_name, .. } => host_name.clone(),
-            Self::Workload(name) => weave_policy::WorkloadRef::from(name.as_str()).display_name().to_owned(),
+            Self::Node { host_name, .. } => host_name,
+            Self::Workload(name) => name,
         }
     }
 
@@ -243,8 +243,7 @@ impl PolicyReferences {
                 && !namesakes.contains(pod.namespace.as_str())
                 && is_open_without(cluster, policy, pod)
             {
-                let (lost, open) = (pod.workload.display_name(), pod.workload_name());
-                problems.push(format!("{policy} has lost {lost}, and {open} runs without a policy"));
+                problems.push(format!("{policy} has lost {}, and {pod} runs without a policy", pod.workload));
             }
         }
         problems

@@ -113,10 +113,6 @@ fn successor(end: &End, cluster: &Cluster) -> Option<(Change, End)> {
     if matches!(end, End::Hosts { domains, .. } if domains.is_empty()) {
         return Some((Change::OtherAddress, End::outside(PRIVATE_HOST.into(), [])));
     }
-    // Without Kubernetes, no scheduler moves a client to another node.
-    if cluster.selectable_node(end).is_some() {
-        return None;
-    }
     let address = cluster.unused_address_after(bare_address(end)?);
     if let End::Node { name, .. } = end {
         // The new node has the labels of this one.
