@@ -48,7 +48,7 @@ const NEAR_DISTANCES: [usize; 2] = [1, 2];
 const FAR_DISTANCES: [usize; 2] = [31, 409];
 
 const VXLAN_HEADER_LEN: usize = 8;
-/// The length of a probe without its padding. `probe_packet.rs` in `agent/io/dataplane` has the layout.
+/// The length of a probe without its padding. `packet.rs` in `agent/logic/probes` has the layout.
 const PROBE_LEN: usize = 16;
 /// The position of a probe's kind, and the kind of a reply. A reply repeats the other bytes of the request.
 const PROBE_KIND_OFFSET: usize = 1;

@@ -6,6 +6,8 @@ use std::ops::RangeInclusive;
 
 use weave_proto::Names;
 
+pub use weave_probes::frame::PROBE_ETHERTYPE;
+
 /// The prefix of the names of the bridge and of the tunnel devices.
 pub const DEVICE_PREFIX: &str = "weave";
 /// The VXLAN device towards peers with an IPv4 underlay address.
@@ -80,20 +82,13 @@ pub const VXLAN_OVERHEAD: u32 = 50;
 /// Bytes that VXLAN adds to a packet on an IPv6 underlay.
 pub const VXLAN_OVERHEAD6: u32 = 70;
 
-/// The EtherType of frames that probe a VXLAN path: "Local Experimental EtherType 1" of IEEE 802.
-pub const PROBE_ETHERTYPE: u16 = 0x88b5;
-
-/// The flags in the first byte of a MAC address (IEEE 802).
+/// A flag in the first byte of a MAC address (IEEE 802).
 const GROUP_BIT: u8 = 0x01;
-const LOCALLY_ADMINISTERED_BIT: u8 = 0x02;
 
-/// Returns the MAC address to which probes for a peer are sent: the peer's own without the bit "locally administered".
-/// All peers' names have this bit, so no peer has this address. Probes thus use their own FDB entry. So the time
-/// when the peer's main entry was last used shows whether pods send packets to the peer.
+/// Returns the MAC address to which probes for a peer are sent. No peer has this address, so probes use their
+/// own FDB entry, and the time when the peer's main entry was last used shows whether pods send packets to it.
 pub const fn probe_mac(peer: weave_proto::PeerName) -> Mac {
-    let mut mac = peer.mac();
-    mac[0] ^= LOCALLY_ADMINISTERED_BIT;
-    Mac(mac)
+    Mac(weave_probes::frame::destination_mac(peer))
 }
 
 /// A MAC address.

@@ -7,12 +7,13 @@ use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
 
+use weave_probes::packet::{PROBE_LEN, Padding, ProbePacket};
+use weave_probes::tcp::SEGMENT_LEN;
 use weave_proto::PeerName;
 use weave_sleeve::header::OVERHEAD;
 
 use super::Driver;
-use super::offload_test::{CHECKSUMMED, CONTROL, SEGMENT_LEN, SEGMENTED};
-use super::probe_packet::{PROBE_LEN, Padding, ProbePacket};
+use super::offload_test::{CHECKSUMMED, CONTROL, SEGMENTED};
 use crate::sleeve::Egress;
 
 /// By so many bytes the control is shorter than the other probes in QUIC. That leaves room for an

@@ -19,8 +19,6 @@ pub(super) const CONTROL: u32 = 1;
 pub(super) const CHECKSUMMED: Range<u32> = 2..3;
 /// The probes that the NIC cuts out of one large packet.
 pub(super) const SEGMENTED: Range<u32> = 3..7;
-/// Length of each probe in bytes. It fits every path, and the large packet exceeds the MTU of Ethernet.
-pub(super) const SEGMENT_LEN: usize = 400;
 
 /// Time between two rounds, and between two tests.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);

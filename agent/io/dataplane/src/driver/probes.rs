@@ -6,11 +6,11 @@
 use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, Probe, Via};
+use weave_probes::packet::{Kind, Padding, ProbePacket};
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 
 use super::Driver;
-use super::probe_packet::{Kind, Padding, ProbePacket};
 use crate::sleeve::Egress;
 
 /// How long a sent probe is remembered. The router waits less for a reply.

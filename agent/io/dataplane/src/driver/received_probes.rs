@@ -7,11 +7,11 @@ use std::time::Instant;
 
 use weave_paths::{Method, Path, Probe, ProbeReply};
 use weave_peer::Protocol;
+use weave_probes::frame::ReceivedProbe;
+use weave_probes::packet::{Kind, Padding, ProbePacket};
 use weave_proto::PeerName;
 
 use super::offload_test::TestedPath;
-use super::probe_packet::{Kind, Padding, ProbePacket};
-use super::vxlan_prober::ReceivedProbe;
 use super::{Driver, DriverEvent};
 use crate::sleeve::{Egress, RecordSource};
 

@@ -4,7 +4,7 @@
 //! A probe has an EtherType that no protocol uses, and the MAC address that leads to a peer's VXLAN device
 //! ([`probe_mac`]). So it is encapsulated like all VXLAN packets to that peer. The peer's agent receives it
 //! on its own `weave-vx` and answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly
-//! those. Probes of the NIC's offloads have the same MAC address, but travel [in TCP](super::tcp_probe).
+//! those. Probes of the NIC's offloads have the same MAC address, but travel [in TCP](weave_probes::tcp).
 //!
 //! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN
 //! packets, and a reply must contain the nonce of the request. Paths that require encryption are not probed
@@ -16,18 +16,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
-use etherparse::{EtherType, Ethernet2Header};
 use tokio::io::unix::AsyncFd;
-use weave_kernel::names::{Mac, PROBE_ETHERTYPE, VXLAN, VXLAN_ID, VXLAN6, probe_mac};
+use weave_kernel::names::{VXLAN, VXLAN_ID, VXLAN6, probe_mac};
 use weave_kernel::sys;
+use weave_probes::frame::{self, READ_LEN, ReceivedProbe};
+use weave_probes::packet::{PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
-use weave_sleeve::vnet::{VNET_LEN, VnetHeader};
-
-use super::probe_packet::{PROBE_LEN, Padding, ProbePacket};
-use super::tcp_probe;
-
-/// Number of bytes that are read of a frame. All probes in TCP fit, also if GRO has merged them.
-const READ_LEN: usize = 2048;
+use weave_sleeve::vnet::VNET_LEN;
 
 /// How long the device may be missing before that is an error. `weave_node` creates it when it learns of the
 /// first peer, at the same time as the driver. That takes some hundred milliseconds on a busy node.
@@ -85,13 +80,6 @@ struct BoundSocket {
     socket: AsyncFd<OwnedFd>,
 }
 
-/// A probe packet from a peer.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ReceivedProbe {
-    pub(super) from: PeerName,
-    pub(super) packet: ProbePacket,
-}
-
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
         Self { device, own, bound: None, needed_since: None, received: VecDeque::new() }
@@ -134,7 +122,7 @@ impl VxlanProber {
     /// # Errors
     /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
     pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, padding: Padding) -> io::Result<()> {
-        self.send_frame(to, VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(packet, padding))
+        self.send_frame(&frame::build(self.own, to, packet, padding))
     }
 
     /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments
@@ -156,14 +144,10 @@ impl VxlanProber {
         }
         sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
 
-        let header = self.header(to, EtherType(PROBE_ETHERTYPE));
-        let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &header, &padded(packet, padding)].concat();
+        let frame = frame::build(self.own, to, packet, padding);
+        let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &frame[VNET_LEN..]].concat();
         socket.send_to(&datagram, vtep)?;
         Ok(())
-    }
-
-    fn header(&self, to: PeerName, ether_type: EtherType) -> [u8; Ethernet2Header::LEN] {
-        Ethernet2Header { destination: probe_mac(to).0, source: self.own.mac(), ether_type }.to_bytes()
     }
 
     /// Sends probes as one TCP packet, whose checksums and segments the NIC computes if it can.
@@ -171,24 +155,16 @@ impl VxlanProber {
         // With one port, a single broken link among several (ECMP) would look like a faulty NIC. Port 0 is
         // reserved.
         let port = u16::from_ne_bytes(weave_os::random::random_bytes()).max(1);
-        let (offloads, packet) = tcp_probe::wrap(probes, port)?;
-        self.send_frame(to, offloads, EtherType::IPV4, &packet)
+        self.send_frame(&frame::build_in_tcp(self.own, to, probes, port)?)
     }
 
-    fn send_frame(
-        &mut self,
-        to: PeerName,
-        offloads: VnetHeader,
-        ether_type: EtherType,
-        payload: &[u8],
-    ) -> io::Result<()> {
+    fn send_frame(&mut self, frame: &[u8]) -> io::Result<()> {
         if self.bound.is_none() {
             self.open_socket()?;
         }
         let Some(bound) = &self.bound else { return Err(io::ErrorKind::NotConnected.into()) };
 
-        let frame = [&offloads.to_bytes()[..], &self.header(to, ether_type), payload].concat();
-        let sent = rustix::net::send(bound.socket.get_ref(), &frame, rustix::net::SendFlags::DONTWAIT);
+        let sent = rustix::net::send(bound.socket.get_ref(), frame, rustix::net::SendFlags::DONTWAIT);
         if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
             // The device is down or was replaced.
             self.bound = None;
@@ -207,10 +183,10 @@ impl VxlanProber {
             let received = bound.socket.async_io(tokio::io::Interest::READABLE, |socket| {
                 let mut frame = [0; READ_LEN];
                 let (len, _) = rustix::net::recv(socket, &mut frame[..], rustix::net::RecvFlags::DONTWAIT)?;
-                Ok(self.parse_frame(&frame[..len.min(READ_LEN)]))
+                Ok(frame::parse(self.own, &frame[..len.min(READ_LEN)]))
             });
             match received.await {
-                Ok(Some(probes)) => self.received = probes,
+                Ok(Some(probes)) => self.received = probes.into(),
                 Ok(None) => {}
                 Err(error) => {
                     // Usually the device is down or was removed. The next probe opens the socket again.
@@ -220,33 +196,7 @@ impl VxlanProber {
             }
         }
     }
-
-    /// Returns the probes in a frame. `None` if it is malformed, or is no probe of another peer to this one.
-    fn parse_frame(&self, received: &[u8]) -> Option<VecDeque<ReceivedProbe>> {
-        let (offloads, frame) = received.split_first_chunk::<VNET_LEN>()?;
-        let (header, content) = Ethernet2Header::from_slice(frame).ok()?;
-        let from = PeerName::from_bits(header.source);
-        if Mac(header.destination) != probe_mac(self.own) || from == self.own {
-            return None;
-        }
-
-        let packets = match header.ether_type {
-            EtherType(PROBE_ETHERTYPE) => vec![ProbePacket::parse(content)?],
-            EtherType::IPV4 => tcp_probe::extract(VnetHeader::parse(offloads).ok()?, content)?,
-            _ => return None,
-        };
-        Some(packets.into_iter().map(|packet| ReceivedProbe { from, packet }).collect())
-    }
 }
-
-fn padded(packet: ProbePacket, padding: Padding) -> Vec<u8> {
-    let mut payload = packet.to_bytes().to_vec();
-    payload.resize(padding.total_len(), 0);
-    payload
-}
-
-#[cfg(test)]
-mod properties;
 
 #[cfg(test)]
 mod tests {

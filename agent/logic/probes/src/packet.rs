@@ -11,13 +11,13 @@
 //! *reply* has the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that
 //! the sender has the keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's
 //! pods to the receiver may be lost. In a reply, byte 3 is 1 if the sender also answers [probes in
-//! TCP](super::tcp_probe).
+//! TCP](crate::tcp).
 
 /// The version of this layout.
 const VERSION: u8 = 1;
 
 /// Length of a probe packet without padding, in bytes.
-pub(super) const PROBE_LEN: usize = 16;
+pub const PROBE_LEN: usize = 16;
 
 // Positions of the fields.
 const VERSION_OFFSET: usize = 0;
@@ -32,22 +32,26 @@ const KIND_REQUEST: u8 = 1;
 const KIND_REPLY: u8 = 2;
 const KIND_KEY_CONFIRMATION: u8 = 3;
 
+/// What the receiver of a probe packet must do with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// Asks for a reply.
     Request {
         /// Whether packets from the sender's pods to the receiver may be lost.
         urgent: bool,
     },
+    /// Answers the request with the same nonce.
     Reply {
         /// Whether the sender also answers probes in TCP. Agents before 0.5.0 do not.
         answers_tcp: bool,
     },
+    /// Shows that the sender has the keys of a new session.
     KeyConfirmation,
 }
 
 /// How long a probe packet is made before it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Padding {
+pub enum Padding {
     /// The packet is as short as possible, so it tests only whether the path works.
     None,
     /// The packet is filled up to this many bytes, to test the path MTU or the offloads.
@@ -56,7 +60,7 @@ pub(super) enum Padding {
 
 impl Padding {
     /// Returns the padding that the field [`ProbePacket::len`] of a request stands for.
-    pub(super) fn for_len(len: u32) -> Self {
+    pub fn for_len(len: u32) -> Self {
         match len {
             0 => Self::None,
             // No IP packet is longer.
@@ -65,7 +69,7 @@ impl Padding {
     }
 
     /// Returns the length of a probe packet with this padding, in bytes.
-    pub(super) fn total_len(self) -> usize {
+    pub fn total_len(self) -> usize {
         match self {
             Self::None => PROBE_LEN,
             Self::UpTo(len) => len.max(PROBE_LEN),
@@ -75,28 +79,32 @@ impl Padding {
 
 /// A probe packet without its padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ProbePacket {
-    pub(super) kind: Kind,
-    pub(super) nonce: u64,
-    /// Length of the pod packet that the probe represents, in bytes. 0 for an unpadded probe. A [test of
-    /// offloads](super::offload_test) numbers its probes in this field instead.
-    pub(super) len: u32,
+pub struct ProbePacket {
+    /// Request, reply or key confirmation.
+    pub kind: Kind,
+    /// Chosen by the sender of a request, and repeated in the reply.
+    pub nonce: u64,
+    /// Length of the pod packet that the probe represents, in bytes. 0 for an unpadded probe. A test of
+    /// offloads numbers its probes in this field instead.
+    pub len: u32,
 }
 
 impl ProbePacket {
     /// It gets no reply, so it needs no nonce.
-    pub(super) const KEY_CONFIRMATION: Self = Self { kind: Kind::KeyConfirmation, nonce: 0, len: 0 };
+    pub const KEY_CONFIRMATION: Self = Self { kind: Kind::KeyConfirmation, nonce: 0, len: 0 };
 
-    pub(super) const fn request(nonce: u64, len: u32) -> Self {
+    /// Returns a request that is not urgent.
+    pub const fn request(nonce: u64, len: u32) -> Self {
         Self { kind: Kind::Request { urgent: false }, nonce, len }
     }
 
     /// Returns the reply to this request. This agent always answers probes in TCP.
-    pub(super) const fn reply(self) -> Self {
+    pub const fn reply(self) -> Self {
         Self { kind: Kind::Reply { answers_tcp: true }, ..self }
     }
 
-    pub(super) fn to_bytes(self) -> [u8; PROBE_LEN] {
+    /// Encodes the packet without its padding.
+    pub fn to_bytes(self) -> [u8; PROBE_LEN] {
         let mut bytes = [0; PROBE_LEN];
         bytes[VERSION_OFFSET] = VERSION;
         match self.kind {
@@ -117,7 +125,7 @@ impl ProbePacket {
 
     /// Decodes the packet at the start of `bytes`. Returns `None` if it is too short, or its version or kind
     /// is unknown.
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
         let packet: &[u8; PROBE_LEN] = bytes.first_chunk()?;
         if packet[VERSION_OFFSET] != VERSION {
             return None;

@@ -9,8 +9,11 @@ use etherparse::checksum::Sum16BitWords;
 use etherparse::{Ethernet2Header, IpNumber, Ipv4Header, Ipv4Slice, TcpHeader, TcpSlice};
 use weave_sleeve::vnet::{Gso, VnetHeader};
 
-use super::offload_test::SEGMENT_LEN;
-use super::probe_packet::{PROBE_LEN, ProbePacket};
+use crate::packet::{PROBE_LEN, ProbePacket};
+
+/// Length of each probe in a test of offloads, in bytes. It fits every path, and four of them exceed the MTU
+/// of Ethernet.
+pub const SEGMENT_LEN: usize = 400;
 
 /// Addresses for documentation (RFC 5737).
 const SOURCE: [u8; 4] = [192, 0, 2, 1];
@@ -24,7 +27,7 @@ const CHECKSUM_OFFSET: u16 = 16;
 
 /// Returns an IPv4 packet with these probes, and the header that leaves its checksum and its segmentation to
 /// the device.
-pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(VnetHeader, Vec<u8>)> {
+pub(crate) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(VnetHeader, Vec<u8>)> {
     let tcp_len = u16::try_from(TcpHeader::MIN_LEN + probes.len() * SEGMENT_LEN).map_err(io::Error::other)?;
     let mut ip =
         Ipv4Header::new(tcp_len, TTL, IpNumber::TCP, SOURCE, DESTINATION).map_err(io::Error::other)?;
@@ -59,7 +62,7 @@ pub(super) fn wrap(probes: &[[u8; PROBE_LEN]], source_port: u16) -> io::Result<(
 }
 
 /// Returns the probes of a received IPv4 packet. `None` if it is malformed or has a wrong checksum.
-pub(super) fn extract(offloads: VnetHeader, packet: &[u8]) -> Option<Vec<ProbePacket>> {
+pub(crate) fn extract(offloads: VnetHeader, packet: &[u8]) -> Option<Vec<ProbePacket>> {
     let ip = Ipv4Slice::from_slice(packet).ok()?;
     if Sum16BitWords::new().add_slice(ip.header().slice()).ones_complement() != 0 {
         return None;

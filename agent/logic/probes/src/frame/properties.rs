@@ -8,8 +8,8 @@ use proptest::sample::Index;
 use weave_lab::damage::{Edit, damaged};
 
 use super::*;
-use crate::driver::offload_test::SEGMENT_LEN;
-use crate::driver::probe_packet::Kind;
+use crate::packet::Kind;
+use crate::tcp::SEGMENT_LEN;
 
 const SENDER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 1]);
 const RECEIVER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 2]);
@@ -28,23 +28,17 @@ fn probe() -> impl Strategy<Value = ProbePacket> {
     (kind, any::<u64>(), any::<u32>()).prop_map(|(kind, nonce, len)| ProbePacket { kind, nonce, len })
 }
 
-fn frame(offloads: VnetHeader, ether_type: EtherType, payload: &[u8]) -> Vec<u8> {
-    let header = VxlanProber::new(VXLAN, SENDER).header(RECEIVER, ether_type);
-    [&offloads.to_bytes()[..], &header, payload].concat()
-}
-
 fn plain_frame(probe: ProbePacket, len: u32) -> Vec<u8> {
-    frame(VnetHeader::default(), EtherType(PROBE_ETHERTYPE), &padded(probe, Padding::for_len(len)))
+    build(SENDER, RECEIVER, probe, Padding::for_len(len))
 }
 
 fn tcp_frame(probes: &[ProbePacket], port: u16) -> Vec<u8> {
     let probes: Vec<_> = probes.iter().copied().map(ProbePacket::to_bytes).collect();
-    let (offloads, packet) = tcp_probe::wrap(&probes, port).unwrap();
-    frame(offloads, EtherType::IPV4, &packet)
+    build_in_tcp(SENDER, RECEIVER, &probes, port).unwrap()
 }
 
 fn received_by(own: PeerName, frame: &[u8]) -> Vec<(PeerName, ProbePacket)> {
-    let probes = VxlanProber::new(VXLAN, own).parse_frame(frame).unwrap_or_default();
+    let probes = parse(own, frame).unwrap_or_default();
     probes.into_iter().map(|probe| (probe.from, probe.packet)).collect()
 }
 
@@ -106,7 +100,7 @@ proptest! {
         for (from, probe) in received {
             prop_assert_ne!(from, RECEIVER);
             let (header, _) = Ethernet2Header::from_slice(&frame[VNET_LEN..]).unwrap();
-            prop_assert_eq!((header.destination, PeerName::from_bits(header.source)), (probe_mac(RECEIVER).0, from));
+            prop_assert_eq!((header.destination, PeerName::from_bits(header.source)), (destination_mac(RECEIVER), from));
             let numbers = [&probe.nonce.to_be_bytes()[..], &probe.len.to_be_bytes()].concat();
             prop_assert!(frame.windows(numbers.len()).any(|window| window == numbers));
             prop_assert!(Padding::for_len(probe.len).total_len() <= usize::from(u16::MAX));
