@@ -1,6 +1,6 @@
 //! Gives a QUIC endpoint a socket of two queues, and moves the datagrams between them and a TLS stream.
-//!
-//! On the stream, each datagram follows its length, in two bytes in network order.
+
+mod framing;
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -11,23 +11,16 @@ use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller, VarInt};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsStream;
 use weave_os::sync::lock;
 
-const JUMBO_MTU: u16 = 9000;
-const IPV4_AND_UDP_HEADERS: u16 = 28;
-/// The longest datagram in bytes. It is also the longest on UDP.
-const MAX_DATAGRAM: u16 = JUMBO_MTU - IPV4_AND_UDP_HEADERS;
+use self::framing::{MAX_DATAGRAM, frame, read_datagrams, write_datagrams};
+
 /// Capacity of each queue, in datagrams. QUIC's congestion control keeps them shorter. Beyond it, datagrams
 /// to send are dropped.
 const QUEUE_LEN: usize = 512;
-/// Maximum number of datagrams that are written with one call.
-const DATAGRAMS_PER_WRITE: usize = 16;
-/// Size of the buffer for reading, in bytes.
-const READ_BUFFER: usize = 64 << 10;
 
 /// The addresses of a TCP connection.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +74,7 @@ impl Carrier {
         let Self { endpoint, stream, to_write, received } = self;
         let (tcp, _) = stream.get_ref();
         // This copy only speeds up acknowledgements. The connection works without it.
-        let socket = tcp
+        let mut socket = tcp
             .as_fd()
             .try_clone_to_owned()
             .inspect_err(|error| tracing::debug!(%error, "cannot duplicate a TCP socket"))
@@ -94,7 +87,7 @@ impl Carrier {
         });
         let ended = tokio::select! {
             () = &mut work => return,
-            ended = read_datagrams(reader, socket, received) => ended,
+            ended = read_datagrams(reader, || request_quick_ack(&mut socket), received) => ended,
             ended = write_datagrams(writer, to_write) => ended,
         };
 
@@ -104,56 +97,17 @@ impl Carrier {
     }
 }
 
-/// Passes on the datagrams of a stream. With `socket`, the stream's TCP socket, they are acknowledged at
-/// once.
-async fn read_datagrams(
-    stream: impl AsyncRead + Unpin,
-    mut socket: Option<OwnedFd>,
-    received: mpsc::Sender<Vec<u8>>,
-) -> io::Result<()> {
-    let mut stream = BufReader::with_capacity(READ_BUFFER, stream);
-    loop {
-        // A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel
-        // may delay for 40 ms. The kernel forgets this option, so it is set before each wait.
-        if let Some(tcp) = &socket
-            && stream.buffer().is_empty()
-        {
-            let enabled = rustix::net::sockopt::set_tcp_quickack(tcp, true);
-            if let Err(error) = enabled {
-                tracing::debug!(%error, "continuing without TCP_QUICKACK");
-                socket = None;
-            }
-        }
-
-        let len = stream.read_u16().await?;
-        if len > MAX_DATAGRAM {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("a datagram of {len} bytes is too long"),
-            ));
-        }
-        let mut datagram = vec![0; len.into()];
-        stream.read_exact(&mut datagram).await?;
-        let sent = received.send(datagram).await;
-        if sent.is_err() {
-            // The endpoint has dropped its socket.
-            return Ok(());
-        }
+/// Makes the kernel acknowledge the next data at once. Closes `socket` if that fails.
+///
+/// A proxy with Nagle's algorithm holds data back until it has an acknowledgement, which the kernel may delay
+/// for 40 ms. The kernel forgets this option, so it is set before each wait.
+fn request_quick_ack(socket: &mut Option<OwnedFd>) {
+    let Some(tcp) = socket else { return };
+    let enabled = rustix::net::sockopt::set_tcp_quickack(tcp, true);
+    if let Err(error) = enabled {
+        tracing::debug!(%error, "continuing without TCP_QUICKACK");
+        *socket = None;
     }
-}
-
-/// Writes the queued datagrams, each of which begins with its length already.
-async fn write_datagrams(
-    mut stream: impl AsyncWrite + Unpin,
-    mut queue: mpsc::Receiver<Vec<u8>>,
-) -> io::Result<()> {
-    let mut datagrams = Vec::new();
-    while queue.recv_many(&mut datagrams, DATAGRAMS_PER_WRITE).await > 0 {
-        stream.write_all(&datagrams.concat()).await?;
-        stream.flush().await?;
-        datagrams.clear();
-    }
-    Ok(())
 }
 
 /// The socket of a QUIC endpoint on TCP. All its datagrams go to the remote end, and come from there.
@@ -170,9 +124,8 @@ impl AsyncUdpSocket for QueueSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let len = u16::try_from(transmit.contents.len()).map_err(io::Error::other)?;
         // If the queue is full or closed, the datagram is lost, as it can be on any network.
-        let _ = self.outgoing.try_send([&len.to_be_bytes(), transmit.contents].concat());
+        let _ = self.outgoing.try_send(frame(transmit.contents)?);
         Ok(())
     }
 

@@ -3,8 +3,10 @@ use std::net::Ipv4Addr;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use tokio::io::AsyncWriteExt as _;
 use weave_lab::damage::{Edit, damaged};
 
+use super::framing::DATAGRAMS_PER_WRITE;
 use super::*;
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -55,7 +57,7 @@ fn read(stream: &[u8], cuts: &[Index]) -> (Vec<Vec<u8>>, io::ErrorKind) {
             tokio::task::yield_now().await;
         }
     };
-    let ((), end) = block_on(async { tokio::join!(send, read_datagrams(far, None, received)) });
+    let ((), end) = block_on(async { tokio::join!(send, read_datagrams(far, || (), received)) });
     (std::iter::from_fn(|| incoming.try_recv().ok()).collect(), end.unwrap_err().kind())
 }
 
