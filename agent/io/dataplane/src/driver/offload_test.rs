@@ -3,7 +3,8 @@
 //! A faulty NIC passes ordinary probes, and damages the packets of pods. So a test sends *rounds* of probes:
 //! some that need the offloads, and then a *control* that needs none. Packet loss hits both alike. Only many
 //! answered controls, next to a probe that is never answered, show a fault. The test then turns the offload
-//! off, and leaves it off only if that helps.
+//! off. A firewall may have changed at that moment, so if the probes now arrive, the test turns the offload on
+//! once more. It blames the NIC only if the fault returns.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -25,6 +26,10 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// So many answered controls show a fault. If half of all packets are lost, chance does that in one of 300
 /// million tests.
 const MIN_CONTROLS: u32 = 25;
+/// So many answered controls show that the fault has returned. Connections stall meanwhile.
+const MIN_RETEST_CONTROLS: u32 = 8;
+/// The pause before the first round with the offload on again, which is switched in another task.
+const SWITCH_DELAY: Duration = Duration::from_millis(300);
 /// A test ends without a result if no control is answered for so long.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a path with traffic is tested. A bond or a live migration can change the NIC unnoticed.
@@ -45,15 +50,20 @@ pub(super) enum OffloadAction {
     SendRound {
         nonce: u64,
     },
+    /// Turns the offload off as a trial, without a warning.
     TurnOff,
     /// Reverts the last [`Self::TurnOff`].
     Revert,
+    /// Turns the offload off for good, and warns about the NIC.
+    BlameNic,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     AsConfigured,
     TurnedOff,
+    /// Turning the offload off has helped, and it is on again.
+    Retest,
 }
 
 #[derive(Debug)]
@@ -79,7 +89,8 @@ enum Finding {
 
 impl RunningTest {
     fn finding(&self, now: Instant) -> Finding {
-        if self.answered_controls >= MIN_CONTROLS {
+        let min_controls = if self.phase == Phase::Retest { MIN_RETEST_CONTROLS } else { MIN_CONTROLS };
+        if self.answered_controls >= min_controls {
             Finding::Fault
         } else if now >= self.last_control + CONTROL_TIMEOUT {
             Finding::Outage
@@ -142,16 +153,21 @@ impl OffloadTests {
         if self.running.is_some() || now < self.next_round || !self.is_due(path, now) {
             return;
         }
+        self.begin_phase(path, Phase::AsConfigured, now);
+        self.handle_timeout(now);
+    }
+
+    /// Begins to wait for all probes. The new nonce keeps replies of earlier rounds from counting.
+    fn begin_phase(&mut self, path: TestedPath, phase: Phase, now: Instant) {
         self.running = Some(RunningTest {
             path,
             nonce: self.next_nonce,
-            phase: Phase::AsConfigured,
+            phase,
             unanswered: CHECKSUMMED.chain(SEGMENTED).collect(),
             answered_controls: 0,
             last_control: now,
         });
         self.next_nonce = self.next_nonce.wrapping_add(1);
-        self.handle_timeout(now);
     }
 
     fn is_due(&self, path: TestedPath, now: Instant) -> bool {
@@ -175,7 +191,14 @@ impl OffloadTests {
         }
 
         test.unanswered.remove(&number);
-        if test.unanswered.is_empty() {
+        if !test.unanswered.is_empty() {
+            return;
+        }
+        if test.phase == Phase::TurnedOff {
+            self.actions.push_back((path, OffloadAction::Revert));
+            self.next_round = now + SWITCH_DELAY;
+            self.begin_phase(path, Phase::Retest, self.next_round);
+        } else {
             self.failed.remove(&path);
             self.last_tests.insert(path, now);
             self.running = None;
@@ -184,12 +207,16 @@ impl OffloadTests {
 
     /// Sends the next round of the running test, or ends the test.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        let Some(mut test) = self.running.take() else { return };
+        let Some(mut test) = self.running.take_if(|_| now >= self.next_round) else { return };
         self.next_round = now + ROUND_INTERVAL;
 
         let may_turn_off = test.phase == Phase::AsConfigured && !self.failed.contains(&test.path);
         match test.finding(now) {
             Finding::Undecided => self.send_round(test),
+            Finding::Fault if test.phase == Phase::Retest => {
+                self.actions.push_back((test.path, OffloadAction::BlameNic));
+                self.last_tests.insert(test.path, now);
+            }
             Finding::Fault if may_turn_off => {
                 self.actions.push_back((test.path, OffloadAction::TurnOff));
                 test.phase = Phase::TurnedOff;
@@ -242,7 +269,7 @@ mod tests {
         }
 
         fn is_offload_off(&self) -> bool {
-            self.switches.last() == Some(&OffloadAction::TurnOff)
+            self.switches.last().is_some_and(|&action| action != OffloadAction::Revert)
         }
 
         fn run(&mut self, seconds: u32, is_answered: impl Fn(&Self, u32) -> bool) {
@@ -274,12 +301,23 @@ mod tests {
         for damaged in CHECKSUMMED.chain(SEGMENTED) {
             let mut network = Network::new();
             network.run(1, |_, _| true);
-            for seconds in [7, 60] {
+            for seconds in [9, 60] {
                 network.run(seconds, |network, number| number != damaged || network.is_offload_off());
-                assert_eq!(network.switches, [OffloadAction::TurnOff]);
+                assert_eq!(
+                    network.switches,
+                    [OffloadAction::TurnOff, OffloadAction::Revert, OffloadAction::BlameNic]
+                );
                 assert!(network.tests.failed().is_empty());
             }
         }
+    }
+
+    #[test]
+    fn fault_that_ends_during_the_trial_is_not_blamed_on_the_nic() {
+        let mut network = Network::new();
+        network.run(60, |network, number| number == CONTROL || !network.switches.is_empty());
+        assert_eq!(network.switches, [OffloadAction::TurnOff, OffloadAction::Revert]);
+        assert!(network.tests.failed().is_empty());
     }
 
     #[test]

@@ -48,14 +48,6 @@ impl OffloadFixes {
             tracing::warn!(%error, "cannot save that UDP segmentation is off");
         }
     }
-
-    fn forget_udp_fault(&self) {
-        if let Err(error) = fs::remove_file(&self.udp_file)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, "cannot save that UDP segmentation is on again");
-        }
-    }
 }
 
 impl Driver {
@@ -108,13 +100,13 @@ impl Driver {
                     tracing::debug!(%peer, %error, "cannot test the offloads");
                 }
             }
-            (OffloadAction::TurnOff, Some(underlay)) => {
-                let device = if underlay.is_ipv4() { VXLAN } else { VXLAN6 };
-                fixes.vxlan.turn_off(device, describe_nic(Some(underlay)));
+            (OffloadAction::TurnOff, Some(underlay)) => fixes.vxlan.begin_trial(vxlan_device(underlay)),
+            (OffloadAction::BlameNic, Some(underlay)) => {
+                fixes.vxlan.turn_off(vxlan_device(underlay), describe_nic(Some(underlay)));
             }
-            (OffloadAction::Revert, _) => fixes.vxlan.revert(),
+            (OffloadAction::Revert, _) => fixes.vxlan.end_trial(),
             // The peer has lost its VTEP during the test.
-            (OffloadAction::SendRound { .. } | OffloadAction::TurnOff, None) => {}
+            (OffloadAction::SendRound { .. } | OffloadAction::TurnOff | OffloadAction::BlameNic, None) => {}
         }
     }
 
@@ -125,11 +117,19 @@ impl Driver {
             }
             OffloadAction::SendRound { nonce } => self.send_udp_round(path.peer, nonce),
             OffloadAction::TurnOff => {
+                self.udp_turn_offs += 1;
+                self.apply_udp_offload();
+            }
+            OffloadAction::BlameNic => {
                 let nic = describe_nic(self.table.route(path.peer).and_then(|route| route.underlay));
                 fixes.save_udp_fault(&nic);
                 self.turn_udp_offload_off(&nic, fixes);
             }
-            OffloadAction::Revert => self.revert_udp_offload(fixes),
+            // UDP segmentation stays off if an earlier test has blamed a NIC.
+            OffloadAction::Revert => {
+                self.udp_turn_offs = self.udp_turn_offs.saturating_sub(1);
+                self.apply_udp_offload();
+            }
         }
     }
 
@@ -145,16 +145,6 @@ impl Driver {
         fixes.notes.set(ProblemKind::UdpOffload, Some(warning));
     }
 
-    /// Undoes one [`Self::turn_udp_offload_off`]. UDP segmentation stays off while another test needs that.
-    fn revert_udp_offload(&mut self, fixes: &OffloadFixes) {
-        self.udp_turn_offs = self.udp_turn_offs.saturating_sub(1);
-        if self.udp_turn_offs == 0 {
-            fixes.forget_udp_fault();
-            self.apply_udp_offload();
-            fixes.notes.set(ProblemKind::UdpOffload, None);
-        }
-    }
-
     /// Makes all sockets use UDP segmentation, unless a test has turned it off.
     pub(super) fn apply_udp_offload(&self) {
         let uses_gso = self.udp_turn_offs == 0;
@@ -165,6 +155,10 @@ impl Driver {
             quic.dialer.set_gso(uses_gso);
         }
     }
+}
+
+const fn vxlan_device(underlay: IpAddr) -> &'static str {
+    if underlay.is_ipv4() { VXLAN } else { VXLAN6 }
 }
 
 /// Names the NIC towards an address, as warnings show it.

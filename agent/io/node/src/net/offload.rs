@@ -2,7 +2,8 @@
 //!
 //! The kernel then computes checksums and segments before it encapsulates a packet. The device's alias names
 //! the NIC. So the reason lasts exactly as long as the setting, also through a restart of the agent, and
-//! `ip link` shows it.
+//! `ip link` shows it. A *trial* turns the offloads off before a NIC is blamed. It has its own alias, so that the
+//! next agent ends a trial that a restart has interrupted.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -19,12 +20,13 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use super::messages;
 
 const ALIAS_PREFIX: &str = "no offloads because of ";
+const TRIAL_ALIAS: &str = "no offloads during a test";
 /// How often the agent checks whether the operator has turned the offloads on again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 enum Change {
-    TurnOff { device: &'static str, nic: String },
-    Revert,
+    TurnOff { device: &'static str, alias: String },
+    EndTrial,
 }
 
 /// Changes the devices in a task, because that waits for the kernel's lock.
@@ -42,12 +44,17 @@ impl OffloadSwitch {
 
     /// Turns the offloads off, unless they are. `nic` is a phrase such as "the NIC eth0".
     pub fn turn_off(&self, device: &'static str, nic: String) {
-        self.send(Change::TurnOff { device, nic });
+        self.send(Change::TurnOff { device, alias: format!("{ALIAS_PREFIX}{nic}") });
     }
 
-    /// Reverts the last [`Self::turn_off`], if that has changed a device.
-    pub fn revert(&self) {
-        self.send(Change::Revert);
+    /// Turns the offloads off without a warning, unless they are.
+    pub fn begin_trial(&self, device: &'static str) {
+        self.send(Change::TurnOff { device, alias: TRIAL_ALIAS.to_owned() });
+    }
+
+    /// Reverts [`Self::begin_trial`], if that has changed a device.
+    pub fn end_trial(&self) {
+        self.send(Change::EndTrial);
     }
 
     fn send(&self, change: Change) {
@@ -57,8 +64,7 @@ impl OffloadSwitch {
 }
 
 async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
-    // The device whose offloads the last change has turned off.
-    let mut revertible = None;
+    apply_or_log(Change::EndTrial).await;
     let mut is_off = false;
     loop {
         match run_blocking(refresh_devices).await {
@@ -75,15 +81,14 @@ async fn run(mut changes: mpsc::UnboundedReceiver<Change>, notes: Notes) {
             () = tokio::time::sleep(CHECK_INTERVAL), if is_off => continue,
         };
         let Some(change) = change else { return };
+        apply_or_log(change).await;
+    }
+}
 
-        revertible = match run_blocking(move || apply(change, revertible)).await {
-            Ok(turned_off) => turned_off,
-            Err(error) => {
-                // The test of the path then fails again, and the status reports that.
-                tracing::warn!(%error, "cannot change the offloads of the VXLAN device");
-                None
-            }
-        };
+async fn apply_or_log(change: Change) {
+    if let Err(error) = run_blocking(move || apply(change)).await {
+        // The test of the path then fails again, and the status reports that.
+        tracing::warn!(%error, "cannot change the offloads of the VXLAN device");
     }
 }
 
@@ -94,26 +99,26 @@ async fn run_blocking<T: Send + 'static>(
     spawn_blocking(work).await?
 }
 
-/// Applies a change. Returns the device whose offloads this call has turned off.
-fn apply(change: Change, revertible: Option<&'static str>) -> io::Result<Option<&'static str>> {
+fn apply(change: Change) -> io::Result<()> {
     let rtnetlink = Netlink::open_route().map_err(io::Error::other)?;
     match change {
-        Change::TurnOff { device, nic } => {
-            if !sys::has_checksum_offload(rtnetlink.as_fd(), device)? {
-                return Ok(None);
+        Change::TurnOff { device, alias } => {
+            if sys::has_checksum_offload(rtnetlink.as_fd(), device)? {
+                set_alias(&rtnetlink, device, alias)?;
+                sys::set_checksum_offload(rtnetlink.as_fd(), device, false)?;
             }
-            set_alias(&rtnetlink, device, format!("{ALIAS_PREFIX}{nic}"))?;
-            sys::set_checksum_offload(rtnetlink.as_fd(), device, false)?;
-            Ok(Some(device))
         }
-        Change::Revert => {
-            // The next `refresh_devices` removes the alias.
-            if let Some(device) = revertible {
-                sys::set_checksum_offload(rtnetlink.as_fd(), device, true)?;
+        Change::EndTrial => {
+            for device in [VXLAN, VXLAN6] {
+                let found = rtnetlink.device(device).map_err(io::Error::other)?;
+                if found.as_ref().and_then(alias) == Some(TRIAL_ALIAS) {
+                    sys::set_checksum_offload(rtnetlink.as_fd(), device, true)?;
+                    set_alias(&rtnetlink, device, String::new())?;
+                }
             }
-            Ok(None)
         }
     }
+    Ok(())
 }
 
 fn set_alias(rtnetlink: &Netlink, device: &str, alias: String) -> io::Result<()> {
@@ -158,7 +163,7 @@ fn refresh_devices() -> io::Result<Option<DisabledOffloads>> {
 fn refresh_device(rtnetlink: &Netlink, device: &'static str) -> io::Result<Option<DisabledOffloads>> {
     // The device is missing until the node is configured, and on most nodes for IPv6.
     let Some(found) = rtnetlink.device(device).map_err(io::Error::other)? else { return Ok(None) };
-    let Some(nic) = nic_in_alias(&found) else { return Ok(None) };
+    let Some(nic) = alias(&found).and_then(|alias| alias.strip_prefix(ALIAS_PREFIX)) else { return Ok(None) };
 
     if sys::has_checksum_offload(rtnetlink.as_fd(), device)? {
         set_alias(rtnetlink, device, String::new())?;
@@ -167,9 +172,9 @@ fn refresh_device(rtnetlink: &Netlink, device: &'static str) -> io::Result<Optio
     Ok(Some(DisabledOffloads { device, nic: nic.to_owned() }))
 }
 
-fn nic_in_alias(device: &LinkMessage) -> Option<&str> {
+fn alias(device: &LinkMessage) -> Option<&str> {
     device.attributes.iter().find_map(|attribute| {
         let LinkAttribute::IfAlias(alias) = attribute else { return None };
-        alias.strip_prefix(ALIAS_PREFIX)
+        Some(alias.as_str())
     })
 }
