@@ -24,6 +24,7 @@ use self::policies::has_changed;
 use self::variants::{PER_POD_LABELS, running_variants, variant_of};
 
 pub(crate) use self::flows::{domains_of, is_behind_gateway, is_from_own_node, is_subject_to_policies};
+pub(crate) use self::nodes::NodeId;
 pub(crate) use self::policies::{applies_in, has_rules, is_cluster_wide};
 pub(crate) use self::variants::{Variants, WorkloadName, group_variants};
 
@@ -112,6 +113,7 @@ impl Cluster {
         changed.state.namespaces.extend(manifests.namespaces.clone());
         changed.state.nodes.extend(manifests.nodes.clone());
         changed.running.extend(running_variants(manifests));
+        changed.bind_host_names();
         changed
     }
 

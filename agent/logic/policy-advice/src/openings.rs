@@ -35,8 +35,11 @@ pub enum Opening<'a> {
 impl fmt::Display for Opening<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LostIsolation { pod, direction } => write!(f, "{pod} loses its isolation for {direction}"),
+            Self::LostIsolation { pod, direction } => {
+                write!(f, "{} loses its isolation for {direction}", pod.workload_name())
+            }
             Self::Ports { pod, direction, ports, ends } => {
+                let pod = pod.workload_name();
                 let ends = abridged(ends, MAX_NAMED);
                 match direction {
                     Direction::Ingress => write!(f, "{pod} accepts {ports} from {ends}"),
@@ -165,7 +168,7 @@ impl<'a> PodChange<'a> {
         let outside = self.after.endpoint(OUTSIDE_HOST);
         let mut ends = vec![OtherEnd { name: "any outside host".to_owned(), endpoint: outside }];
         for pod in self.after.pods.values() {
-            ends.push(OtherEnd { name: pod.to_string(), endpoint: Endpoint::from(&**pod) });
+            ends.push(OtherEnd { name: pod.workload_name(), endpoint: Endpoint::from(&**pod) });
         }
         for node in self.after.nodes.values() {
             let address = node.addresses.first().copied();

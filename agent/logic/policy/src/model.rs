@@ -202,6 +202,11 @@ impl Pod {
         ObjectName { namespace: self.namespace.clone(), name: self.name.clone() }
     }
 
+    /// Returns the pod's workload with its namespace, as output for people has it.
+    pub fn workload_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.workload.display_name())
+    }
+
     /// Returns whether selectors can match the pod: it runs or will run, in a network of its own.
     pub(crate) fn is_selectable(&self) -> bool {
         !self.host_network && !self.finished

@@ -137,10 +137,10 @@ impl Holder {
         }
     }
 
-    fn name(&self) -> &str {
+    fn name(&self) -> String {
         match self {
-            Self::Node { host_name, .. } => host_name,
-            Self::Workload(name) => name,
+            Self::Node { host_name, .. } => host_name.clone(),
+            Self::Workload(name) => weave_policy::WorkloadRef::from(name.as_str()).display_name().to_owned(),
         }
     }
 
@@ -243,7 +243,8 @@ impl PolicyReferences {
                 && !namesakes.contains(pod.namespace.as_str())
                 && is_open_without(cluster, policy, pod)
             {
-                problems.push(format!("{policy} has lost {}, and {pod} runs without a policy", pod.workload));
+                let (lost, open) = (pod.workload.display_name(), pod.workload_name());
+                problems.push(format!("{policy} has lost {lost}, and {open} runs without a policy"));
             }
         }
         problems

@@ -1,19 +1,72 @@
 //! Finds the nodes of a cluster by the names and addresses that the flow log has.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use weave_flow_log::End;
-use weave_policy::Node;
+use weave_policy::{HOST_NAME_LABEL, Node, PEER_LABEL};
 use weave_proto::addr::{address_at, position};
 
 use super::Cluster;
 
+/// The most characters that Kubernetes allows in the value of a label.
+const MAX_LABEL_VALUE_LEN: usize = 63;
+
 /// Without Kubernetes, a node without labels stands for a removed or future one.
 static UNKNOWN_NODE: LazyLock<Node> = LazyLock::new(Node::default);
 
+/// The position of a node among those of a [`Cluster`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NodeId(usize);
+
 impl Cluster {
+    /// Returns the node that an end is, if a rule can select it. In Kubernetes, a pod may need any node tomorrow.
+    /// Rules select only a node's addresses in the overlay.
+    pub(crate) fn selectable_node(&self, end: &End) -> Option<NodeId> {
+        let End::Node { address: Some(address), .. } = end else { return None };
+        if self.is_kubernetes() {
+            return None;
+        }
+        let is_end = |node: &Node| node.addresses.contains(address) && node.labels.get(PEER_LABEL).is_some();
+        self.state.nodes.values().position(is_end).map(NodeId)
+    }
+
+    /// Returns the label that selects only this node: its host name, or else its peer name.
+    pub(crate) fn node_label(&self, NodeId(position): NodeId) -> Option<(&'static str, &str)> {
+        let node = self.state.nodes.values().nth(position)?;
+        match self.unique_host_name(node) {
+            Some(name) => Some((HOST_NAME_LABEL, name)),
+            None => Some((PEER_LABEL, node.labels.get(PEER_LABEL)?)),
+        }
+    }
+
+    /// Returns a node's host name if no other node has it, and if a label can have it as its value.
+    fn unique_host_name<'a>(&'a self, node: &'a Node) -> Option<&'a str> {
+        let name = node.nickname.as_deref().filter(|name| is_label_value(name))?;
+        let has_name =
+            |other: &&Node| other.host_name() == name || other.labels.get(HOST_NAME_LABEL) == Some(name);
+        (self.state.nodes.values().filter(has_name).count() == 1).then_some(name)
+    }
+
+    /// Labels the nodes with their host names, as `weave policy apply` would. Until then, the nodes of a locked
+    /// mesh have only the names that the applied policies use.
+    pub(super) fn bind_host_names(&mut self) {
+        let mut holders = BTreeMap::<String, usize>::new();
+        for node in self.state.nodes.values() {
+            let name = node.labels.get(HOST_NAME_LABEL).unwrap_or_else(|| node.host_name());
+            *holders.entry(name.to_owned()).or_default() += 1;
+        }
+        for node in self.state.nodes.values_mut() {
+            if let Some(name) = &node.nickname
+                && node.labels.get(HOST_NAME_LABEL).is_none()
+                && holders.get(name) == Some(&1)
+            {
+                node.labels.insert(HOST_NAME_LABEL, name);
+            }
+        }
+    }
+
     /// Returns a node's address as policies see it. The log has a node's IPv4 address in the overlay. If pods
     /// have only IPv6, policies see the IPv6 address that follows from it.
     pub(super) fn node_address(&self, logged: IpAddr) -> IpAddr {
@@ -77,4 +130,13 @@ impl Cluster {
     pub(super) fn node_at(&self, address: IpAddr) -> Option<&Node> {
         self.state.nodes.values().find(|node| node.addresses.contains(&address))
     }
+}
+
+/// Returns whether Kubernetes accepts a text as the value of a label.
+fn is_label_value(text: &str) -> bool {
+    let is_alphanumeric = |letter: char| letter.is_ascii_alphanumeric();
+    text.len() <= MAX_LABEL_VALUE_LEN
+        && text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.chars().all(|letter| is_alphanumeric(letter) || "-_.".contains(letter))
 }

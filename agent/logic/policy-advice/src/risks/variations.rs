@@ -82,7 +82,7 @@ fn to_each_name(flow: &Flow) -> Vec<Variation> {
     let change = if destination.domains().count() > 1 { Change::OtherName } else { Change::OtherAddress };
     let mut variations = Vec::new();
     for name in destination.domains() {
-        let hosts = End::Hosts { domains: vec![name.to_owned()], gateway: None };
+        let hosts = End::Hosts { domains: vec![name.to_owned()], gateway: None, exit: None };
         variations.push(Variation { change, key: with_destination(flow, hosts) });
     }
     variations
@@ -112,6 +112,10 @@ fn with_destination(flow: &Flow, end: End) -> FlowKey {
 fn successor(end: &End, cluster: &Cluster) -> Option<(Change, End)> {
     if matches!(end, End::Hosts { domains, .. } if domains.is_empty()) {
         return Some((Change::OtherAddress, End::outside(PRIVATE_HOST.into(), [])));
+    }
+    // Without Kubernetes, no scheduler moves a client to another node.
+    if cluster.selectable_node(end).is_some() {
+        return None;
     }
     let address = cluster.unused_address_after(bare_address(end)?);
     if let End::Node { name, .. } = end {

@@ -1,7 +1,7 @@
 //! Chooses the peers of an egress rule for a destination that is no application: a node or an outside host.
 //!
-//! A rule can name such a host only by its address. If that may change, the rule gets a whole network or a
-//! comment for the operator.
+//! Without Kubernetes, a rule can select a node by its name. It can name any other host only by its address. If
+//! that may change, the rule gets a whole network or a comment for the operator.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -27,6 +27,10 @@ impl HostPeers<'_> {
         let end = &*flow.key.destination;
         if is_lookup(flow) {
             return self.resolvers(end);
+        }
+
+        if let Some(node) = self.cluster.selectable_node(end) {
+            return vec![RulePeer::certain(Peer::Node(node))];
         }
 
         let Some(address) = bare_address(end) else { return self.unlisted_servers(end) };

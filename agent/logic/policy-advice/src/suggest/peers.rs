@@ -11,6 +11,7 @@ use weave_proto::Cidr;
 
 use super::Mark;
 use super::applications::ApplicationId;
+use crate::cluster::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Port {
@@ -24,6 +25,8 @@ pub(super) enum Peer {
     Application(ApplicationId),
     /// The pods that serve DNS in most clusters.
     UsualDnsServer,
+    /// A node of a mesh without Kubernetes.
+    Node(NodeId),
     Address(IpAddr),
     Network(Cidr),
     Anyone,
@@ -82,7 +85,7 @@ pub(super) struct RulePeer {
 }
 
 impl RulePeer {
-    /// All clients. This also stands for nodes: they connect from addresses in the pods' range, so an
+    /// All clients. This also stands for nodes that no rule can name: they connect from addresses in the pods' range, so an
     /// `ipBlock` for all future nodes would admit all pods anyway.
     pub(super) const ANY_CLIENT: Self = Self::doubtful(Peer::Anyone, Reason::ChangingClients);
 

@@ -123,7 +123,10 @@ impl Collector<'_> {
                 self.traffic.entry(subject).or_default().possible_probes.insert(port);
                 return;
             }
-            Some(NodeRole::Client) => Some(RulePeer::ANY_CLIENT),
+            Some(NodeRole::Client) => match self.cluster.selectable_node(&flow.key.source) {
+                Some(node) => Some(RulePeer::certain(Peer::Node(node))),
+                None => Some(RulePeer::ANY_CLIENT),
+            },
             None => self.client(&flow.key.source),
         };
         if let Some(client) = client {

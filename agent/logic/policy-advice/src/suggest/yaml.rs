@@ -9,7 +9,7 @@ mod syntax;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_policy::{DOMAINS_ANNOTATION, Direction, MAX_DESTINATIONS};
+use weave_policy::{DOMAINS_ANNOTATION, Direction, MAX_DESTINATIONS, NODES_NAMESPACE};
 use weave_proto::Cidr;
 use weave_proto::ports::DNS_ADDRESS;
 
@@ -250,6 +250,11 @@ impl Document<'_> {
                     DNS_NAMESPACE,
                     &format!("podSelector: {}", selector(&[Condition::Has { key, value }])),
                 )
+            }
+            Peer::Node(id) => {
+                let Some((key, value)) = self.cluster.node_label(id) else { return };
+                let node = selector(&[Condition::Has { key, value }]);
+                in_namespace(NODES_NAMESPACE, &format!("podSelector: {node}"))
             }
             Peer::Address(address) if address == DNS_ADDRESS => {
                 ip_block(Cidr::host(address), None) + &comment("DNS on every node")

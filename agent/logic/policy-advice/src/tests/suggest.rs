@@ -185,3 +185,41 @@ fn lookup_at_one_agent_allows_dns_on_all_nodes() {
     assert!(suggestion.policies[0].contains("169.254.67.83/32"), "{}", suggestion.policies[0]);
     assert!(replay_suggestion(&suggestion, &lookups, &mesh).denied.is_empty());
 }
+
+#[test]
+fn node_of_a_mesh_is_selected_by_its_name_or_else_as_a_peer() {
+    let db = Pod { workload: "db[Compose]".into(), ..pod("shop/db", "com.docker.compose.service=db") };
+    let mut state = state(&[&db], &[""; 0]);
+    state.container_ranges = Some([].into());
+    let [laptop, twin, other_twin] = [(1, "laptop"), (2, "twin"), (3, "twin")].map(|(number, host_name)| {
+        let (name, address) = (format!("02:00:00:00:00:0{number}"), [10, 32, 0, number].into());
+        let nickname = Some(host_name.to_owned());
+        let node = weave_policy::Node {
+            name: name.clone(),
+            nickname,
+            addresses: vec![address],
+            ..Default::default()
+        };
+        state.nodes.insert(name, node);
+        End::Node { name: host_name.to_owned(), address: Some(address) }
+    });
+    state.label_nodes(weave_policy::NodeNaming::Bound);
+    let mesh = Cluster::new(state, "10.32.0.0/12".parse().ok(), None);
+    let flows = [
+        flow(laptop.clone(), end(&db), Protocol::Tcp, 5432),
+        flow(twin, end(&db), Protocol::Tcp, 5432),
+        flow(end(&db), laptop, Protocol::Tcp, 22),
+        flow(other_twin, end(&db), Protocol::Tcp, 5432),
+    ];
+
+    let suggestion = suggest("shop", &flows[..3], &mesh);
+    let policy = &suggestion.policies[0];
+    assert!(suggestion.doubts.is_empty(), "{policy}");
+    assert_eq!(policy.matches("kubernetes.io/hostname: laptop").count(), 2, "{policy}");
+    assert!(policy.contains("works.weave.peer: \"02-00-00-00-00-02\""), "{policy}");
+    assert!(replay_suggestion(&suggestion, &flows[..3], &mesh).denied.is_empty());
+    assert_eq!(
+        lines(replay_suggestion(&suggestion, &flows, &mesh).denied.keys()),
+        ["node twin shop/db 5432"]
+    );
+}

@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+/// The kinds of workloads outside Kubernetes.
+const CONTAINER_KINDS: [&str; 3] = ["Compose", "Container", "Nomad"];
+
 /// The name and kind of a workload, such as the ReplicaSet `web-5d9c`.
 ///
 /// It is written and ordered as the text `name[Kind]`, also in JSON. The name may contain brackets. Clones
@@ -39,6 +42,16 @@ impl WorkloadRef {
     pub fn kind(&self) -> Option<&str> {
         let text = self.as_str();
         text[self.0.bracket?..].strip_prefix('[')?.strip_suffix(']')
+    }
+
+    /// Returns whether the workload consists of containers outside Kubernetes.
+    pub fn is_of_containers(&self) -> bool {
+        self.kind().is_some_and(|kind| CONTAINER_KINDS.contains(&kind))
+    }
+
+    /// Returns the text for people. Only a workload of Kubernetes has its kind in it.
+    pub fn display_name(&self) -> &str {
+        if self.is_of_containers() { self.name() } else { self.as_str() }
     }
 
     /// Returns the text `name[Kind]`.
