@@ -8,19 +8,12 @@ use weave_node::firewall::foreign::{self, ForeignChain};
 use weave_node::firewall::{Verdict, advice, probe_ports};
 use weave_node::net::mtu;
 use weave_proto::local::status::{ProblemCategory, Status};
+use weave_status::problems::DAMAGED_PATH_REMEDY;
 
 use super::{Finding, Node};
 
 const CHECK: &str = "firewall";
 const LOST: &str = "packets between this node and others are lost";
-
-/// The problems of a running agent that a firewall can cause.
-const BLOCKED: [ProblemCategory; 4] = [
-    ProblemCategory::NoPath,
-    ProblemCategory::UnreachablePeers,
-    ProblemCategory::FailedConnections,
-    ProblemCategory::SlowPath,
-];
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let chains = Netlink::open_netfilter().and_then(|netfilter| foreign::input_chains(&netfilter));
@@ -99,8 +92,20 @@ fn closed_ports_finding(node: &Node, uplink: Option<&str>, dropping: &[&ForeignC
     Finding::problem(CHECK, text, remedy)
 }
 
-fn misses_packets(status: &Status) -> bool {
-    status.problems.iter().any(|problem| BLOCKED.contains(&problem.category))
+/// Returns whether the agent has a problem that a firewall can cause. A peer that refuses a connection has
+/// answered, so its port is open.
+pub(super) fn misses_packets(status: &Status) -> bool {
+    let links = &status.router.connections;
+    let has_silent_dial = links.iter().any(|link| link.unanswered);
+    let has_refusal = links.iter().any(|link| link.other_secret || link.revoked);
+    status.problems.iter().any(|problem| {
+        let category = problem.category;
+        let is_blocked = problem.remedy.as_deref() != Some(DAMAGED_PATH_REMEDY);
+        category == ProblemCategory::NoPath
+            || (category == ProblemCategory::SlowPath && is_blocked)
+            || (category == ProblemCategory::FailedConnections && has_silent_dial)
+            || (category == ProblemCategory::UnreachablePeers && (has_silent_dial || !has_refusal))
+    })
 }
 
 /// Returns whether another node has dialled this agent. Without that, the agent cannot know whether it misses

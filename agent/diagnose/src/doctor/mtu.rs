@@ -41,7 +41,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];
     };
     let text = format!(
-        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for seconds"
+        "pods send packets of {mtu} bytes, but the network carries only {smallest} to {name}. Connections may stall for \
+         seconds. Random packet loss can cause the same measurement, which `weave check` rules out"
     );
 
     let remedy = if paths.iter().any(|(_, path)| path.is_too_narrow_for_links(mtu)) {

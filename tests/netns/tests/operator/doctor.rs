@@ -580,3 +580,18 @@ fn fix_turns_forwarding_on() {
         probe::ping(pod.ns(), outside)
     });
 }
+
+#[test]
+#[ignore = "needs root: make test"]
+fn doctor_blames_no_firewall_for_another_secret() {
+    run_in_lab(|lab| {
+        let (one, other) = (lab.host("one")?, lab.host("other")?);
+        one.launch(&AgentOptions::default().secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"))?;
+        one.wait_ready()?;
+        other.launch(&AgentOptions::with_peers(&[&one]).secret("u4aJg7cLh2fYm9bRt6zWd1kXs8eQp3nV"))?;
+        eventually("only the secret is named", || {
+            advice(&other, "agent", "connections fail")?;
+            ensure_mended(&other, "firewall")
+        })
+    });
+}
