@@ -79,6 +79,10 @@ pub struct Finding {
     pub problem: PathProblem,
     /// Details for the operator, such as an error or the method in use.
     pub reason: String,
+    /// Whether the agents' own probes get no reply either. Only then does [`PathProblem::NoReply`] point at the
+    /// network between the nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub probes_lost: bool,
 }
 
 /// The kinds of problem on a path, the worst first.
@@ -98,6 +102,8 @@ pub enum PathProblem {
     /// No connection was tested, because the peer's agent did not take part or one node does not know the
     /// other's address.
     NotTested,
+    /// Some packets are lost, whatever their size.
+    PacketLoss,
     /// Packets are answered, but the peer's node refuses connections to itself. Pods are not concerned.
     NodeFirewall,
     /// The path works, but carries smaller packets than the nodes' devices allow.
@@ -112,6 +118,6 @@ pub enum PathProblem {
 impl PathProblem {
     /// Returns whether pods can use the path although it has this problem.
     pub const fn is_warning(self) -> bool {
-        matches!(self, Self::NodeFirewall | Self::SmallPackets | Self::SlowMethod)
+        matches!(self, Self::PacketLoss | Self::NodeFirewall | Self::SmallPackets | Self::SlowMethod)
     }
 }

@@ -11,6 +11,7 @@ mod summary;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::local::status::Status;
+use weave_proto::routes::ExitNode;
 use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
 use weave_status::absence::excused;
@@ -23,17 +24,18 @@ use self::plan::{CheckPlan, Coverage};
 use self::summary::{MAX_NAMES, Summary};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
-use super::health;
 use super::terminal::{JsonArgs, Terminal};
+use super::{health, route_lookup};
 
 pub(super) const LONG_ABOUT: &str = "\
 Test the paths between all nodes. Each agent sends packets from its node to all others, on the way that packets of pods take: \
-small ones, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
+a series of small ones that measures packet loss, packets of the largest size, and a TCP connection with data. Where packets must be encrypted, it also looks for \
 readable ones on the node's network devices. If pods have IPv6, it sends the packets in both families. Each node \
-also tests whether its firewall forwards packets from and to pods.
+also tests whether its firewall forwards packets from and to pods. Each route is tested as far as its exit node.
 
 The table names each problem with the nodes, the reason and what helps. It includes the problems in each node's status. \
-The exit status is 1 if packets are lost or readable, or if an agent has an error or did not answer. Warnings do not change it. A node sends at most 20 tests per second.
+The exit status is 1 if a path does not work, if packets are readable, or if an agent has an error or did not answer. Warnings, \
+such as that of packet loss, do not change it. A node starts at most 20 tests per second.
 
 Above 200 nodes, the default is a sample: each node tests its paths to about 15 others, and named nodes test those to each other and \
 to 200 others.";
@@ -81,9 +83,16 @@ pub(super) fn check(
 
     // The summary also shows the problems in the status of each node that has answered.
     let answered = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(peer, _)| *peer);
-    let asked = answered.filter(|&peer| plan.is_about(peer)).collect();
+    let asked = Vec::from_iter(answered.clone().filter(|&peer| plan.is_about(peer)));
+    let mut routes = route_lookup::ask(agent, &status, answered.collect())?;
+    for (&peer, states) in &mut routes {
+        let is_exit_chosen = |exit: &ExitNode| exit.peer.is_some_and(|exit| plan.is_about(exit));
+        states.retain(|state| plan.is_about(peer) || state.route.via.iter().any(is_exit_chosen));
+    }
+    routes.retain(|_, states| !states.is_empty());
     let summary = Summary {
         health: health::ask(agent, asked, terminal)?,
+        routes,
         labels,
         answers,
         plan,

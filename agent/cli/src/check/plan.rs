@@ -27,7 +27,7 @@ const MAX_GROUP: usize = 1000;
 const PARALLEL_GROUPS: usize = 16;
 
 /// About how long the last test of a group takes on a working path.
-const USUAL_TEST_TIME: Duration = Duration::from_secs(1);
+const USUAL_TEST_TIME: Duration = Duration::from_secs(2);
 
 /// How many of the requested paths the operator wants to have tested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,7 @@
 
 mod advice;
 mod json;
+mod routes;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -19,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use weave_proto::local::control::Failure;
-use weave_proto::local::status::{PlaintextPeers, ProblemCategory, Severity};
+use weave_proto::local::status::{PlaintextPeers, ProblemCategory, RouteStatus, Severity};
 use weave_proto::peer::check::{CheckReport, Finding, FirewallCheck, FirewallDrop, PathProblem};
 use weave_proto::text::abridged;
 use weave_proto::{Names, PeerName};
@@ -27,6 +28,7 @@ use weave_status::encryption;
 
 use self::advice::{Absence, problem_help, problem_name};
 use super::plan::CheckPlan;
+use crate::completion::is_plain;
 use crate::health::{self, MeshHealth, SharedProblem};
 use crate::screen::Screen;
 
@@ -39,8 +41,8 @@ const MAX_LINES: usize = 32;
 /// The report of each node, or the reason why there is none.
 pub(super) type Answers = BTreeMap<PeerName, Result<CheckReport, Failure>>;
 
-/// The paths with one problem: the two ends of each, in the order of their names, and the reason.
-type FaultyPaths<'a> = BTreeMap<[PeerName; 2], &'a str>;
+/// The paths with one problem: the two ends of each, in the order of their names, and what was found.
+type FaultyPaths<'a> = BTreeMap<[PeerName; 2], &'a Finding>;
 
 /// The results of a check. `Display` writes them as text.
 pub(super) struct Summary {
@@ -48,6 +50,8 @@ pub(super) struct Summary {
     pub(super) labels: BTreeMap<PeerName, String>,
     pub(super) answers: Answers,
     pub(super) health: MeshHealth,
+    /// The routes through other nodes, as each node applies them.
+    pub(super) routes: BTreeMap<PeerName, Vec<RouteStatus>>,
     pub(super) plan: CheckPlan,
     /// The nodes without encryption, if other nodes have it.
     pub(super) plaintext: Option<PlaintextPeers>,
@@ -68,12 +72,12 @@ struct Line {
 }
 
 /// A node whose paths have one problem.
-struct AffectedNode {
+struct AffectedNode<'a> {
     node: PeerName,
     /// The other ends of these paths.
     others: BTreeSet<PeerName>,
-    /// The reason on the first path, which stands for all.
-    reason: String,
+    /// The ends and the finding of the first path, which stands for all.
+    example: ([PeerName; 2], &'a Finding),
 }
 
 impl Summary {
@@ -101,6 +105,13 @@ impl Summary {
         self.labels.get(&peer).cloned().unwrap_or_else(|| peer.to_string())
     }
 
+    /// Returns a node as an argument of a command. Nodes choose their own names, so the peer name replaces one
+    /// that a shell would interpret.
+    fn command_word(&self, peer: PeerName) -> String {
+        let label = self.label(peer);
+        if is_plain(&label) { label } else { peer.to_string() }
+    }
+
     /// Returns a list of the nodes' labels. A long one is cut.
     fn label_list(&self, peers: &BTreeSet<PeerName>) -> String {
         let mut labels: Vec<String> = peers.iter().map(|&peer| self.label(peer)).collect();
@@ -115,6 +126,7 @@ impl Summary {
         for (problem, paths) in self.faulty_paths() {
             lines.extend(self.lines_by_node(problem, paths));
         }
+        lines.extend(self.faulty_routes());
         lines.extend(self.unencrypted_pairs());
         lines.extend(self.problems_of_nodes());
         lines.sort_by_key(|line| line.severity);
@@ -126,7 +138,7 @@ impl Summary {
         let closed = self.closed_nodes();
         let mut by_problem: BTreeMap<PathProblem, FaultyPaths<'_>> = BTreeMap::new();
         for (from, report) in self.reports() {
-            for Finding { peer, problem, reason } in &report.findings {
+            for finding @ Finding { peer, problem, .. } in &report.findings {
                 if *problem == PathProblem::NodeFirewall && closed.contains(peer) {
                     continue;
                 }
@@ -135,7 +147,7 @@ impl Summary {
                 let is_missing = matches!(self.answers.get(peer), Some(Err(_)));
                 if !is_missing || *problem == PathProblem::Readable {
                     let ends = [from.min(*peer), from.max(*peer)];
-                    by_problem.entry(*problem).or_default().insert(ends, reason);
+                    by_problem.entry(*problem).or_default().insert(ends, finding);
                 }
             }
         }
@@ -150,6 +162,8 @@ impl Summary {
             ProblemCategory::UnreachablePeers,
             ProblemCategory::SlowPath,
             ProblemCategory::FailedConnections,
+            ProblemCategory::BrokenRoute,
+            ProblemCategory::FailedExitNode,
         ];
         let mut groups = health::by_problem(&self.health);
         groups.retain(|problem, _| !tested.contains(&problem.category));
@@ -267,8 +281,10 @@ impl Summary {
         let severity = if problem.is_warning() { Severity::Warning } else { Severity::Error };
         let mut lines = Vec::new();
         let name = problem_name(problem);
-        while let Some(AffectedNode { node, others, reason }) = self.most_affected(&paths) {
-            let help = problem_help(problem, self.ports, self.is_locked);
+        while let Some(AffectedNode { node, others, example: (ends, finding) }) = self.most_affected(&paths) {
+            let help =
+                problem_help(finding, ends.map(|end| self.command_word(end)), self.ports, self.is_locked);
+            let reason = finding.reason.clone();
             if lines.len() == MAX_LINES {
                 let nodes = format!("{} more pairs", paths.len());
                 lines.push(Line { severity, nodes, problem: name, reason, help });
@@ -285,7 +301,7 @@ impl Summary {
     }
 
     /// Returns the node that is an end of the most paths. In a tie, the first label wins.
-    fn most_affected(&self, paths: &FaultyPaths<'_>) -> Option<AffectedNode> {
+    fn most_affected<'a>(&self, paths: &FaultyPaths<'a>) -> Option<AffectedNode<'a>> {
         let mut counts: BTreeMap<PeerName, usize> = BTreeMap::new();
         for &end in paths.keys().flatten() {
             *counts.entry(end).or_default() += 1;
@@ -293,7 +309,7 @@ impl Summary {
         let (node, _) = counts.into_iter().max_by_key(|&(peer, count)| (count, Reverse(self.label(peer))))?;
         let other_end = |&[one, other]: &[PeerName; 2]| if one == node { other } else { one };
         let others = paths.keys().filter(|ends| ends.contains(&node)).map(other_end).collect();
-        let (_, &reason) = paths.iter().find(|(ends, _)| ends.contains(&node))?;
-        Some(AffectedNode { node, others, reason: reason.to_owned() })
+        let (&ends, &finding) = paths.iter().find(|(ends, _)| ends.contains(&node))?;
+        Some(AffectedNode { node, others, example: (ends, finding) })
     }
 }

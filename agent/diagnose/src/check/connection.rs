@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
+use weave_nftables::flow_counters::TEST_TTL;
 use weave_os::random::random_bytes;
 
 use super::outcome::ConnectionError;
@@ -72,6 +73,8 @@ async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Resul
 
 async fn connect(from: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
+    // The flow log leaves out connections that begin with this TTL.
+    rustix::net::sockopt::set_ip_ttl(&socket, TEST_TTL.into())?;
     socket.bind((from, 0).into())?;
     socket.connect(to).await
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   weave check ── Query::Check ──> this module, for each peer:
-//!                                     ping ──────────────> small and full-size packets; the peer's kernel replies
+//!                                     ping ──────────────> a series of small packets (loss), then full-size ones
 //!                                     Query::Probe ──────> the peer opens a port for one connection (listener)
 //!                                     connection ────────> sends data, which the peer returns
 //!                                     wire <────────────── looks for readable test packets on the node's network devices
@@ -21,6 +21,7 @@
 mod connection;
 mod firewall;
 mod listener;
+mod loss;
 pub(crate) mod outcome;
 pub mod ping;
 pub mod schedule;
@@ -30,27 +31,30 @@ mod target;
 mod tests;
 mod wire;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::Instant;
 use weave_node::firewall::arrival_probe;
 use weave_node::net::NodeNetwork;
 use weave_os::sync::lock;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::status::Status;
+use weave_proto::local::status::{MethodStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::{CheckReport, Finding, LimitedPath, PathProblem, ProbePort};
 use weave_proto::{Names, PeerName};
+use weave_reporting::notes::ProblemKind;
 use weave_status::{StatusReceiver, complete_status};
 
 use self::connection::ProbeToken;
 use self::firewall::FirewallTest;
 use self::listener::{OpenPort, ProbePorts};
+use self::loss::{LossSample, MAX_SECOND_SERIES};
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::TestPacket;
 use self::source::Source;
@@ -154,7 +158,10 @@ impl Checker {
 
         let encrypted = targets.iter().filter(|target| target.must_encrypt()).count();
         let watch = if encrypted > 0 { Some(self.watch_wire(source.packet)?) } else { None };
-        let results = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        let mut results = self.test_all(&source, &targets, delays, watch.as_ref()).await;
+        drop(watch);
+        confirm_loss(&source, &targets, &mut results.outcomes).await;
+        self.refresh_silent_paths(&mut targets, &results.outcomes).await;
         let findings = self.findings(&source, &targets, &results);
         let limited = limited_paths(&targets, &findings);
 
@@ -176,6 +183,20 @@ impl Checker {
         })
     }
 
+    /// Reads the paths again on which no packet was answered. The test packets have made the agent probe them.
+    async fn refresh_silent_paths(&self, targets: &mut [Target], outcomes: &[Outcome]) {
+        if !outcomes.iter().any(Outcome::is_silent) {
+            return;
+        }
+        let status = complete_status(&self.status).await;
+        for (silent, _) in targets.iter_mut().zip(outcomes).filter(|(_, outcome)| outcome.is_silent()) {
+            if let Some(path) = target(&status, silent.peer).path {
+                let encryption_required = silent.must_encrypt();
+                silent.path = Some(MethodStatus { encryption_required, ..path });
+            }
+        }
+    }
+
     /// Returns the problems of all paths.
     fn findings(&self, source: &Source, targets: &[Target], results: &TestResults) -> Vec<Finding> {
         let TestResults { outcomes, readable } = results;
@@ -186,6 +207,11 @@ impl Checker {
                 findings.push(outcome::finding(target, PathProblem::Readable, reason));
             }
             findings.extend(outcome::evaluate(self.names, target, source.largest_safe_size(), outcome));
+        }
+
+        // A transport that damages data counts as silent, although its port is open. The status has its warning.
+        if self.status.borrow().found.iter().any(|problem| problem.kind == ProblemKind::DamagingPath) {
+            findings.retain(|finding| finding.problem != PathProblem::SlowMethod);
         }
         findings
     }
@@ -230,15 +256,15 @@ impl Checker {
         let Some(address) = target.address else { return Outcome::NoAddress };
         let size = target.path.as_ref().and_then(|path| path.mtu).unwrap_or_else(|| from.largest_safe_size());
         let (pings, ipv6_loss, connection) = tokio::join!(
-            from.ping(from.address.into(), address.into(), number, size),
+            from.ping_ipv4(address, number, size),
             from.ping_ipv6_for_loss(address, number, size),
             self.test_connection(from, target.peer, address)
         );
         match pings {
-            Ok(pings) => {
+            Ok((pings, loss)) => {
                 // A loss of IPv6 packets is a fault of its own only if IPv4 works.
-                let ipv6_loss = if pings == Pings::AllAnswered { ipv6_loss } else { None };
-                Outcome::Tested { pings, size, connection, ipv6_loss }
+                let ipv6_loss = if pings == Pings::Answered { ipv6_loss } else { None };
+                Outcome::Tested { pings, loss, size, connection, ipv6_loss }
             }
             Err(error) => Outcome::Failed(error.to_string()),
         }
@@ -261,6 +287,36 @@ impl Checker {
 
         let result = connection::test(from.address, (address, port).into(), &token).await;
         Connection::Tried { mtu, result }
+    }
+}
+
+/// Measures the paths again that have lost the most pings, and replaces their samples. The samples of further
+/// paths stay only if all those have proved lossy.
+async fn confirm_loss(source: &Source, targets: &[Target], outcomes: &mut [Outcome]) {
+    let mut suspects = Vec::new();
+    for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
+        if let Some(address) = target.address
+            && let Some(sample) = outcome.loss_mut().filter(|sample| sample.lost > 0)
+        {
+            suspects.push((number, address, sample));
+        }
+    }
+    suspects.sort_by_key(|(_, _, sample)| Reverse(sample.percent()));
+    let further = suspects.split_off(suspects.len().min(MAX_SECOND_SERIES));
+
+    let measurements = suspects.into_iter().map(|(number, address, sample)| async move {
+        match source.measure_loss_again(address, number).await {
+            Ok(second) if second.pings > 0 => *sample = second,
+            // Without any reply, the first series is the only evidence.
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, %address, "cannot measure the loss again"),
+        }
+        sample.is_lossy()
+    });
+    if join_all(measurements).await.contains(&false) {
+        for (_, _, sample) in further {
+            *sample = LossSample::default();
+        }
     }
 }
 

@@ -2,6 +2,9 @@
 //! shows.
 //!
 //! A *method* is a transport between two nodes, such as `fastdp` (in the kernel) or `sleeve` (in the agent).
+//!
+//! A finding names a cause only if the results rule out the others. Packet loss also makes connections time out,
+//! probes fail and the measured MTU shrink, so a lossy path gets none of those findings.
 
 use weave_proto::Names;
 use weave_proto::local::status::{MethodName, MethodStatus};
@@ -9,6 +12,7 @@ use weave_proto::peer::check::{Finding, LimitedPath, PathProblem};
 use weave_status::problems::methods;
 
 use super::Target;
+use super::loss::LossSample;
 
 /// A path may carry this many bytes less than the MTU without a finding. The largest packets of `fastdp` and
 /// `sleeve` differ, and the search for the largest packet is inexact.
@@ -26,6 +30,8 @@ pub(super) enum Outcome {
     Failed(String),
     Tested {
         pings: Pings,
+        /// The series of small pings.
+        loss: LossSample,
         /// The size of the large ping: the largest packet that the path should carry.
         size: u32,
         connection: Connection,
@@ -34,12 +40,25 @@ pub(super) enum Outcome {
     },
 }
 
-/// The result of a small ping, and of the large one that follows it.
+impl Outcome {
+    /// Returns the series of pings, if the test has sent one.
+    pub(super) const fn loss_mut(&mut self) -> Option<&mut LossSample> {
+        if let Self::Tested { loss, .. } = self { Some(loss) } else { None }
+    }
+
+    /// Returns whether neither the pings nor the connection got any reply.
+    pub(super) const fn is_silent(&self) -> bool {
+        matches!(self, Self::Tested { pings: Pings::AllLost, connection, .. } if !connection.was_open())
+    }
+}
+
+/// The result of the small pings, and of the large ones that follow them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pings {
     AllLost,
     LargeLost,
-    AllAnswered,
+    /// Small pings are answered, and nothing shows that large ones fare worse.
+    Answered,
 }
 
 /// The result of the TCP connection.
@@ -71,7 +90,8 @@ pub(super) enum ConnectionError {
 }
 
 pub(super) fn finding(target: &Target, problem: PathProblem, reason: impl Into<String>) -> Finding {
-    Finding { peer: target.peer, problem, reason: reason.into().chars().take(MAX_REASON).collect() }
+    let reason = reason.into().chars().take(MAX_REASON).collect();
+    Finding { peer: target.peer, problem, reason, probes_lost: false }
 }
 
 /// Returns the problems on the path to a peer. `mtu` is the largest packet of this node's pods, in bytes.
@@ -85,10 +105,11 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
         Outcome::Failed(error) => {
             vec![finding(target, PathProblem::NotTested, format!("cannot send: {error}"))]
         }
-        Outcome::Tested { pings: Pings::AllLost, connection, .. } if !connection.was_open() => {
-            vec![finding(target, PathProblem::NoReply, path_reason(target))]
+        Outcome::Tested { .. } if outcome.is_silent() => {
+            let probes_lost = target.path.as_ref().is_some_and(has_only_silent_methods);
+            vec![Finding { probes_lost, ..finding(target, PathProblem::NoReply, path_reason(target)) }]
         }
-        Outcome::Tested { pings, size, connection, ipv6_loss } => {
+        Outcome::Tested { pings, loss, size, connection, ipv6_loss } => {
             let mut findings = Vec::new();
             if let Some(reason) = ipv6_loss {
                 findings.push(finding(target, PathProblem::Ipv6Lost, reason));
@@ -98,6 +119,12 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
             if *pings == Pings::LargeLost {
                 let reason = format!("packets of {size} bytes are lost, smaller ones arrive");
                 findings.push(finding(target, PathProblem::LargePacketsLost, reason));
+            }
+            if loss.is_lossy() {
+                let LossSample { pings, lost } = loss;
+                let reason = format!("{} % of the pings are lost ({lost} of {pings})", loss.percent());
+                findings.push(finding(target, PathProblem::PacketLoss, reason));
+                return findings;
             }
             findings.extend(connection_finding(target, connection, *pings));
             findings.extend(slow_method(names, target));
@@ -155,6 +182,11 @@ pub(super) fn limited_path(target: &Target) -> Option<LimitedPath> {
     let path = target.path.as_ref().filter(|path| path.obstacle.is_some())?;
     let reason = path.reason.chars().take(MAX_REASON).collect();
     Some(LimitedPath { peer: target.peer, method: path.name.to_string(), via: path.via, reason })
+}
+
+/// Returns whether there is no path because the probes get no reply, and not because no method is permitted.
+fn has_only_silent_methods(path: &MethodStatus) -> bool {
+    !path.has_path() && path.rejected.iter().any(|rejected| rejected.is_silent)
 }
 
 /// Returns what the agent knows about the path.

@@ -17,16 +17,18 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Instant;
+use std::time::Duration;
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, Ipv4Header};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use weave_kernel::sys;
+use weave_nftables::flow_counters::TEST_TTL;
 use weave_os::random::random_bytes;
 
+use super::loss::{LossSample, Series};
 use super::schedule::REPLY_TIMEOUT;
 
 /// Size of a small test packet in bytes.
@@ -34,6 +36,17 @@ pub const SMALL: u32 = 92;
 
 /// How often a packet is sent until it counts as lost.
 const ATTEMPTS: u16 = 3;
+
+/// How long a series waits for replies that later ones have overtaken.
+const REORDER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Time between two pairs of a large and a small ping.
+const PAIR_INTERVAL: Duration = Duration::from_millis(50);
+/// The sequence number of the first pair. It is above those of a series, whose late replies are no controls.
+const FIRST_PAIR: u16 = 0x8000;
+/// So many replies to the small pings of such pairs, and none to a large one, show that the size matters.
+/// Random loss does that in less than one of 30 million tests.
+const MIN_CONTROLS: u32 = 25;
 
 /// Length of the IPv4 and ICMP headers in bytes.
 const HEADERS: usize = 28;
@@ -121,44 +134,114 @@ impl Pinger {
         // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the
         // same value.
         sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
+        // The flow log leaves out packets with this TTL.
+        match version {
+            IcmpVersion::V4 => sockopt::set_ip_ttl(&socket, TEST_TTL.into())?,
+            IcmpVersion::V6 => sockopt::set_ipv6_unicast_hops(&socket, Some(TEST_TTL))?,
+        }
         Ok(Self { socket: sys::register_for_reading(socket)?, version })
     }
 
     /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
-    ///
-    /// A packet that the kernel refuses, for example without a route, is logged and counts as lost.
     pub async fn ping(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
         let payload = packet.payload(number, size, self.version.headers_len());
-        let begun = Instant::now();
         for attempt in 1..=ATTEMPTS {
-            let echo = IcmpEchoHeader { id: packet.id(), seq: attempt };
-            let request = self.version.echo_request(echo, &payload);
-            if let Err(error) = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT) {
-                tracing::debug!(%error, size, "cannot send a ping");
-            }
-            let deadline = begun + REPLY_TIMEOUT / u32::from(ATTEMPTS) * u32::from(attempt);
-            if timeout_at(deadline.into(), self.wait_for_reply(packet.id(), &payload)).await.is_ok() {
+            self.send(packet, attempt, &payload);
+            let deadline = Instant::now() + REPLY_TIMEOUT / u32::from(ATTEMPTS);
+            if self.next_reply(packet, &[&payload], deadline).await.is_some() {
                 return true;
             }
         }
         false
     }
 
-    /// Waits for the echo reply with this identifier and payload.
-    async fn wait_for_reply(&self, id: u16, payload: &[u8]) {
-        let mut packet = vec![0; Ipv4Header::MAX_LEN + Icmpv4Header::MIN_LEN + payload.len()];
+    /// Sends small pings until the sample has `count` of them, or for `timeout`.
+    pub(super) async fn measure_loss(
+        &self,
+        packet: &TestPacket,
+        number: usize,
+        count: u16,
+        timeout: Duration,
+    ) -> LossSample {
+        let payload = packet.payload(number, SMALL, self.version.headers_len());
+        let deadline = Instant::now() + timeout;
+        let mut series = Series::default();
+        while series.sample().pings < count.into() && Instant::now() < deadline {
+            self.send(packet, series.next_ping(), &payload);
+            let sent = Instant::now();
+            while let Some(reply) = self.next_reply(packet, &[&payload], sent + series.interval()).await {
+                series.handle_reply(reply.sequence);
+            }
+        }
+
+        let deadline = Instant::now() + REORDER_TIMEOUT;
+        while series.sample().lost > 0
+            && let Some(reply) = self.next_reply(packet, &[&payload], deadline).await
+        {
+            series.handle_reply(reply.sequence);
+        }
+        series.sample()
+    }
+
+    /// Returns whether the path loses all packets of `size` bytes while it carries small ones. Each large ping
+    /// is followed by a small one as a control, because random loss hits both alike.
+    pub(super) async fn loses_large_packets(&self, packet: &TestPacket, number: usize, size: u32) -> bool {
+        let large = packet.payload(number, size, self.version.headers_len());
+        let small = packet.payload(number, SMALL, self.version.headers_len());
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        let mut controls = 0;
+        let mut sequence = FIRST_PAIR;
+        while controls < MIN_CONTROLS && Instant::now() < deadline {
+            self.send(packet, sequence, &large);
+            self.send(packet, sequence, &small);
+            sequence += 1;
+            let next_pair = Instant::now() + PAIR_INTERVAL;
+            while let Some(reply) = self.next_reply(packet, &[&large, &small], next_pair).await {
+                if reply.payload_len == large.len() {
+                    return false;
+                }
+                controls += u32::from(reply.sequence >= FIRST_PAIR);
+            }
+        }
+        controls >= MIN_CONTROLS
+    }
+
+    /// Sends an echo request. One that the kernel refuses, for example without a route, counts as lost.
+    fn send(&self, packet: &TestPacket, sequence: u16, payload: &[u8]) {
+        let request = self.version.echo_request(IcmpEchoHeader { id: packet.id(), seq: sequence }, payload);
+        if let Err(error) = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT) {
+            tracing::debug!(%error, len = request.len(), "cannot send a ping");
+        }
+    }
+
+    /// Waits for an echo reply with one of these payloads. Returns `None` at the deadline.
+    async fn next_reply(&self, packet: &TestPacket, payloads: &[&[u8]], deadline: Instant) -> Option<Reply> {
+        let longest = payloads.iter().map(|payload| payload.len()).max()?;
+        let mut received = vec![0; Ipv4Header::MAX_LEN + Icmpv4Header::MIN_LEN + longest];
         loop {
             let read = self.socket.async_io(Interest::READABLE, |socket| {
-                Ok(rustix::net::recv(socket, packet.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
+                Ok(rustix::net::recv(socket, received.as_mut_slice(), RecvFlags::DONTWAIT)?.0)
             });
-            match read.await {
-                Ok(len) if self.version.is_echo_reply(&packet[..len], id, payload) => return,
-                Ok(_) => {}
+            match timeout_at(deadline, read).await.ok()? {
+                Ok(len) => {
+                    if let Some((echo, payload)) = self.version.parse_echo_reply(&received[..len])
+                        && echo.id == packet.id()
+                        && payloads.contains(&payload)
+                    {
+                        return Some(Reply { sequence: echo.seq, payload_len: payload.len() });
+                    }
+                }
                 // The socket also reports ICMP errors about earlier packets, so the reply may still come.
                 Err(error) => tracing::debug!(%error, "cannot receive the reply to a ping"),
             }
         }
     }
+}
+
+/// An echo reply to a test packet.
+struct Reply {
+    sequence: u16,
+    payload_len: usize,
 }
 
 /// ICMP for IPv4 (RFC 792), or ICMPv6 (RFC 4443).
@@ -189,18 +272,20 @@ impl IcmpVersion {
         request
     }
 
-    /// Returns whether a raw socket has received the echo reply with this identifier and payload.
-    fn is_echo_reply(self, received: &[u8], id: u16, payload: &[u8]) -> bool {
+    /// Returns the header and the payload if a raw socket has received an echo reply.
+    fn parse_echo_reply(self, received: &[u8]) -> Option<(IcmpEchoHeader, &[u8])> {
         match self {
             Self::V4 => {
-                let Ok((_, message)) = Ipv4Header::from_slice(received) else { return false };
-                let Ok((header, content)) = Icmpv4Header::from_slice(message) else { return false };
-                matches!(header.icmp_type, Icmpv4Type::EchoReply(echo) if echo.id == id) && content == payload
+                let (_, message) = Ipv4Header::from_slice(received).ok()?;
+                let (header, payload) = Icmpv4Header::from_slice(message).ok()?;
+                let Icmpv4Type::EchoReply(echo) = header.icmp_type else { return None };
+                Some((echo, payload))
             }
             // A raw socket for IPv6 receives no IP header.
             Self::V6 => {
-                let Ok((header, content)) = Icmpv6Header::from_slice(received) else { return false };
-                matches!(header.icmp_type, Icmpv6Type::EchoReply(echo) if echo.id == id) && content == payload
+                let (header, payload) = Icmpv6Header::from_slice(received).ok()?;
+                let Icmpv6Type::EchoReply(echo) = header.icmp_type else { return None };
+                Some((echo, payload))
             }
         }
     }

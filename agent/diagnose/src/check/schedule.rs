@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use weave_proto::PeerName;
 
-/// Time between the starts of two tests. A test sends at most six pings per family, and 32 KiB of data in
-/// each direction.
+/// Time between the starts of two tests. A test of a healthy path sends about a hundred small pings, and
+/// 32 KiB of data in each direction.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest time until a peer has opened a port.
@@ -22,6 +22,9 @@ pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest time for all replies to packets of one size.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The longest time for the second series of pings, which follows all tests.
+pub(super) const SECOND_SERIES_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The longest test of one peer: open the port, connect, and exchange the data. The pings run meanwhile, and
 /// take less time.
@@ -54,5 +57,5 @@ pub fn delay(number: usize) -> Duration {
 
 /// Returns the longest time that an agent needs to test this number of peers.
 pub fn longest_check(peers: usize) -> Duration {
-    delay(peers) + TEST_TIMEOUT
+    delay(peers) + TEST_TIMEOUT + SECOND_SERIES_TIMEOUT
 }

@@ -1,12 +1,15 @@
 //! This node's end of the paths that `weave check` tests, and the pings that it sends from there.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::io;
+use std::net::Ipv4Addr;
 
 use weave_proto::Ipv6Range;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 
+use super::loss::{FIRST_SERIES, LossSample, SECOND_SERIES};
 use super::outcome::Pings;
 use super::ping::{self, Pinger, TestPacket};
+use super::schedule::{REPLY_TIMEOUT, SECOND_SERIES_TIMEOUT};
 
 /// What all tests of a check have in common.
 #[derive(Debug)]
@@ -27,19 +30,34 @@ impl Source {
         self.mtu.unwrap_or(ping::SMALL)
     }
 
-    /// Sends a small packet, and after its reply one of `size` bytes. `number` identifies the test in both.
-    pub(super) async fn ping(
+    /// Sends a series of `count` small pings, and if any is answered, pings of `size` bytes. `number` identifies
+    /// the test in all of them.
+    async fn ping(&self, pinger: &Pinger, count: u16, number: usize, size: u32) -> (Pings, LossSample) {
+        let sample = pinger.measure_loss(&self.packet, number, count, REPLY_TIMEOUT).await;
+        let pings = if sample.pings == 0 {
+            Pings::AllLost
+        } else if pinger.loses_large_packets(&self.packet, number, size).await {
+            Pings::LargeLost
+        } else {
+            Pings::Answered
+        };
+        (pings, sample)
+    }
+
+    /// Pings another node by IPv4. Also returns the result of the first series.
+    pub(super) async fn ping_ipv4(
         &self,
-        from: IpAddr,
-        to: IpAddr,
+        to: Ipv4Addr,
         number: usize,
         size: u32,
-    ) -> std::io::Result<Pings> {
-        let pinger = Pinger::open(from, to)?;
-        if !pinger.ping(&self.packet, number, ping::SMALL).await {
-            return Ok(Pings::AllLost);
-        }
-        Ok(if pinger.ping(&self.packet, number, size).await { Pings::AllAnswered } else { Pings::LargeLost })
+    ) -> io::Result<(Pings, LossSample)> {
+        Ok(self.ping(&Pinger::open(self.address, to)?, FIRST_SERIES, number, size).await)
+    }
+
+    /// Sends the second series of pings to a node.
+    pub(super) async fn measure_loss_again(&self, to: Ipv4Addr, number: usize) -> io::Result<LossSample> {
+        let pinger = Pinger::open(self.address, to)?;
+        Ok(pinger.measure_loss(&self.packet, number, SECOND_SERIES, SECOND_SERIES_TIMEOUT).await)
     }
 
     /// Pings the IPv6 address that corresponds to `to`, and describes a failure for the operator. The text
@@ -53,11 +71,15 @@ impl Source {
         let size = size.max(IPV6_MIN_MTU);
         let from = range.address(self.address)?;
         let to = range.address(to)?;
-        match self.ping(from.into(), to.into(), number, size).await {
-            Ok(Pings::AllAnswered) => None,
-            Ok(Pings::LargeLost) => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
-            Ok(Pings::AllLost) => Some(format!("no reply in {range}, although IPv4 works")),
-            Err(error) => Some(format!("cannot send: {error}")),
+        let pinger = match Pinger::open(from, to) {
+            Ok(pinger) => pinger,
+            Err(error) => return Some(format!("cannot send: {error}")),
+        };
+        // Both families take the same tunnel, so the IPv4 pings measure its loss.
+        match self.ping(&pinger, 1, number, size).await.0 {
+            Pings::Answered => None,
+            Pings::LargeLost => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
+            Pings::AllLost => Some(format!("no reply in {range}, although IPv4 works")),
         }
     }
 }

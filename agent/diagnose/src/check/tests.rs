@@ -20,7 +20,7 @@ fn silent_peers() -> (AskPeer, mpsc::Receiver<Query>) {
 }
 
 #[test]
-fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time() {
+fn check_of_500_nodes_ends_within_40_seconds_and_tests_each_node_once_at_a_time() {
     let number =
         |number: u16| PeerName::from_bits([2, 0, 0, 0, number.to_be_bytes()[0], number.to_be_bytes()[1]]);
     let peers: BTreeSet<PeerName> = (0..500).map(number).collect();
@@ -30,7 +30,7 @@ fn check_of_500_nodes_ends_within_35_seconds_and_tests_each_node_once_at_a_time(
         assert_eq!(tests.len(), paths, "no two agents test a peer at the same time");
     }
     assert_eq!(schedule::delay(20), Duration::from_secs(1), "20 tests per second");
-    assert!(schedule::longest_check(500) <= Duration::from_secs(35));
+    assert!(schedule::longest_check(500) <= Duration::from_secs(40));
 }
 
 fn target_by(name: MethodName, silent: &[&str]) -> Target {
@@ -46,6 +46,7 @@ fn target_by(name: MethodName, silent: &[&str]) -> Target {
         blocked: Vec::new(),
         obstacle: None,
         round_trip_us: None,
+        loss: None,
         rejected: ["fastdp", "sleeve", "quic"]
             .map(|name| RejectedMethod {
                 name: name.to_owned(),
@@ -60,7 +61,8 @@ fn target_by(name: MethodName, silent: &[&str]) -> Target {
 
 fn tested(size: u32, mtu: u32, result: Result<(), ConnectionError>) -> Outcome {
     Outcome::Tested {
-        pings: Pings::AllAnswered,
+        pings: Pings::Answered,
+        loss: LossSample::default(),
         size,
         connection: Connection::Tried { mtu: Some(mtu), result },
         ipv6_loss: None,
@@ -76,7 +78,9 @@ fn each_result_has_its_problem() {
     let refused = Err(ConnectionError::NotConnected("refused".to_owned()));
     let stalled = Err(ConnectionError::NoData("late".to_owned()));
     let not_tried = || Connection::NotTried("too old".to_owned());
-    let outcome = |pings, connection| Outcome::Tested { pings, size: 1450, connection, ipv6_loss: None };
+    let loss = LossSample::default();
+    let outcome =
+        |pings, connection| Outcome::Tested { pings, loss, size: 1450, connection, ipv6_loss: None };
 
     assert_eq!(problems(&target, &tested(1450, 1450, Ok(()))), []);
     assert_eq!(problems(&target, &Outcome::NoAddress), [PathProblem::NotTested]);
@@ -96,6 +100,27 @@ fn each_result_has_its_problem() {
     // device.
     assert_eq!(problems(&target, &tested(1340, 1450, Ok(()))), [PathProblem::SmallPackets]);
     assert_eq!(problems(&target, &tested(1340, 1340, Ok(()))), []);
+}
+
+#[test]
+fn packet_loss_is_not_taken_for_a_firewall_or_an_mtu() {
+    let target = target_by(MethodName::Sleeve, &["fastdp"]);
+    let mut outcome = tested(1100, 1450, Err(ConnectionError::NotConnected("no answer".to_owned())));
+    *outcome.loss_mut().unwrap() = LossSample { pings: 300, lost: 59 };
+    let loss = outcome::finding(&target, PathProblem::PacketLoss, "20 % of the pings are lost (59 of 300)");
+    assert_eq!(outcome::evaluate(&USUAL, &target, 1450, &outcome), [loss]);
+}
+
+#[test]
+fn silence_points_at_the_network_only_if_probes_are_lost() {
+    let connection = Connection::NotTried(String::new());
+    let loss = LossSample::default();
+    let silence = Outcome::Tested { pings: Pings::AllLost, loss, size: 1450, connection, ipv6_loss: None };
+    let probes_lost =
+        |method, silent| outcome::evaluate(&USUAL, &target_by(method, silent), 1450, &silence)[0].probes_lost;
+    assert!(probes_lost(MethodName::None, &["fastdp", "sleeve"]));
+    assert!(!probes_lost(MethodName::Sleeve, &["fastdp"]));
+    assert!(!probes_lost(MethodName::None, &[]));
 }
 
 #[test]

@@ -131,3 +131,40 @@ fn check_finds_paths_that_lose_only_ipv6() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs root: make test"]
+fn check_reports_packet_loss_and_blames_nothing_else() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Sleeve)?;
+        let [a, b] = [&pair.hosts[0], &pair.hosts[1]];
+        let (_, output) = check(a, &[])?;
+        ensure!(!output.contains("packet loss"), "{output}");
+        // This spares the control connection, so that the agents always answer.
+        lab.add_rules("loss", "udp dport 6785 numgen random mod 100 < 10 drop")?;
+        for host in [a, b] {
+            let (_, output) = check(host, &[])?;
+            ensure_row(&output, &["warning", "a <-> b", "packet loss", "% of the pings are lost"])?;
+            for wrong in
+                ["All is well", "large packets", "smaller packets", "slow method", "drops connections"]
+            {
+                ensure!(!output.contains(wrong), "{output}");
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn check_blames_no_port_if_a_node_drops_the_test_packets_itself() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let [a, b] = [&pair.hosts[0], &pair.hosts[1]];
+        b.ns()?.run("iptables-nft -A INPUT -i weave-vx -j DROP")?;
+        let (_, output) = check(a, &[])?;
+        ensure_row(&output, &["FAILED", "a <-> b", "no packet arrives", "`weave trace "])?;
+        ensure!(!output.contains("open UDP"), "{output}");
+        a.ensure_fails(&["trace", "a", "b"], "chain ip filter INPUT")
+    });
+}

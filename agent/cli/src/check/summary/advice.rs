@@ -1,8 +1,10 @@
 //! The names of the problems that `weave check` finds, and their fixes.
+//!
+//! A fix names a cause only if the test has ruled out the others. Otherwise it names the command that finds it.
 
 use weave_proto::Names;
 use weave_proto::local::control::FailureCode;
-use weave_proto::peer::check::PathProblem;
+use weave_proto::peer::check::{Finding, PathProblem};
 use weave_proto::ports::SLEEVE_PORT;
 use weave_settings::advice::removal_command;
 use weave_settings::table::MTU;
@@ -38,7 +40,7 @@ impl Absence<'_> {
         }
 
         let help = if self.code == FailureCode::Unreachable {
-            "start the agent; pods on this node may still be connected"
+            "start the agent, or if it runs, see `weave doctor` there; its pods may still be connected"
         } else if self.code == FailureCode::Unsupported {
             "update the agent, then check again"
         } else if matches!(self.code, FailureCode::Refused | FailureCode::Busy) {
@@ -57,6 +59,7 @@ pub(super) const fn problem_name(problem: PathProblem) -> &'static str {
         PathProblem::LargePacketsLost => "large packets are lost",
         PathProblem::NoData => "connections carry no data",
         PathProblem::Ipv6Lost => "IPv6 packets are lost",
+        PathProblem::PacketLoss => "packet loss",
         PathProblem::NodeFirewall => "a node drops connections to itself, or the path drops TCP",
         PathProblem::NotTested => "no TCP connection tested",
         PathProblem::SmallPackets => "only smaller packets fit",
@@ -65,23 +68,32 @@ pub(super) const fn problem_name(problem: PathProblem) -> &'static str {
     }
 }
 
-/// Returns the fix for a problem. A locked mesh has another command that changes a setting.
-pub(super) fn problem_help(problem: PathProblem, ports: &Names, is_locked: bool) -> String {
+/// Returns the fix for a finding on the path between `ends`. A locked mesh has another command that changes a
+/// setting.
+pub(super) fn problem_help(finding: &Finding, ends: [String; 2], ports: &Names, is_locked: bool) -> String {
+    let [one, other] = ends;
     let Names { control_port, vxlan_port, .. } = ports;
-    let help = match problem {
+    let help = match finding.problem {
         PathProblem::Readable => "stop the pods that need protection, and report this fault of weave",
-        PathProblem::NoReply => {
+        PathProblem::NoReply if finding.probes_lost => {
             &format!("open UDP {control_port}, {vxlan_port} and {SLEEVE_PORT} between the nodes")
+        }
+        PathProblem::NoReply => &format!("`weave trace {one} {other}` finds where they are lost"),
+        PathProblem::PacketLoss => {
+            "look for a faulty or overloaded link between the nodes, for example with `mtr`; a firewall that \
+             limits the rate of pings has the same effect"
         }
         PathProblem::LargePacketsLost => &format!(
             "raise the MTU of the network between the nodes, or lower that of pods: {}",
             MTU.advice_for_all("BYTES", is_locked)
         ),
-        PathProblem::NoData => "see the logs of both agents",
-        PathProblem::Ipv6Lost => {
-            "see `weave status` on both nodes, and their rules in ip6tables; pods are not affected if only \
-             the chain INPUT drops pings from the range"
+        PathProblem::NoData => {
+            "see `weave status` on both nodes; `weave trace` tests a connection between two pods"
         }
+        PathProblem::Ipv6Lost => &format!(
+            "`weave trace -6 {one} {other}` finds where they are lost; pods are not affected if only the chain \
+             INPUT drops pings from the range"
+        ),
         PathProblem::NodeFirewall => {
             "nothing for pods if the node's own firewall is the cause; `weave trace` tests a connection \
              between two pods"

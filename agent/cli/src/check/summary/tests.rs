@@ -8,7 +8,7 @@ use super::*;
 use crate::check::plan::Coverage;
 
 fn finding(number: u8, problem: PathProblem, reason: &str) -> Finding {
-    Finding { peer: peer(number), problem, reason: reason.to_owned() }
+    Finding { peer: peer(number), problem, reason: reason.to_owned(), probes_lost: false }
 }
 
 /// Creates the result of a check of `nodes` nodes, of which some have findings.
@@ -26,6 +26,7 @@ fn summary(nodes: u8, findings: &[(u8, Finding)], failures: &[(u8, Failure)]) ->
         (peer(number), failure.map_or_else(|| Ok(report(number)), |(_, failure)| Err(failure.clone())))
     };
     Summary {
+        routes: BTreeMap::new(),
         screen: None,
         plaintext: None,
         health: MeshHealth::new(),
@@ -92,10 +93,24 @@ fn problem_on_all_paths_of_a_node_is_one_line() {
     let rows: Vec<&str> = text.lines().filter(|line| line.starts_with("FAILED")).collect();
     assert_eq!(rows.len(), 3, "{text}");
     assert!(rows[0].contains("node3 <-> all others no packet arrives"), "{text}");
-    assert!(rows[0].ends_with("open UDP 6783, 6784 and 6785 between the nodes"), "{text}");
+    assert!(rows[0].ends_with("`weave trace node1 node3` finds where they are lost"), "{text}");
     assert!(rows[1].contains("node1 <-> node2 "), "{text}");
     assert!(rows[2].contains("node4 <-> node5 "), "{text}");
     assert!(text.ends_with("The check has failed.\n") && !summary.is_ok(), "{text}");
+}
+
+#[test]
+fn ports_are_blamed_only_if_the_probes_are_lost() {
+    let lost = Finding { probes_lost: true, ..finding(2, PathProblem::NoReply, "by none") };
+    let text = summary(2, &[(1, lost)], &[]).to_string();
+    assert!(text.contains("open UDP 6783, 6784 and 6785 between the nodes"), "{text}");
+}
+
+#[test]
+fn failure_is_red_on_a_terminal() {
+    let mut summary = summary(2, &[(1, finding(2, PathProblem::NoReply, "by fastdp"))], &[]);
+    summary.screen = Some(Screen { width: 100, has_colours: true });
+    assert!(summary.to_string().contains("\n\x1b[31mFAILED\x1b[0m"), "{summary}");
 }
 
 #[test]
@@ -108,7 +123,7 @@ fn stopped_agent_and_missing_node_are_told_apart() {
     let rows: Vec<&str> = text.lines().filter(|line| line.starts_with("FAILED")).collect();
     assert_eq!(rows.len(), 2, "{text}");
     assert!(rows[0].contains("node3 no answer from its agent "), "{text}");
-    assert!(rows[0].ends_with("start the agent; pods on this node may still be connected"), "{text}");
+    assert!(rows[0].ends_with("its pods may still be connected"), "{text}");
     assert!(rows[1].contains("node4 no answer from node and agent "), "{text}");
     assert!(rows[1].contains("only if the node is gone for good, run `weave rmpeer`"), "{text}");
     assert!(text.contains("2 of 4 nodes tested 6 paths"), "{text}");
@@ -178,7 +193,7 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     let mut answers = Answers::new();
     for group in &plan.groups {
         for &from in group {
-            let lost = |&peer| Finding { peer, problem: PathProblem::NoReply, reason: String::new() };
+            let lost = |&peer| Finding { peer, ..finding(1, PathProblem::NoReply, "") };
             let findings = group.iter().filter(|to| **to != from).map(lost).collect();
             answers.insert(from, Ok(CheckReport { findings, ..CheckReport::default() }));
         }
@@ -186,6 +201,7 @@ fn problem_on_all_paths_of_a_large_sample_has_few_lines() {
     answers.insert(name(7), Err(unreachable(7).1));
     let labels = nodes.iter().map(|&peer| (peer, peer.to_string())).collect();
     let lines = Summary {
+        routes: BTreeMap::new(),
         screen: None,
         labels,
         answers,

@@ -10,7 +10,7 @@ use weave_status::selection::MAX_ALL_PAIRS;
 
 use super::{Line, MAX_LINES, Summary};
 use crate::check::plan::SAMPLE_GROUP;
-use crate::screen::lay_out;
+use crate::screen::{lay_out, lay_out_results};
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -19,10 +19,11 @@ impl fmt::Display for Summary {
         }
         let lines = self.lines();
         if !lines.is_empty() {
-            writeln!(f, "{}", lay_out(&problem_table(&lines), self.screen))?;
+            writeln!(f, "{}", lay_out_results(&problem_table(&lines), self.screen))?;
         }
 
         self.write_counts(f)?;
+        self.write_working_routes(f)?;
         self.write_firewall_notes(f)?;
         if self.plan.is_sample {
             writeln!(f, "{}", self.sample_note())?;
