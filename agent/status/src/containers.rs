@@ -28,7 +28,38 @@ pub fn short_id(allocation: &AllocationStatus) -> String {
     id.chars().take(length).collect()
 }
 
-/// Returns the name of the pod, or else the container's DNS names. `None` if it has neither.
+/// Returns the name by which all output for people calls a container: `NAMESPACE/NAME`, or else its DNS names, or
+/// else its short ID.
+pub fn display_name(allocation: &AllocationStatus) -> String {
+    qualified_name(allocation).or_else(|| label(allocation)).unwrap_or_else(|| short_id(allocation))
+}
+
+/// Returns `NAMESPACE/NAME` as policies and DNS know the container, or else as its runtime has passed it.
+pub fn qualified_name(allocation: &AllocationStatus) -> Option<String> {
+    match &allocation.identity {
+        Some(identity) => Some(format!("{}/{}", identity.namespace, identity.name)),
+        None => allocation.pod.clone(),
+    }
+}
+
+/// Gives the containers in a text their [`display_name`]. The tasks that watch the kernel know a container only by
+/// its port, and write `POD at ADDRESS`.
+pub(crate) fn with_display_names(status: &Status, text: &str) -> String {
+    let mut text = text.to_owned();
+    for allocation in all(status).filter(|allocation| allocation.identity.is_some()) {
+        let AllocationStatus { pod, host_interface, address, .. } = allocation;
+        if let Some(port_name) = pod.as_ref().or(host_interface.as_ref())
+            && text.contains(port_name)
+        {
+            let named = format!("{} at {address}", display_name(allocation));
+            text = text.replace(&format!("{port_name} at {address}"), &named);
+        }
+    }
+    text
+}
+
+/// Returns the name in the released format of `weave ps`: that of the pod, or else the container's DNS names.
+/// `None` if it has neither.
 pub fn label(allocation: &AllocationStatus) -> Option<String> {
     if let Some(pod) = &allocation.pod {
         return Some(pod.clone());

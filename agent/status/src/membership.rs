@@ -2,7 +2,7 @@
 
 use weave_members::MembersView;
 use weave_proto::local::status::{
-    InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus,
+    InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus, Status,
 };
 use weave_proto::name::bytes_to_hex;
 use weave_proto::peer::members::{EndReason, Member, MemberList, RevokedPeer};
@@ -19,6 +19,14 @@ pub fn settings_naming(mesh: &MembershipStatus, peer: PeerName) -> impl Iterator
     ROLE_SETTINGS.into_iter().filter(move |&key| {
         mesh.settings.get(key).is_some_and(|value| list_items(value).any(|item| item == peer))
     })
+}
+
+/// Returns whether the other nodes show their problems and connections to this one.
+pub fn may_read_other_nodes(status: &Status) -> bool {
+    let Some(mesh) = status.membership.as_deref().filter(|mesh| mesh.locked) else { return true };
+    let own = status.name.to_string();
+    let is_reader = |readers: &String| list_items(readers).any(|reader| reader == "all" || reader == own);
+    mesh.admin == Some(status.name) || mesh.settings.get(FLOW_READERS.name).is_some_and(is_reader)
 }
 
 /// Returns whether only members are admitted. That includes a node that waits for its first list.

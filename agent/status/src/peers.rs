@@ -5,6 +5,7 @@
 mod resolve;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use weave_proto::local::status::{MembershipStatus, PeerStatus, Status};
 use weave_proto::{Nickname, PeerName};
@@ -98,6 +99,15 @@ pub fn unique_labels(mut names: BTreeMap<PeerName, String>) -> BTreeMap<PeerName
         }
     }
     names
+}
+
+/// Returns whether a node has this address in the overlay, or is connected at it.
+pub fn is_node_address(status: &Status, address: IpAddr) -> bool {
+    let in_overlay = Some(status.node.to_ipv4(address));
+    let has_address = |peer: &PeerStatus| {
+        peer.overlay == in_overlay || peer.links.iter().any(|link| link.address.ip() == address)
+    };
+    status.node.address == in_overlay || status.router.peers.iter().any(has_address)
 }
 
 pub fn reachable_peers(status: &Status) -> BTreeSet<PeerName> {

@@ -21,6 +21,7 @@ mod model;
 mod node;
 mod other_peers;
 mod reachability;
+mod routes;
 mod start_times;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,7 @@ use self::model::Affected;
 use self::start_times::StartTimes;
 
 pub use self::drops::BAD_CHECKSUM;
-pub use self::model::{Problem, Problems};
+pub use self::model::{DAMAGED_PATH_REMEDY, Problem, Problems};
 pub use self::other_peers::reached_peers;
 pub use self::reachability::methods;
 
@@ -104,6 +105,7 @@ impl ProblemTracker {
         for text in &status.node.warnings {
             immediate.push(Problem::new(ProblemKind::OtherPrograms, text));
         }
+        immediate.extend(routes::problems(status));
         immediate.extend(raised);
 
         let problems = Problems { immediate: immediate.into(), periodic: Arc::clone(&self.periodic) };

@@ -12,6 +12,7 @@ use weave_os::time::unix_time;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_reporting::notes::ProblemKind;
 
+use super::containers::with_display_names;
 use super::problems::{Problem, ProblemTracker, Problems};
 
 /// The longest wait for a complete status. A stalled disk can stop the event loop, and the operator then needs an answer most.
@@ -100,13 +101,25 @@ pub async fn complete_status(receiver: &StatusReceiver) -> Arc<Status> {
             Ok(None) | Err(_) => warn_of_old_status(Arc::make_mut(&mut status)),
         }
     }
-    if let Some(names) = names
-        && let Some(ipam) = &mut Arc::make_mut(&mut status).ipam
-    {
-        names.describe(&mut ipam.allocations);
-        names.describe(&mut ipam.lost);
+    if let Some(names) = names {
+        name_containers(Arc::make_mut(&mut status), &*names);
     }
     status
+}
+
+/// Adds the names of containers to the allocations, and uses them in the problems.
+fn name_containers(status: &mut Status, names: &dyn AllocationNamer) {
+    let Some(ipam) = &mut status.ipam else { return };
+    names.describe(&mut ipam.allocations);
+    names.describe(&mut ipam.lost);
+
+    let mut problems = std::mem::take(&mut status.problems);
+    for problem in &mut problems {
+        for text in std::iter::once(&mut problem.summary).chain(&mut problem.detail) {
+            *text = with_display_names(status, text);
+        }
+    }
+    status.problems = problems;
 }
 
 /// Asks the event loop for the complete status. `None` if the event loop has stopped.

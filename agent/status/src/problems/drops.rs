@@ -66,8 +66,8 @@ pub(super) fn faulty_drops(names: &Names) -> [FaultyDrop; 8] {
         },
         FaultyDrop {
             reason: BAD_CHECKSUM,
-            summary: "VXLAN packets of other nodes are dropped, because their network card or its driver computes wrong checksums",
-            remedy: "agents from 0.5.0 on avoid that themselves; on older nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the NIC".to_owned(),
+            summary: "VXLAN packets of other nodes are dropped, because their checksums are wrong",
+            remedy: "the usual cause is the sender's NIC, which agents from 0.5.0 on work around; on older nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the NIC".to_owned(),
         },
     ]
 }

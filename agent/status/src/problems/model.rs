@@ -12,6 +12,10 @@ pub(super) const MAX_NAMED: usize = 5;
 /// also shows its own.
 const OWN_TIME_AFTER_SECS: u64 = 60;
 
+/// Replaces the advice to open a port while a path damages data. Such a path counts as silent, although its
+/// port is open.
+pub const DAMAGED_PATH_REMEDY: &str = "first see the warning about the transport that damages or drops data";
+
 /// Something that is wrong now. Its severity follows from its kind.
 #[derive(Debug, Clone)]
 pub struct Problem {
@@ -170,6 +174,12 @@ impl Problems {
         // The peers of a revoked node are well, and the advice to remove them would be wrong.
         if self.iter().any(|problem| problem.kind == ProblemKind::NotAdmitted) {
             lines.retain(|line| line.kind != ProblemKind::UnreachablePeers);
+        }
+
+        if self.iter().any(|problem| problem.kind == ProblemKind::DamagingPath) {
+            for line in lines.iter_mut().filter(|line| line.kind == ProblemKind::SlowPath) {
+                line.remedy = Some(DAMAGED_PATH_REMEDY.to_owned());
+            }
         }
 
         lines.sort_by_cached_key(|line| {

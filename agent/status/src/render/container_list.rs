@@ -7,10 +7,12 @@ use weave_proto::local::status::{AllocationStatus, Status};
 
 use super::EXPOSE;
 use super::table::Table;
-use crate::containers::{find, label, short_id};
+use crate::containers::{display_name, find, label, short_id};
 
 /// Stands in the table for an unknown MAC address.
 const NO_MAC: &str = "-";
+/// Marks a container whose address belongs to another peer now.
+const LOST: &str = "(lost: cut off, restart it)";
 
 /// Lists the node's address and the containers with theirs. `wanted` selects containers as in [`find`]. If it
 /// is empty, all are listed.
@@ -33,10 +35,34 @@ pub fn ps(status: &Status, wanted: &[String]) -> String {
     // The address of a lost container belongs to another peer now.
     for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(selection(status, wanted)) {
         let mac = lost.mac.as_deref().unwrap_or(NO_MAC).to_owned();
-        let name = format!("{} (lost: cut off, restart it)", label(lost).unwrap_or_default());
+        let name = format!("{} {LOST}", label(lost).unwrap_or_default());
         table.row([short_id(lost), mac, with_prefix(status, lost.address), name]);
     }
     table.to_string()
+}
+
+/// Like [`ps`], for a terminal: with a header, and with the names that the other commands print.
+pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
+    let mut table = Table::default();
+    table.row(["NAME", "ADDRESS", "INTERFACE", "ID"].map(str::to_owned));
+    for allocation in allocations(status, wanted) {
+        let (name, interface) = if allocation.container == EXPOSE {
+            ("(this node)".to_owned(), &status.node.bridge)
+        } else {
+            (display_name(allocation), &allocation.interface)
+        };
+        table.row([
+            name,
+            both_addresses(status, allocation.address),
+            interface.clone(),
+            short_id(allocation),
+        ]);
+    }
+    for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(selection(status, wanted)) {
+        let address = format!("{} {LOST}", with_prefix(status, lost.address));
+        table.row([display_name(lost), address, lost.interface.clone(), short_id(lost)]);
+    }
+    table
 }
 
 /// Returns the MAC address of an allocation. The node's own address is on the bridge, and has that one's.

@@ -12,6 +12,7 @@ use weave_proto::text::abridged;
 use super::pending::PendingRequest;
 use super::table::clean;
 use super::{EXPOSE, named};
+use crate::containers::with_display_names;
 use crate::peers::{has_left, is_revoked, locked_membership};
 
 /// Maximum number of machines outside the cluster that the summary names. `weave status ipam` lists all.
@@ -60,7 +61,7 @@ pub(super) fn summary(status: &Status) -> String {
         add_ipam(ipam, &mut out);
     }
     out.empty_line();
-    add_node(&status.node, &mut out);
+    add_node(status, &mut out);
     if let Some(tunnels) = &status.tunnels {
         // Records of an unknown session are no sign of a fault. The JSON counts them.
         let faults = tunnels.drops.iter().filter(|(kind, _)| *kind != TunnelStatus::UNKNOWN_SESSION);
@@ -248,7 +249,8 @@ fn add_pending_requests(ipam: &IpamStatus, out: &mut Summary) {
     }
 }
 
-fn add_node(node: &NodeStatus, out: &mut Summary) {
+fn add_node(status: &Status, out: &mut Summary) {
+    let node = &status.node;
     out.line("Service", "node");
     out.line("Bridge", if node.bridge.is_empty() { "none yet" } else { &node.bridge });
     add_node_addresses(node, out);
@@ -259,6 +261,9 @@ fn add_node(node: &NodeStatus, out: &mut Summary) {
         out.line("Policies", &format!("{policies}, for {pods} pods of this node ({packets} packets denied)"));
     }
 
+    if !node.routes.is_empty() {
+        out.line("Routes", &crate::routes::summary(&node.routes));
+    }
     if let Some(cache) = &node.flow_cache {
         add_flow_cache(cache, out);
     }
@@ -266,7 +271,7 @@ fn add_node(node: &NodeStatus, out: &mut Summary) {
         out.line("FlowLog", &format!("{} flows ({} connections did not fit)", log.flows, log.unlisted));
     }
     if !node.top_senders.is_empty() {
-        out.line("TopSenders", &top_senders(node));
+        out.line("TopSenders", &with_display_names(status, &top_senders(node)));
     }
     out.counters("Repairs", &node.repairs);
     out.counters("Drops", &node.drops);
