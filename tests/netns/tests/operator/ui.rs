@@ -57,11 +57,10 @@ fn page_follows_three_real_agents() {
         // The focus stays on node3, whose row has moved to the top.
         page.wait_text("#peers tr:first-child :focus", &["node3"])?;
         page.press(&["Enter"])?;
-        page.wait_text("#detail", &["Not fastdp", "Not relay node2"])?;
+        page.wait_text("#detail", &["Unused paths", "fastdp: ", "relay node2: "])?;
         page.wait_true("/Received[1-9]/.test(document.querySelector('#detail').textContent)")?;
         check_accessibility_tree(&mut page)?;
         check_layout(&mut page, "light")?;
-        page.update_screenshot("ui.png", "light")?;
 
         page.click("#map .fast rect")?;
         page.wait_text("#detail h2", &["node2"])?;
@@ -75,6 +74,35 @@ fn page_follows_three_real_agents() {
         let requests = page.requests();
         ensure!(!requests.is_empty() && requests.iter().all(|url| url.starts_with(ORIGIN)), "{requests:?}");
         Ok(())
+    });
+}
+
+/// Also writes the picture in README.md, which shows the recommended mesh.
+#[test]
+#[ignore = "needs Chromium: make test-system"]
+fn page_of_the_admin_node_shows_problems_of_members_without_the_key() {
+    run_in_lab(|lab| {
+        let [hub, office, shop] = lab.locked_mesh(["hub", "office", "shop"], &[])?;
+        let _pods = [hub.pod("web")?, hub.pod("api")?, office.pod("db")?, shop.pod("till")?];
+        lab.cut(&[&office], &[&shop])?;
+        eventually("the members warn", || {
+            let listed = hub.try_weave(&["nodes"])?.output();
+            ensure!(listed.contains("slower path"), "{listed}");
+            Ok(())
+        })?;
+
+        let mut page = open(&hub)?;
+        // The first report is drawn before the other nodes have answered.
+        ensure!(page.evaluate("document.querySelector('#health').className")? != "good", "the page is green");
+        page.wait_text("#trouble", &["office", "shop", "slow path"])?;
+
+        let printed = hub.weave(&["ui"])?;
+        let key = printed.lines().find_map(|line| line.split_once("#key=")).context("no key")?.1;
+        page.evaluate(&format!("sessionStorage.accessKey = '{key}'"))?;
+        page.wait_text("#trouble", &["relayed by hub"])?;
+        page.wait_text("#containers", &["web", "db", "till"])?;
+        page.wait_text("#map", &["sleeve", "encrypted"])?;
+        page.update_screenshot("ui.png", "light")
     });
 }
 

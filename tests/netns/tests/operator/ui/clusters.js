@@ -58,6 +58,12 @@
     ["a/api", { type: "outside", address: "192.0.2.1", domain: "a.example", other_domains: ["b.example"] }, 443],
   ];
 
+  const projects = ["blog", "store", "wiki"].flatMap((project) =>
+    [["web", "api", 80], ["api", "db", 5432], ["api", "cache", 6379]].map(([from, to, port]) => [`${project}/${from}`, `${project}/${to}`, port]),
+  ).concat([["tools/backup", "store/db", 5432], ["tools/proxy", "store/web", 80], ["node2", "wiki/db", 5432]]);
+  const branches = Array.from({ length: 12 }, (_, at) => [`shop${at}/till`, "office/api", 80])
+    .concat([["office/api", "office/db", 5432], [{ type: "unnamed", address: "10.36.0.1" }, "office/db", 5432]]);
+
   const replace = (lines) => (report) => {
     const different = [...new Map(lines.map((line) => [JSON.stringify(line), line])).values()];
     const flows = different.map(([from, to, port, policy], index) => ({
@@ -68,5 +74,5 @@
     return { ...report, flows, gaps: [], warnings: [], newest_start: report.now - 86400 };
   };
   globalThis.clusters = { from: replace };
-  for (const [name, lines] of Object.entries({ shop, large, chain, tree, cycles, routine, folded })) clusters[name] = replace(lines);
+  for (const [name, lines] of Object.entries({ shop, large, chain, tree, cycles, routine, folded, projects, branches })) clusters[name] = replace(lines);
 }

@@ -27,6 +27,7 @@ fn map_shows_real_flows_and_stays_readable_with_200_workloads() {
         page.evaluate(INTERCEPT)?;
         check_shop(&mut page)?;
         check_shapes(&mut page)?;
+        check_height(&mut page)?;
         check_dns_and_probes(&mut page)?;
         check_folded_ends(&mut page)?;
         check_large_cluster(&mut page)?;
@@ -107,6 +108,21 @@ fn check_shapes(page: &mut Browser) -> Result<()> {
     // Only the arrow from the database to itself turns around.
     show(page, "clusters.cycles")?;
     Arrows { leftward: 1, turning: 1, ..Arrows::tidy(4) }.wait_drawn(page)
+}
+
+/// Checks that 14 workloads fit the window: as they are, or folded if nearly each has its own namespace.
+fn check_height(page: &mut Browser) -> Result<()> {
+    for (cluster, titles) in [("projects", ["backup", "cache"]), ("branches", ["shop11", "From unknown"])] {
+        show(page, &format!("clusters.{cluster}"))?;
+        page.wait_true(&format!(
+            "{titles:?}.every((name) => [...document.querySelectorAll('#map .title')].some((it) => it.textContent === name))"
+        ))?;
+        page.wait_true(
+            "document.querySelector('#map').getBoundingClientRect().bottom + scrollY <= innerHeight + 8",
+        )?;
+        page.wait_true(IS_READABLE)?;
+    }
+    Ok(())
 }
 
 /// Checks that the switch hides allowed DNS and probes, but no denied query and no other connection of a node.

@@ -17,6 +17,9 @@ const MAX_ROWS = 3;
 /** The fewest arrows of a hub. It must also have arrows for half of the cards. */
 const MIN_HUB_ARROWS = 7;
 
+/** How many groups are folded at least: none, the cluster's surroundings, or all. */
+export const FOLDINGS = ["none", "surroundings", "all"];
+
 /** Returns the different workloads at the ends of flows. */
 export const workloadsOf = (flows) => [...new Set(flows.flatMap((flow) => [flow.from, flow.to]))];
 
@@ -31,20 +34,20 @@ function mostImportant(lists, count) {
   return new Set(rated.slice(0, count).map(({ flows }) => flows));
 }
 
-/** Returns the fewest groups to fold: none, the cluster's surroundings, or all. `openGroup` never folds. */
-function groupsToFold(workloads, openGroup) {
+/** Returns the fewest groups to fold, but at least those of `folding`. `openGroup` never folds. */
+function groupsToFold(workloads, openGroup, folding) {
   const all = [...new Set(workloads.map((workload) => workload.group))].filter((group) => group !== openGroup);
   const fits = (folded) => folded.length + workloads.filter(({ group }) => !folded.includes(group)).length <= MAX_CARDS;
-  if (fits([])) return new Set();
+  if (folding === "none" && fits([])) return new Set();
   const surroundings = all.filter((group) => group.isSurroundings);
   const hasOneInnerGroup = !openGroup && all.length === surroundings.length + 1;
-  return new Set(fits(surroundings) || hasOneInnerGroup ? surroundings : all);
+  return new Set(folding !== "all" && fits(surroundings) || hasOneInnerGroup ? surroundings : all);
 }
 
 /** Returns a map from each workload to the description of its card. */
-function assignCards(flows, openGroup) {
+function assignCards(flows, openGroup, folding) {
   const workloads = workloadsOf(flows);
-  const folded = groupsToFold(workloads, openGroup);
+  const folded = groupsToFold(workloads, openGroup, folding);
   const owner = (workload) => folded.has(workload.group) ? workload.group : workload;
 
   const flowsByOwner = new Map(workloads.map((workload) => [owner(workload), []]));
@@ -78,9 +81,9 @@ function findHubs(cards, arrows) {
 }
 
 /** Returns the cards, the hubs, the drawn arrows and the hidden ones. Their order does not depend on that of the flows. */
-export function buildGraph(flows, openGroup) {
+export function buildGraph(flows, openGroup, folding) {
   const [cards, cardOf] = [[], new Map()];
-  for (const members of Map.groupBy(assignCards(flows, openGroup), ([, card]) => card.id).values()) {
+  for (const members of Map.groupBy(assignCards(flows, openGroup, folding), ([, card]) => card.id).values()) {
     const card = { name: plural(members.length, "other"), ...members[0][1], size: members.length, flows: [] };
     for (const [workload] of members) cardOf.set(workload, card);
     cards.push(card);

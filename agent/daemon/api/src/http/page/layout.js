@@ -237,18 +237,22 @@ function makePlan(graph) {
   return plan;
 }
 
-let cached = {};
+/** The latest plans, by the IDs of their parts. The page tries one for each folding of a report. */
+const cached = new Map();
+const MAX_CACHED = 6;
 
 /** Returns the plan of a graph. Most reports change only numbers, and need no new search. */
 function planOf(graph) {
   const key = [...graph.cards.flatMap((card) => [card, ...card.rows]), ...graph.arrows].map(({ id }) => id).join("\n");
-  if (key !== cached.key) cached = { key, plan: makePlan(graph) };
-  return cached.plan;
+  if (!cached.has(key)) cached.set(key, makePlan(graph));
+  if (cached.size > MAX_CACHED) cached.delete(cached.keys().next().value);
+  return cached.get(key);
 }
 
 // The result
 
 export const countColumns = (graph) => planOf(graph).gaps.length + 1;
+export const pictureHeight = (graph) => planOf(graph).height;
 
 /** Returns the SVG path of an arrow through its points. `left` gives the left edge of a column. */
 function trace(points, left) {

@@ -4,8 +4,8 @@
 // The details list these flows, and the picture marks them. The table and the details have all facts of the picture as text.
 
 import { isOfKubernetes, readFlows, visible } from "./flows.js";
-import { buildGraph, workloadsOf } from "./graph.js";
-import { countColumns, layOut } from "./layout.js";
+import { FOLDINGS, buildGraph, workloadsOf } from "./graph.js";
+import { countColumns, layOut, pictureHeight } from "./layout.js";
 import { arrowTitle, cardTitle, drawPicture, rowTitle } from "./picture.js";
 import { compare, emptyRow, find, html, join, navigateRows, number, plural, searchWords, show, unknownWord, withCode } from "./shared.js";
 
@@ -19,8 +19,12 @@ const TIMEOUT_MS = 45000;
 const MAX_TABLE_ROWS = 200;
 /** The most flows or policies in the details. */
 const MAX_DETAILS = 30;
-/** A wide picture shrinks down to this scale, at which its texts are still legible. Then it scrolls. */
+/** A large picture shrinks down to this scale, at which its texts are still legible. Then it folds its groups, or scrolls. */
 const MIN_SCALE = .88;
+/** The height of the header and the filters above the picture, and of its margins. */
+const HEADER_PX = 170;
+/** The picture may always be so high. A small window scrolls, instead of folding a small picture. */
+const MIN_HEIGHT_PX = 620;
 /** A picture with more columns takes the whole width of the page, and the details move below it. */
 const MAX_COLUMNS_NEXT_TO_DETAILS = 6;
 
@@ -108,6 +112,14 @@ function collectSubjects() {
 
 // The picture
 
+const maxHeight = () => Math.max(MIN_HEIGHT_PX, innerHeight - HEADER_PX);
+
+/** Returns the graph with the fewest folded groups that fits the window's height. If none fits, folding is of no use. */
+function fittingGraph(group) {
+  const fits = (folding) => MIN_SCALE * pictureHeight(buildGraph(shown, group, folding)) <= maxHeight();
+  return buildGraph(shown, group, FOLDINGS.find(fits) ?? "none");
+}
+
 /** Marks the flows of the subject under the mouse, or else of the selected one, and fades all others. */
 function markFlows() {
   const marked = new Set(subjects.get(pointed || selected)?.flows);
@@ -123,7 +135,7 @@ function drawMap(group) {
   find("#columns").classList.toggle("wide", countColumns(graph) > MAX_COLUMNS_NEXT_TO_DETAILS);
   const room = find("#picture").clientWidth;
   const layout = layOut(graph, room);
-  const width = Math.max(MIN_SCALE * layout.width, Math.min(layout.width, room));
+  const width = Math.max(MIN_SCALE * layout.width, Math.min(layout.width, room, layout.width * maxHeight() / (layout.height || 1)));
   const [map, margin] = [find("#map"), 8];
   map.setAttribute("viewBox", `0 ${-margin} ${layout.width} ${layout.height + 2 * margin}`);
   map.style = shown.length ? `width: ${width}px` : "display: none";
@@ -245,7 +257,7 @@ function draw() {
   const matching = flows.filter(matches);
   shown = find("#routine").checked ? matching : matching.filter((flow) => !flow.isRoutine);
   hiddenRoutine = matching.length - shown.length;
-  graph = buildGraph(shown, group);
+  graph = fittingGraph(group);
   collectSubjects();
   drawGroups(groups);
   drawMap(group);

@@ -6,6 +6,8 @@ import { join, label, number, plural, shape, svg } from "./shared.js";
 
 /** The space between the edge of a card and its texts. */
 const PADDING = 10;
+/** A name stays legible if it is condensed by at most this factor. */
+const MAX_CONDENSING = 1.25;
 
 const ruler = new OffscreenCanvas(0, 0).getContext("2d");
 ruler.font = "600 13px system-ui, sans-serif";
@@ -22,6 +24,17 @@ function fit(name, width) {
   return "…";
 }
 
+/** Returns a label of at most `width` pixels. A name that is only a little too long is condensed instead of shortened. */
+function fittedLabel(x, y, name, width, style = "") {
+  const isWhole = fit(name, width * MAX_CONDENSING) === name;
+  const element = label(x, y, isWhole ? name : fit(name, width), style);
+  if (isWhole && ruler.measureText(name).width > width) {
+    element.setAttribute("textLength", width);
+    element.setAttribute("lengthAdjust", "spacingAndGlyphs");
+  }
+  return element;
+}
+
 const tooltip = (text) => svg("title", {}, text);
 const verdict = (row) => row.isDenied ? "denied" : "allowed";
 export const cardTitle = (card) => card.workload?.fullName ?? join([card.name, card.group?.name], " in ");
@@ -29,7 +42,7 @@ export const rowTitle = (card, row) => `${cardTitle(card)}, ${row.name}`;
 export const arrowTitle = ({ from, to, row }) => `${cardTitle(from)} → ${rowTitle(to, row)}`;
 
 function drawFrame({ group, x, y, width, height }) {
-  const name = label(x + PADDING + 2, y + 19, fit(group.name, CARD_WIDTH));
+  const name = fittedLabel(x + PADDING + 2, y + 19, group.name, CARD_WIDTH);
   return svg("g", { class: "frame" },
     svg("rect", { x, y, width, height, rx: 12 }),
     svg("g", { "data-group": group.id }, tooltip(group.name), name));
@@ -58,7 +71,7 @@ function drawCard({ card, rows, x, y, height }, hubs) {
     (!card.workload || card.workload.isMany) && outline(4),
     outline(0),
     hubs.has(card) && fan(CARD_WIDTH, TITLE_HEIGHT / 2, 1),
-    label(PADDING, 20, fit(card.name, CARD_WIDTH - 2 * PADDING - (count && ruler.measureText(count).width + 4)), "title"),
+    fittedLabel(PADDING, 20, card.name, CARD_WIDTH - 2 * PADDING - (count && ruler.measureText(count).width + 4), "title"),
     count && label(CARD_WIDTH - PADDING, 20, count, "count soft"),
     rows.length > 0 && shape(`M0 ${TITLE_HEIGHT}h${CARD_WIDTH}`, "rule"),
     rows.map((row, index) => drawRow(card, row, index, hubs)));

@@ -281,7 +281,7 @@ function drawPeers(peers, shown) {
   });
   const command = report.membership?.locked ? "`weave invite`" : "`weave token`";
   const hint = peers.length ? "No peer matches." : `No peers yet. ${command} prints the command that adds one.`;
-  show("#peers", rows.length ? rows : emptyRow(4, withCode(hint)));
+  show("#peers", rows.length ? rows : emptyRow(5, withCode(hint)));
   show("#found", found.length < count ? `${found.length} of ${number(count)} shown` : query() && `${count} found`);
   // The focus follows its peer to another row.
   if (hasFocus && tabStop) rowButton(tabStop.name).focus({ preventScroll: true });
@@ -338,7 +338,7 @@ function drawDetail() {
   const facts = [
     ["Path", describe(node)],
     ["Reason", method && withNicknames(method.reason)],
-    ...(method?.rejected ?? []).map((other) => [`Not ${other.name}`, other.reason].map(withNicknames)),
+    ...(method?.rejected ?? []).map((other, index) => [index ? " " : "Unused paths", withNicknames(`${other.name}: ${other.reason}`)]),
     ["Connection", connection ? join([connection.state, connection.address, connection.info]) : !isOwn && "none"],
     ["Version", health.nodes[node.name]?.version],
     ["Pods", isOwn && number(report.node.pods)],
@@ -402,10 +402,13 @@ function problemsOfPeers() {
 function drawProblems() {
   const errorsFirst = (list) => list.sort((a, b) => compare(a.severity, b.severity));
   const problems = errorsFirst([...report.problems, ...errorsFirst(problemsOfPeers()).slice(0, MAX_PROBLEMS)]);
-  const isPartial = Object.values(health.nodes).some((node) => !node.problems);
+  const answers = [...nodes.values()].filter((node) => node.reachable && node.kind !== "own").map(({ name }) => health.nodes[name]);
+  const isPartial = answers.some((answer) => !answer?.problems);
+  // The page turns green only after the other nodes have been asked.
+  const tone = answers.includes(undefined) ? "" : "good";
   const groups = [...Map.groupBy(problems, ({ severity }) => severity === "error" ? "problem" : "warning")];
   const counts = groups.map(([noun, members]) => plural(members.length, noun));
-  showHealth(problems[0]?.severity ?? "good", join(counts) || (isPartial ? "No problems on this node" : "No problems"));
+  showHealth(problems[0]?.severity ?? tone, join(counts) || (isPartial ? "No problems on this node" : "No problems"));
   find("#trouble").hidden = !problems.length;
   show("#trouble ul", problems.map(({ severity, summary, detail, remedy }) => html("li", { class: severity },
     html("b", { class: "tone" }, severity === "error" ? "Problem: " : "Warning: "),
@@ -441,11 +444,13 @@ async function load() {
   draw();
 }
 
-/** Loads what the next report is drawn with. A slow node must not delay the reports. */
+/** Loads the problems of the other nodes. A slow node must not delay the reports. */
 async function loadHealth() {
   const headers = { Authorization: `Bearer ${sessionStorage.accessKey ?? ""}` };
   const newest = await fetch("ui/health", { headers }).then((answer) => answer.json()).catch(() => null);
-  if (newest?.nodes) health = newest;
+  if (!newest?.nodes) return;
+  health = newest;
+  if (report && !document.body.classList.contains("stale")) drawProblems();
 }
 
 /** Asks every node, so a larger mesh is asked less often. */
