@@ -41,6 +41,9 @@ pub(crate) trait Backend {
     /// Returns whether Docker is the node's only container runtime.
     fn has_only_docker(&self) -> bool;
 
+    /// Runs the installed CNI plugin once, as a container runtime does.
+    fn try_shim(&self, names: &Names, bin_dir: &Path) -> Result<(), Box<dyn Error>>;
+
     /// Examines this node.
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding>;
 }

@@ -30,6 +30,9 @@ use super::netavark::NetavarkArgs;
 use super::portmap;
 use super::terminal::Terminal;
 
+pub(super) const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
+pub(super) const DEFAULT_CONF_DIR: &str = "/etc/cni/net.d";
+
 /// The name under which the same program is installed as an IPAM plugin for other networks.
 const IPAM_PLUGIN: &str = "weave-ipam";
 
@@ -72,11 +75,11 @@ pub(super) struct SetupCniArgs {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct CniDirs {
     /// Directory in which the container runtime looks for CNI plugins
-    #[arg(long, value_name = "DIR", env = "WEAVE_CNI_PLUGIN_DIR", default_value = "/opt/cni/bin")]
+    #[arg(long, value_name = "DIR", env = "WEAVE_CNI_PLUGIN_DIR", default_value = DEFAULT_BIN_DIR)]
     pub bin_dir: PathBuf,
 
     /// Directory in which the container runtime looks for networks
-    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_CONF_DIR)]
     pub conf_dir: PathBuf,
 }
 
@@ -100,6 +103,7 @@ pub(super) fn install(
     ensure_installable(args, names)?;
     install_plugins(args, names, terminal)?;
     install_drivers(args, names, run_dir, terminal)?;
+    try_plugin(args, names, backend, terminal)?;
 
     let chained = find_chained_plugins(bin_dir, backend, terminal)?;
     if !args.hairpin_mode {
@@ -178,11 +182,23 @@ fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Te
             Err(error) => writeln!(terminal.err, "note: cannot remove {what}: {error}")?,
         }
     }
-    // This is no error, because the runtime may have rights that an init container lacks.
-    if let Err(error) = conflist::try_shim(names, bin_dir) {
-        writeln!(terminal.err, "note: {error}")?;
-    }
     Ok(())
+}
+
+/// Runs the installed plugin once. Returns an error if that fails, so that no runtime gets a network which cannot
+/// attach containers.
+fn try_plugin(
+    args: &SetupCniArgs,
+    names: &Names,
+    backend: &impl Backend,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
+    let Err(error) = backend.try_shim(names, &args.dirs.bin_dir) else { return Ok(()) };
+    // The runtime may have rights that the DaemonSet's init container lacks, and Docker needs no plugin.
+    if args.no_network || backend.has_only_docker() {
+        return Ok(writeln!(terminal.err, "note: {error}")?);
+    }
+    Err(CommandError::failed(error.to_string()))
 }
 
 /// Returns an error if this node has the bridge of Weave Net. Both DaemonSets have the same name, so applying

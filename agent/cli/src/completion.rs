@@ -121,8 +121,8 @@ fn names(status: &Status, subject: Subject) -> BTreeSet<String> {
     }
     if matches!(subject, Subject::Container | Subject::Endpoint) {
         for allocation in containers::all(status) {
-            let name = allocation.pod.as_ref().or_else(|| allocation.names.first());
-            names.insert(name.cloned().unwrap_or_else(|| containers::short_id(allocation)));
+            let name = containers::qualified_name(allocation).or_else(|| allocation.names.first().cloned());
+            names.insert(name.unwrap_or_else(|| containers::short_id(allocation)));
         }
     }
     names
@@ -130,7 +130,7 @@ fn names(status: &Status, subject: Subject) -> BTreeSet<String> {
 
 /// Returns whether a shell takes the name as one word, without quotes. Names come from other nodes, which must
 /// not be able to insert options or shell syntax.
-fn is_plain(name: &str) -> bool {
+pub(crate) fn is_plain(name: &str) -> bool {
     !name.starts_with(['-', '='])
         && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._/-=".contains(letter))
 }

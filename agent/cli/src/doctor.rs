@@ -1,6 +1,6 @@
 //! `weave doctor`: prints what the checks of [`weave_diagnose::doctor`] have found.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use weave_diagnose::doctor::{AgentState, Finding, Fix, Node, PeerClock, Severity};
@@ -16,9 +16,11 @@ use weave_status::render;
 
 use super::backend::Backend;
 use super::client::{AgentClient, ClientError};
-use super::cni_files::CniDirs;
+use super::cni_files::{CniDirs, DEFAULT_BIN_DIR, DEFAULT_CONF_DIR};
 use super::data_dir;
 use super::error::{CommandError, CommandResult, Exit};
+use super::screen::{Screen, Tone};
+use super::settings;
 use super::terminal::{JsonArgs, Terminal};
 
 /// How many peers are asked for their time. With this node's, that makes five clocks, so three outvote two
@@ -83,13 +85,17 @@ pub(super) fn run(
     let state = agent_state(agent)?;
     let status = state.status();
 
-    // A running agent knows its range, its port and its directory better than the options do.
+    // A running agent knows its range, its port and its directories better than the options do.
     let ipam = status.and_then(|status| status.ipam.as_ref());
     let range = ipam.map_or(ipalloc_range, |ipam| ipam.range);
     let control_port = status.map_or_else(|| names.in_place_of(port), |status| status.router.port);
     let agents_dir = if status.is_some() { data_dir::differing_from(agent, &data_dir) } else { None };
     let data_dir = agents_dir.unwrap_or(data_dir);
-    let paths = WeaveNetPaths { data_dir, bin_dir: cni.bin_dir, conf_dir: cni.conf_dir };
+    let CniDirs { bin_dir, conf_dir } = match status {
+        Some(status) => agents_cni_dirs(agent, status, cni),
+        None => cni,
+    };
+    let paths = WeaveNetPaths { data_dir, bin_dir, conf_dir };
     let clocks = status.map(|status| read_clocks(agent, status, terminal)).unwrap_or_default();
     let root = PathBuf::from("/");
 
@@ -104,10 +110,30 @@ pub(super) fn run(
     if output.json {
         terminal.print_json(&findings)?;
     } else {
-        terminal.out.write_all(text(&findings).as_bytes())?;
+        let text = text(&findings, terminal.screen());
+        terminal.out.write_all(text.as_bytes())?;
     }
     let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
     if findings.iter().any(is_problem) { Err(CommandError::Printed(Exit::Failed)) } else { Ok(()) }
+}
+
+/// Replaces the directories that the operator has not chosen by those of the agent, if they exist here. An agent
+/// in a container may see them at other paths.
+fn agents_cni_dirs(agent: &AgentClient, status: &Status, given: CniDirs) -> CniDirs {
+    // The agent may be broken or too old, which the check `agent` reports.
+    let answer =
+        settings::ask(agent, vec![status.name]).ok().and_then(|mut all| all.remove(&status.name)?.ok());
+    let choose = |option: &str, given: PathBuf, default: &str| {
+        let reported = answer.as_ref().and_then(|options| options.get(option));
+        let reported = reported.map(|option| PathBuf::from(&option.decision.chosen.value));
+        reported
+            .filter(|dir| given == Path::new(default) && dir.is_absolute() && dir.is_dir())
+            .unwrap_or(given)
+    };
+    CniDirs {
+        bin_dir: choose("cni-bin-dir", given.bin_dir, DEFAULT_BIN_DIR),
+        conf_dir: choose("cni-conf-dir", given.conf_dir, DEFAULT_CONF_DIR),
+    }
 }
 
 /// Asks the agent for its status. Fails only if this user may not ask.
@@ -159,7 +185,7 @@ fn repair(findings: &[Finding], terminal: &mut Terminal<'_>) {
 }
 
 /// Returns problems first, then warnings, and last the checks without a fault.
-fn text(findings: &[Finding]) -> String {
+fn text(findings: &[Finding], screen: Option<Screen>) -> String {
     let mut sorted: Vec<_> = findings.iter().collect();
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let mut out = String::new();
@@ -171,7 +197,10 @@ fn text(findings: &[Finding]) -> String {
             Severity::Problem => "problem",
         };
         let line = render::clean_lines(&finding.text);
-        out.push_str(&format!("{label:<LABEL_WIDTH$}{}: {line}\n", finding.check));
+        let padded = format!("{label:<LABEL_WIDTH$}");
+        let painted =
+            screen.map_or_else(|| padded.clone(), |screen| screen.paint(&padded, Tone::of_result(label)));
+        out.push_str(&format!("{painted}{}: {line}\n", finding.check));
         if let Some(remedy) = &finding.remedy {
             out.push_str(&format!("{:LABEL_WIDTH$}next: {}\n", "", render::clean_lines(remedy)));
         }

@@ -64,6 +64,10 @@ impl Backend for LocalBackend {
         doctor::has_only_docker(Path::new("/"))
     }
 
+    fn try_shim(&self, names: &Names, bin_dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
+        Ok(weave_cni_server::conflist::try_shim(names, bin_dir)?)
+    }
+
     fn examine(&self, node: &doctor::Node) -> Vec<doctor::Finding> {
         doctor::examine(node)
     }

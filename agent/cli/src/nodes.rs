@@ -73,6 +73,10 @@ impl Node {
     pub(super) const fn has_path(&self) -> bool {
         self.path.is_some()
     }
+
+    pub(super) fn has_problems(&self) -> bool {
+        self.health.problems().is_some_and(|problems| !problems.is_empty())
+    }
 }
 
 #[derive(Debug, Serialize)]

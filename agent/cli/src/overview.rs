@@ -4,9 +4,10 @@
 mod tests;
 
 use weave_proto::local::status::{Severity, Status};
+use weave_status::answers::health::NodeHealth;
 use weave_status::render::{health_text, since_text};
 
-use crate::health::MeshHealth;
+use crate::health::{MeshHealth, OtherNodes};
 use crate::nodes::{self, Columns};
 use crate::screen::{Screen, Tone};
 
@@ -14,10 +15,22 @@ use crate::screen::{Screen, Tone};
 const MAX_NODES: usize = 12;
 
 /// Returns the overview. `now` is in seconds since 1970.
-pub(crate) fn render(status: &Status, screen: Screen, now: u64) -> String {
+pub(crate) fn render(mut status: Status, others: OtherNodes, screen: Screen, now: u64) -> String {
+    let mut health = MeshHealth::new();
+    if let Some(warning) = others.warning(&status) {
+        health = others.health;
+        let own = NodeHealth::Answered { version: status.version.clone(), problems: status.problems.clone() };
+        health.insert(status.name, own);
+        status.problems.push(warning);
+    }
+
+    let status = &status;
     let mut out = verdict(status, screen);
+    if let Some(gap) = &others.gap {
+        out += &screen.paragraph("Other nodes:", Tone::Plain, gap);
+    }
     out += "\n";
-    out += &node_table(status, screen, now);
+    out += &node_table(status, &health, screen, now);
 
     for problem in &status.problems {
         let mut text = format!("{} ({})", problem.summary, since_text(status, problem.since));
@@ -59,17 +72,19 @@ fn counted(count: usize, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// Lists the nodes. In a large mesh, it lists this node and prefers those without a path.
-fn node_table(status: &Status, screen: Screen, now: u64) -> String {
-    let mut nodes = nodes::list_nodes(status, &MeshHealth::new());
+/// Lists the nodes. In a large mesh, it lists this node and prefers those without a path, and then those
+/// with problems. Unless `health` is empty, a column shows the problems.
+fn node_table(status: &Status, health: &MeshHealth, screen: Screen, now: u64) -> String {
+    let mut nodes = nodes::list_nodes(status, health);
     let omitted = nodes.len().saturating_sub(MAX_NODES);
     if omitted > 0 {
         // This node is first, and has no path to itself. The stable sort therefore keeps it first.
-        nodes.sort_by_key(nodes::Node::has_path);
+        nodes.sort_by_key(|node| node.has_path().then(|| !node.has_problems()));
         nodes.truncate(MAX_NODES);
     }
 
-    let mut out = screen.table(&nodes::screen_rows(&nodes, Columns::Paths, now));
+    let columns = if health.is_empty() { Columns::Paths } else { Columns::Health };
+    let mut out = screen.table(&nodes::screen_rows(&nodes, columns, now));
     if omitted > 0 {
         out += &screen.paragraph(&format!("… and {omitted} more:"), Tone::Plain, "`weave nodes` lists all");
     }

@@ -24,8 +24,8 @@ pub(super) struct PsArgs {
 }
 
 pub(super) const LONG_ABOUT: &str = "\
-List the containers of this node that have an address, with ID, MAC address, IP addresses and name. \
-The rows `weave:expose` are the node's addresses on the bridge.
+List the containers of this node that have an address. A pipe gets the format of Weave Net: ID, MAC address, IP \
+addresses and name, without a header. The rows `weave:expose` are the node's addresses on the bridge.
 
 With --all, the command names the nodes that do not answer, and then exits with 4. In a locked mesh, run it on the admin node.";
 
@@ -50,10 +50,13 @@ pub(super) fn run(agent: &AgentClient, args: &PsArgs, terminal: &mut Terminal<'_
         }
     }
 
-    if !args.output.json {
-        return Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?);
+    if args.output.json {
+        terminal.print_json(&render::allocations(&status, &ids))
+    } else if terminal.is_interactive {
+        terminal.print_table(&render::ps_table(&status, &ids))
+    } else {
+        Ok(terminal.out.write_all(render::ps(&status, &ids).as_bytes())?)
     }
-    terminal.print_json(&render::allocations(&status, &ids))
 }
 
 /// Splits an argument at commas and blanks, unless it names a container as a whole. The path of a network

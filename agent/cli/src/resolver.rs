@@ -48,12 +48,7 @@ pub(super) struct Candidate {
 impl Candidate {
     /// Returns `NAMESPACE/NAME`. If the container's agent knows no identity, returns what `weave ps` shows.
     pub(super) fn name(&self) -> String {
-        match &self.allocation.identity {
-            Some(identity) => format!("{}/{}", identity.namespace, identity.name),
-            None => {
-                containers::label(&self.allocation).unwrap_or_else(|| containers::short_id(&self.allocation))
-            }
-        }
+        containers::display_name(&self.allocation)
     }
 
     /// Returns `NAMESPACE/WORKLOAD`, if the container's agent knows it.

@@ -35,6 +35,16 @@ pub(crate) enum Tone {
 }
 
 impl Tone {
+    /// Returns the tone of a result that `weave check`, `trace` or `doctor` prints.
+    pub(crate) fn of_result(word: &str) -> Self {
+        match word {
+            "ok" => Self::Good,
+            "warning" | "unclear" => Self::Warning,
+            "FAILED" | "problem" => Self::Bad,
+            _ => Self::Plain,
+        }
+    }
+
     fn style(self) -> Style {
         match self {
             Self::Plain => Style::new(),
@@ -93,7 +103,7 @@ impl Screen {
         Self { width, has_colours }
     }
 
-    fn paint(self, text: &str, tone: Tone) -> String {
+    pub(crate) fn paint(self, text: &str, tone: Tone) -> String {
         if !self.has_colours || text.is_empty() {
             return text.to_owned();
         }
@@ -206,6 +216,17 @@ pub(crate) fn lay_out(table: &Table, screen: Option<Screen>) -> String {
         Some(screen) => screen.plain_table(table),
         None => table.to_string(),
     }
+}
+
+/// Like [`lay_out`], for a table whose rows begin with a result such as `FAILED`. A terminal gets it in colour.
+pub(crate) fn lay_out_results(table: &Table, screen: Option<Screen>) -> String {
+    let Some(screen) = screen else { return table.to_string() };
+    let cell = |(column, text): (usize, &String)| match column {
+        0 => Cell::new(text, Tone::of_result(text)),
+        _ => Cell::plain(text),
+    };
+    let rows = table.rows().iter().map(|row| row.iter().enumerate().map(cell).collect());
+    screen.table(&Vec::from_iter(rows))
 }
 
 #[derive(Clone, Copy, Default)]

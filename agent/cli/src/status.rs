@@ -5,11 +5,13 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use weave_os::time::unix_time;
 use weave_proto::local::directory::{GroupStatus, MemberNode};
+use weave_proto::local::status::Status;
 use weave_settings::values::parse_seconds_in;
 use weave_status::render::{self, Table, View};
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
+use super::health::OtherNodes;
 use super::screen::Screen;
 use super::terminal::{JsonArgs, Terminal};
 use super::{dns, overview, policy, watch};
@@ -32,7 +34,7 @@ pub(super) struct StatusArgs {
           value_parser = |text: &str| parse_seconds_in(text, 1..=MAX_WATCH_INTERVAL).map(u64::from))]
     pub watch: Option<u64>,
 
-    /// Exit with status 6 if the agent is ready, but there are problems
+    /// Exit with status 6 if the agent is ready, but this node has problems
     #[arg(long, conflicts_with_all = ["part", "watch"])]
     pub strict: bool,
 
@@ -66,10 +68,10 @@ pub(super) enum Part {
 pub(super) const LONG_ABOUT: &str = "\
 Show the state of the node and the mesh, as this node's agent sees it. A terminal gets the verdict, the nodes with their \
 paths, and each problem with its fix. NO_COLOR=1 turns the colours off. A pipe gets the problems and the agent's internals, \
-in the format of Weave Net.
+in the format of Weave Net. The summary also names the other nodes that report problems.
 
 The exit status is 3 if the agent is not running. Without PART, it is 4 if pods cannot be attached, and 0 if they can. With \
---strict, 0 means that there are no problems at all, for monitoring.";
+--strict, 0 means that this node has no problems at all, for monitoring.";
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -113,10 +115,12 @@ fn show(
     };
 
     let status = agent.status()?;
-    let text = match screen {
-        _ if args.output.json => render::json(&status, view)?,
-        Some(screen) if view == View::Summary => overview::render(&status, screen, unix_time()),
-        _ => render::text(&status, view),
+    let text = if args.output.json {
+        render::json(&status, view)?
+    } else if view == View::Summary {
+        summary(agent, status.clone(), screen)
+    } else {
+        render::text(&status, view)
     };
     terminal.out.write_all(text.as_bytes())?;
     terminal.out.flush()?;
@@ -128,6 +132,17 @@ fn show(
         return Err(CommandError::Printed(Exit::Problems));
     }
     Ok(())
+}
+
+/// Returns the summary, with a warning if other nodes have problems.
+fn summary(agent: &AgentClient, mut status: Status, screen: Option<Screen>) -> String {
+    // Scripts poll the status of a starting agent, which must not cause queries to all nodes.
+    let others = if status.is_ready() { OtherNodes::ask(agent, &status) } else { OtherNodes::default() };
+    if let Some(screen) = screen {
+        return overview::render(status, others, screen, unix_time());
+    }
+    status.problems.extend(others.warning(&status));
+    render::text(&status, View::Summary)
 }
 
 /// Prints one line per group and member: a pod of this node, or another node with members.

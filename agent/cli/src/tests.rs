@@ -69,6 +69,10 @@ impl Backend for FakeBackend {
         false
     }
 
+    fn try_shim(&self, _: &weave_proto::Names, _: &Path) -> Result<(), Box<dyn std::error::Error>> {
+        Ok(())
+    }
+
     fn is_privileged(&self) -> bool {
         true
     }

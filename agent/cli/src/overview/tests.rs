@@ -1,8 +1,29 @@
-use weave_status::samples::{sample, share};
+use weave_status::samples::{peer, sample, share};
 
 use super::*;
 
 const PLAIN: Screen = Screen { width: 100, has_colours: false };
+
+/// Renders the status of a node that has asked no other.
+fn render(status: &Status, screen: Screen, now: u64) -> String {
+    super::render(status.clone(), OtherNodes::default(), screen, now)
+}
+
+#[test]
+fn only_new_problems_of_other_nodes_change_the_verdict() {
+    let mut status = sample();
+    let with_other_node = |status: &Status| {
+        let other = NodeHealth::Answered { version: "0.5.0".to_owned(), problems: sample().problems };
+        let others = OtherNodes { health: [(peer(2), other)].into(), gap: None };
+        super::render(status.clone(), others, PLAIN, 0)
+    };
+    assert_eq!(with_other_node(&status), render(&status, PLAIN, 0));
+
+    status.problems.clear();
+    let printed = with_other_node(&status);
+    assert!(printed.starts_with("Ready: yes, with 1 warning."), "{printed}");
+    assert!(printed.contains("PROBLEMS") && printed.contains("other nodes report warnings"), "{printed}");
+}
 
 #[test]
 fn overview_is_the_one_in_the_manual() {

@@ -144,6 +144,14 @@ pub(super) struct End<'a> {
 }
 
 impl<'a> End<'a> {
+    /// Returns the name for people. Unlike the released JSON, it calls a container as the other commands do.
+    pub(super) fn display_name(&self) -> String {
+        match self.endpoint.pod {
+            Some(pod) if pod.workload.is_of_containers() => pod.object_name().to_string(),
+            Some(_) | None => self.name.clone(),
+        }
+    }
+
     /// Returns the end with its pod's address of one family. `None` if it has no such address.
     pub(super) fn in_family(&self, family: Family) -> Option<Endpoint<'a>> {
         let of_pod = self.endpoint.pod.into_iter().flat_map(|pod| pod.addresses.iter());

@@ -11,7 +11,7 @@ use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::text::abridged;
 use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
-use weave_status::containers::{label, short_id};
+use weave_status::containers::display_name;
 use weave_status::peers::{member_names, reachable_peers};
 
 use crate::client::AgentClient;
@@ -110,7 +110,7 @@ impl MemberReports {
             // The node's own addresses have no interface on the host.
             let is_container = allocation.host_interface.is_some();
             if is_container && allocation.identity.is_none() {
-                let name = label(allocation).unwrap_or_else(|| short_id(allocation));
+                let name = display_name(allocation);
                 self.isolated.push(format!("{name} on {nickname}"));
             }
         }

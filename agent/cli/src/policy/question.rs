@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use weave_policy::{Connection, DomainName, Endpoint, Verdict};
+use weave_proto::local::status::RouteStatus;
 use weave_settings::values::PortArg;
 use weave_status::render;
 
@@ -13,6 +14,7 @@ use super::ends::{End, Objects};
 use super::lookup::domain_name;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::family::Family;
+use crate::route_lookup;
 use crate::terminal::{JsonArgs, Terminal};
 
 /// The question whether `from` may connect to `to`.
@@ -23,6 +25,8 @@ pub(super) struct Question<'a> {
     /// The destination's name in the mesh's DNS domain, if the operator has written that. A policy can allow
     /// this name.
     pub(super) mesh_name: Option<&'a DomainName>,
+    /// The route through another node that the connection takes.
+    pub(super) route: Option<&'a RouteStatus>,
 }
 
 /// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, the pair with the
@@ -33,7 +37,7 @@ pub(super) fn answer(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let &Question { from, to, port, mesh_name } = question;
+    let &Question { from, to, port, mesh_name, route } = question;
     let sources = objects.sources(from, port)?;
 
     let domain = domain_name(to);
@@ -51,9 +55,20 @@ pub(super) fn answer(
         return Err(objects.no_destination(to, port));
     };
 
-    let text = if output.json { serde_json::to_string(&answer.to_document())? } else { answer.to_text() };
+    let text = if output.json {
+        serde_json::to_string(&AnswerDocument { route, ..answer.to_document() })?
+    } else {
+        answer.to_text() + &route_line(route)
+    };
     writeln!(terminal.out, "{text}")?;
     if answer.verdict.is_allowed() { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
+}
+
+/// Returns the line that follows an answer if the connection has a route, with the line break before it.
+pub(super) fn route_line(route: Option<&RouteStatus>) -> String {
+    route
+        .map(|route| format!("\n  exit:    {}", render::clean(&route_lookup::describe(route))))
+        .unwrap_or_default()
 }
 
 /// Returns the answer for IPv4, unless the question has an IPv6 address. If it names no address and IPv6 has
@@ -86,8 +101,8 @@ fn answer_for_pair<'a>(
     };
 
     Answer {
-        source: &source.name,
-        destination: &destination.name,
+        source,
+        destination,
         port_text: format!("{protocol} {port}"),
         opposite_ipv6_verdict: ipv6_verdict.filter(|ipv6| ipv6.is_allowed() != verdict.is_allowed()),
         verdict,
@@ -136,6 +151,8 @@ pub(super) struct AnswerDocument<'a> {
     /// The verdict for IPv6, if it is the opposite.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) ipv6: Option<VerdictDocument>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) route: Option<&'a RouteStatus>,
     pub(super) src: &'a str,
 }
 
@@ -158,8 +175,8 @@ impl From<&Verdict<'_>> for VerdictDocument {
 
 /// The answer to a [`Question`].
 struct Answer<'a> {
-    source: &'a str,
-    destination: &'a str,
+    source: &'a End<'a>,
+    destination: &'a End<'a>,
     /// The protocol and the port, such as `TCP 80`.
     port_text: String,
     verdict: Verdict<'a>,
@@ -184,20 +201,21 @@ impl Answer<'_> {
         AnswerDocument {
             allowed,
             conn: self.port_text.clone(),
-            dst: self.destination,
+            dst: &self.destination.name,
             egress,
             hint: self.hint.as_deref(),
             ingress,
             ipv6: self.opposite_ipv6_verdict.as_ref().map(VerdictDocument::from),
-            src: self.source,
+            route: None,
+            src: &self.source.name,
         }
     }
 
     fn to_text(&self) -> String {
         let mut text = format!(
             "{} => {} : {} is {}",
-            self.source,
-            self.destination,
+            self.source.display_name(),
+            self.destination.display_name(),
             self.port_text,
             explain(&self.verdict)
         );

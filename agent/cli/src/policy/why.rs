@@ -4,20 +4,23 @@ use std::net::IpAddr;
 
 use weave_policy::{Connection, Decision, DomainName, Endpoint};
 use weave_proto::local::directory::DnsRequest;
+use weave_proto::local::status::RouteStatus;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
+use weave_status::peers::is_node_address;
 
 use super::args::WhyArgs;
 use super::ends::{Objects, Origin, is_kubernetes};
 use super::gateways::{self, Routing};
-use super::lookup::{NO_POLICIES, request_named, resolve_destination, resolve_end};
+use super::lookup::{NO_POLICIES, domain_name, request_named, resolve_destination, resolve_end};
 use super::published::Bypass;
-use super::question::{AnswerDocument, Question, answer};
+use super::question::{AnswerDocument, Question, answer, route_line};
 use super::secondary_lookup::find_secondary_addresses;
 use crate::client::AgentClient;
 use crate::destination::Destination;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::resolver::Resolver;
+use crate::route_lookup::route_of;
 use crate::terminal::Terminal;
 
 /// Explains the decision about one connection.
@@ -30,16 +33,23 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         return inquiry.print_entry_decision(decision, terminal);
     }
 
+    let route = inquiry.route()?;
     let PolicyObjects { mut cluster, resolved, .. } = inquiry.request_objects()?;
     if cluster.policies.is_empty() {
         // The agent knows no pods then, so it cannot look up the names.
-        return inquiry.print_no_policies(terminal);
+        return inquiry.print_no_policies(route.as_ref(), terminal);
     }
     let secondary = find_secondary_addresses(&resolver, &mut cluster, &[&inquiry.from, &inquiry.to])?;
     let origin = Origin::Agent { resolved: &resolved, resolver: &resolver, secondary: &secondary };
     let objects = Objects { cluster: &cluster, origin };
     let mesh_name = inquiry.mesh_name();
-    let question = Question { from: &inquiry.from, to: &inquiry.to, port, mesh_name: mesh_name.as_ref() };
+    let question = Question {
+        from: &inquiry.from,
+        to: &inquiry.to,
+        port,
+        mesh_name: mesh_name.as_ref(),
+        route: route.as_ref(),
+    };
     check_destination(agent, &objects, &question, terminal)?;
 
     let bypasses = find_bypasses(agent, &objects, &question, terminal)?;
@@ -47,6 +57,13 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         return inquiry.print_entry_decision(decision, terminal);
     }
     terminal.print_notes(bypasses.iter().map(ToString::to_string));
+
+    if inquiry.to.parse().is_ok_and(|address| is_node_address(&status, address)) {
+        terminal.print_notes([
+            "this answer is for a program on the node itself. If a host port or a NodePort leads to a container, \
+             that container's policies decide too: `weave trace` tests the real connection"
+        ]);
+    }
 
     let from = inquiry.visible_source(&objects, &question, terminal)?;
     answer(&objects, &Question { from: &from, ..question }, args.output, terminal)
@@ -147,6 +164,22 @@ impl<'a> Inquiry<'a> {
         Ok(bypass.map(|bypass| EntryDecision::BypassesPolicies(format!("allowed, {bypass}"))))
     }
 
+    /// Returns the route through another node that the connection takes, if it leads to an outside host.
+    fn route(&self) -> CommandResult<Option<RouteStatus>> {
+        if self.resolver.status.node.routes.is_empty() {
+            return Ok(None);
+        }
+        let address = self.to.parse().ok();
+        if address.is_none() {
+            let is_domain =
+                self.to.contains('.') && domain_name(&self.to).is_some() && self.mesh_name().is_none();
+            if !is_domain || !self.resolver.search_mesh(&self.to)?.is_empty() {
+                return Ok(None);
+            }
+        }
+        Ok(route_of(self.resolver, &self.from, address)?)
+    }
+
     fn request_objects(&self) -> CommandResult<PolicyObjects> {
         let entry = self.entry.map(|entry| entry.address.to_string());
         let mut names = vec![self.from.as_str(), self.to.as_str()];
@@ -198,11 +231,11 @@ impl<'a> Inquiry<'a> {
         if allowed { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
     }
 
-    fn print_no_policies(&self, terminal: &mut Terminal<'_>) -> CommandResult {
+    fn print_no_policies(&self, route: Option<&RouteStatus>, terminal: &mut Terminal<'_>) -> CommandResult {
         let text = if self.args.output.json {
-            serde_json::to_string(&self.unrestricted())?
+            serde_json::to_string(&AnswerDocument { route, ..self.unrestricted() })?
         } else {
-            NO_POLICIES.to_owned()
+            NO_POLICIES.to_owned() + &route_line(route)
         };
         Ok(writeln!(terminal.out, "{text}")?)
     }
@@ -217,6 +250,7 @@ impl<'a> Inquiry<'a> {
             hint: None,
             ingress: Decision::Unrestricted.to_string(),
             ipv6: None,
+            route: None,
             src: &self.args.from,
         }
     }

@@ -62,7 +62,7 @@ pub(super) fn with_address(status: &Status, address: IpAddr) -> TraceEnd {
     // The status identifies nodes and pods by their IPv4 addresses.
     let ipv4 = status.node.to_ipv4(address);
     let mut allocations = status.ipam.iter().flat_map(|ipam| &ipam.allocations);
-    let own_pod = allocations.find(|allocation| allocation.address == ipv4).and_then(containers::label);
+    let own_pod = allocations.find(|allocation| allocation.address == ipv4).map(containers::display_name);
     let name = own_pod.unwrap_or_else(|| address.to_string());
     if let Some(peer) = node_at(status, ipv4) {
         let node = MeshNode::of(status, peer);

@@ -62,7 +62,10 @@ pub(super) fn watch(
     };
 
     // A Service may have sent the repetitions to a pod on a third node.
-    if firewalls.destination().is_some_and(|seen| seen.ip() != destination) {
+    if report(&firewalls.first)
+        .and_then(|first| first.destination)
+        .is_some_and(|seen| seen.ip() != destination)
+    {
         firewalls.last = None;
     }
     if is_accepted && firewalls.have_passed() {
@@ -126,9 +129,9 @@ impl Firewalls {
         Self { first: Some(Err(reason)), last: None }
     }
 
-    /// Returns the packet's destination after the first node's translations.
+    /// Returns the packet's destination after all translations. The last node translates its host ports.
     pub(super) fn destination(&self) -> Option<SocketAddr> {
-        report(&self.first)?.destination
+        [&self.last, &self.first].into_iter().find_map(|watched| report(watched)?.destination)
     }
 
     /// Returns whether the packet has passed all nodes that were asked.

@@ -183,7 +183,7 @@ fn find_end(
 
 fn pod_end(status: &Status, pod: &Candidate) -> TraceEnd {
     TraceEnd {
-        name: containers::label(&pod.allocation).unwrap_or_else(|| pod.name()),
+        name: pod.name(),
         address: pod.allocation.address,
         kind: EndKind::Pod(MeshNode::of(status, pod.peer)),
     }

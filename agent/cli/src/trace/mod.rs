@@ -7,6 +7,7 @@
 
 mod ends;
 mod evidence;
+mod exit;
 mod firewalls;
 mod lookup;
 mod policies;
@@ -104,7 +105,10 @@ pub(super) fn run(agent: &AgentClient, args: &TraceArgs, terminal: &mut Terminal
     terminal.clear_progress();
     let evidence = evidence?;
 
-    let steps = evidence::steps(&evidence);
+    let mut steps = evidence::steps(&evidence);
+    if let Some(route) = exit::find_route(agent, &status, &evidence)? {
+        exit::add_step(&mut steps, &route, &evidence, status.membership.is_some());
+    }
     if args.output.json {
         terminal.print_json(&steps::TraceDocument { answered: evidence.is_accepted(), steps: &steps })?;
     } else {
@@ -131,7 +135,7 @@ fn collect(
     })?;
     let firewalls = firewalls::watch(agent, status, sender, packet, &end_to_end);
 
-    // If the destination was translated, it is a Service. The pod behind it is then the end of the path.
+    // If the destination was translated, it is a Service or a host port. The pod behind it is then the end of the path.
     let addressed = SocketAddr::new(to.address, port_of(content));
     let backend = firewalls.destination().filter(|seen| *seen != addressed).or(end_to_end.translated);
     let service = if backend.is_some() { Some(addressed) } else { None };

@@ -7,6 +7,7 @@ use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
 use weave_status::answers::policies::PolicyObjects;
+use weave_status::peers::is_node_address;
 
 use super::ends::TraceEnd;
 use super::port_of;
@@ -27,7 +28,7 @@ pub(super) struct PolicyVerdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PolicyDecision {
     Allowed,
-    /// The connection is denied, unless the pod has made a DNS lookup of which this node does not know.
+    /// The decision depends on a DNS lookup or a host port of which this node does not know.
     Uncertain,
     Denied,
 }
@@ -78,7 +79,10 @@ pub(super) fn evaluate(
             Err(error) => ingress += &format!("; {error}"),
         }
     }
-    let decision = if verdict.is_allowed() {
+    let decision = if verdict.is_allowed() && may_be_host_port(status, to, content) {
+        ingress = "unknown if a host port of this node leads to a container".to_owned();
+        PolicyDecision::Uncertain
+    } else if verdict.is_allowed() {
         PolicyDecision::Allowed
     } else if is_uncertain {
         PolicyDecision::Uncertain
@@ -86,6 +90,11 @@ pub(super) fn evaluate(
         PolicyDecision::Denied
     };
     Ok(Some(PolicyVerdict { decision, egress: verdict.egress.to_string(), ingress, hint }))
+}
+
+/// Returns whether the packet goes to a port of a node outside the overlay, where no agent has watched it.
+fn may_be_host_port(status: &Status, to: &TraceEnd, content: PacketContent) -> bool {
+    content != PacketContent::Ping && to.peer().is_none() && is_node_address(status, to.address)
 }
 
 /// Returns what the policies know about an address. The API server may report only one of a pod's addresses,

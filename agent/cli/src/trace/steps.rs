@@ -4,7 +4,7 @@ use serde::ser::SerializeStruct as _;
 use serde::{Serialize, Serializer};
 use weave_status::render::{self, Table};
 
-use crate::screen::{Screen, lay_out};
+use crate::screen::{Screen, lay_out_results};
 
 /// A step on the path of the packet.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub(super) fn text(steps: &[TraceStep], is_accepted: bool, screen: Option<Screen
     } else {
         loss_text(steps)
     };
-    format!("{}\n{result}", lay_out(&table, screen))
+    format!("{}\n{result}", lay_out_results(&table, screen))
 }
 
 /// Names the failed step with the most exact proof, and gives its advice.

@@ -204,7 +204,7 @@ fn start_sandbox_with_names(host: &Host, docker: &Docker) -> Result<Service> {
 /// Checks the answers about `web` of two projects on node `a`, and about `db` on node `b`.
 fn check_commands(a: &Host, b: &Host, docker: &Docker, db: SocketAddr) -> Result<()> {
     let allowed = b.weave(&["policy", "why", "shop/web", "shop/db", "80"])?;
-    ensure!(allowed.starts_with("shop/web[Compose] => shop/db[Compose] : TCP 80 is allowed"), "{allowed}");
+    ensure!(allowed.starts_with("shop/shop-web-1 => shop/shop-db-1 : TCP 80 is allowed"), "{allowed}");
     let denied = b.try_weave(&["policy", "why", "blog/blog-web-1", "shop/db", "80"])?;
     ensure!(denied.stdout.contains("no rule allows it in NetworkPolicy shop/own-containers"), "{denied:?}");
     let unknown = b.try_weave(&["policy", "why", "shop/web", "shop/nobody", "80"])?.output();

@@ -26,14 +26,15 @@ impl Database<'_> {
         ensure!(names.len() >= 8, "{names:?}");
 
         // Each command gives the same answer for each name, and on both nodes.
+        let container = if namespace == "default" { "db".to_owned() } else { format!("{namespace}-db-1") };
         let mut commands = vec![
-            (format!("trace {client} NAME"), "answer".to_owned()),
+            (format!("trace {client} NAME"), format!(" {namespace}/{container} (")),
             ("flows --to NAME".to_owned(), format!("{namespace}/db")),
             ("dns-lookup NAME".to_owned(), format!("{address}\n")),
         ];
         if self.has_policies {
-            commands.push((format!("policy why {client} NAME 80"), format!("=> {namespace}/db[")));
-            commands.push(("status policy NAME".to_owned(), format!("to {namespace}/{namespace}-db-1 ")));
+            commands.push((format!("policy why {client} NAME 80"), format!("=> {namespace}/{container} ")));
+            commands.push(("status policy NAME".to_owned(), format!("to {namespace}/{container} ")));
         }
         for name in &names {
             for (command, expected) in &commands {
@@ -100,7 +101,7 @@ pub(crate) fn check_unclear_names(home: &Host, other_node: &Host) -> Result<()> 
         (other_node, "trace shop/db web:7000", 0, &["shop-web-1"]),
         (other_node, "trace blog/web db", 2, &["no reachable node runs blog/db", "write shop/db"]),
         (other_node, "policy why web db 80", 2, candidates),
-        (other_node, "policy why shop/db web 80", 0, &["=> shop/web["]),
+        (other_node, "policy why shop/db web 80", 0, &["=> shop/shop-web-1 "]),
         (other_node, "policy why blog/web db 80", 2, &["no reachable node runs blog/db"]),
         (other_node, "policy why shop/web db.blog.weave.local 80", 2, &["no container or service"]),
         (other_node, "policy why shop/web dbb.shop 80", 0, &["for an outside host of that name"]),

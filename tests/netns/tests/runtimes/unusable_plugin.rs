@@ -54,11 +54,26 @@ fn setup_cni_and_doctor_name_a_plugin_that_does_not_run() {
             let plugin = format!("--plugin={}", plugin.display());
             let installed =
                 host.try_weave(&["setup-cni", &plugin, &data, &bin, &conf, &host.netavark_flag()])?;
-            ensure!(installed.success(), "{}", installed.output());
+            ensure!(installed.success() != is_broken, "{}", installed.output());
             for output in [installed.output(), host.try_weave(&["doctor", &data, &bin, &conf])?.output()] {
                 ensure!(output.contains("cannot run the CNI plugin") == is_broken, "{output}");
             }
         }
         Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn doctor_examines_the_directories_of_the_agent() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let [data, bin, conf] = host.folder_flags();
+        host.weave(&["setup-cni", &data, &bin, &conf, &host.netavark_flag()])?;
+        let flags = [bin, conf].map(|flag| flag.replacen("--", "--cni-", 1));
+        host.launch(&AgentOptions::default().flags(&[&flags[0], &flags[1]]))?;
+        host.wait_ready()?;
+        std::fs::remove_file(host.cni_bin_dir().join("weave-net"))?;
+        host.ensure_fails(&["doctor"], &format!("{}/weave-net is missing", host.cni_bin_dir().display()))
     });
 }

@@ -1,6 +1,6 @@
 //! The tables of `weave status policy`.
 
-use weave_policy::{ClusterState, Direction, Pod};
+use weave_policy::{ClusterState, Direction, Pod, WorkloadRef};
 use weave_proto::local::status::{DeniedPackets, PolicyStatus, Status};
 use weave_status::answers::policies::Connectivity;
 use weave_status::render::{self, Table};
@@ -65,7 +65,10 @@ pub(super) fn pod_text(
         out += &format!("{title} {} ({by}):\n", pod.object_name());
         let mut table = Table::default();
         for peer in &peers {
-            table.row([format!("  {}", peer.name), peer.ports.clone()]);
+            table.row([
+                format!("  {}", WorkloadRef::from(peer.name.as_str()).display_name()),
+                peer.ports.clone(),
+            ]);
         }
         if peers.is_empty() {
             out += "  none\n";
