@@ -9,6 +9,7 @@ mod overview;
 mod policies;
 mod recipes;
 mod revocation;
+mod verdicts;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -7,6 +7,7 @@ mod doctor;
 mod firewalls;
 mod flow_readers;
 mod handover;
+mod host_warnings;
 mod installation;
 mod joining;
 mod locked_files;
